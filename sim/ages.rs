@@ -4,7 +4,7 @@ use crate::plan::{MS, Plan};
 use crate::rules::control::control;
 use crate::rules::ensure;
 use crate::safety::Checked;
-use quorate::multiraft::RootState;
+use quorate::multiraft::ClusterState;
 use quorate::node::compactor::Retention;
 use quorate::types::keyspace::Limit;
 use quorate::types::prng::Prng;
@@ -34,7 +34,7 @@ pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
 }
 
 /// Returns the retention of `group` in milliseconds, according to `root`. `None` means forever.
-pub fn kept_ms(plan: &Plan, root: &RootState, group: GroupId) -> Option<u64> {
+pub fn kept_ms(plan: &Plan, root: &ClusterState, group: GroupId) -> Option<u64> {
     let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
     let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
     let is_shortened = is_served && limits.of(Limit::HistoryRevisions).is_none();
@@ -98,7 +98,9 @@ pub fn self_check() {
     for (at, revision) in [(10, 2), (20, 3), (30, 4)] {
         ages.committed(at, group, revision);
     }
-    control("history-kept", |spoilt| ages.compacts(40, 20, group, if spoilt { 4 } else { 3 }));
-    control("history-kept", |spoilt| ages.compacts(if spoilt { 19 } else { 20 }, 20, group, 1));
-    control("history-shortened", |spoilt| ages.check_compacted(25, group, if spoilt { 2 } else { 3 }));
+    control("history-kept", |corrupt| ages.compacts(40, 20, group, if corrupt { 4 } else { 3 }));
+    control("history-kept", |corrupt| ages.compacts(if corrupt { 19 } else { 20 }, 20, group, 1));
+    control("history-shortened", |corrupt| {
+        ages.check_compacted(25, group, if corrupt { 2 } else { 3 })
+    });
 }

@@ -116,7 +116,8 @@ pub fn self_check() {
     }
     assert_eq!(log.last_before(Term(5)), BOOT_INDEX, "nothing was committed before term 5");
     assert_eq!(log.last_before(Term(6)), LogIndex(first + 1), "a leader of term 6 has both");
-    log.check_append(node, group, &[entry(first, 4)]).expect("the leader of term 4 knows of neither");
+    log.check_append(node, group, &[entry(first, 4)])
+        .expect("the leader of term 4 knows of neither");
     for term in [5, 6] {
         let over = log.check_append(node, group, &[entry(first, term)]);
         assert_eq!(over.expect_err("over a committed one").rule, "committed-immutable");

@@ -102,7 +102,8 @@ impl World {
                 && w.slots.iter().filter_map(|slot| slot.live.as_ref()).all(|live| {
                     live.group_ids().into_iter().all(|group| {
                         live.raft_state(group).is_none_or(|raft_state| {
-                            raft_state.commit == raft_state.last && live.applied(group) == raft_state.commit
+                            raft_state.commit == raft_state.last
+                                && live.applied(group) == raft_state.commit
                         })
                     })
                 })

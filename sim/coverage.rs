@@ -137,7 +137,14 @@ impl Coverage {
     }
 
     /// Records the state of member `m` after a step. `faults` encodes the faults that are active.
-    pub fn step(&mut self, group: GroupId, m: usize, members: usize, sample: CoverageSample, faults: u64) {
+    pub fn step(
+        &mut self,
+        group: GroupId,
+        m: usize,
+        members: usize,
+        sample: CoverageSample,
+        faults: u64,
+    ) {
         let samples = self.samples.entry(group).or_default();
         samples.resize(members.max(samples.len()), CoverageSample::default());
         if samples[m] == sample {

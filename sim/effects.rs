@@ -13,7 +13,7 @@
 
 use quorate::io::MemDisk;
 use quorate::node::Effect;
-use quorate::node::lanes::log::LogJob;
+use quorate::node::lanes::log::WalJob;
 use quorate::node::lanes::state::StateJob;
 use quorate::node::lanes::store::StoreJob;
 use quorate::types::map::Map;
@@ -69,13 +69,13 @@ impl Moment {
     pub fn of(effect: &Effect) -> Option<Moment> {
         Some(match effect {
             Effect::Core(_) => Moment::Tell,
-            Effect::Log(LogJob::Read(_)) => Moment::QueueLogRead,
+            Effect::Log(WalJob::Read(_)) => Moment::QueueLogRead,
             Effect::Log(_) => Moment::QueueLogWrite,
             Effect::State(StateJob::Pin { .. }) => Moment::QueuePin,
             Effect::State(_) => Moment::QueueApply,
             Effect::Store(StoreJob::Serve { .. }) => Moment::QueueServe,
             Effect::Store(StoreJob::Install(_)) => Moment::QueueInstall,
-            Effect::Send { .. } | Effect::SendPiece { .. } => Moment::Send,
+            Effect::Send { .. } | Effect::SendChunk { .. } => Moment::Send,
             Effect::Answer { .. } => Moment::Answer,
             Effect::Events { .. } => Moment::Publish,
             Effect::Root(_) => Moment::Root,

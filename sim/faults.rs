@@ -131,7 +131,7 @@ faults! {
 impl Fault {
     /// Returns whether the fault exists only in the `servers` tier. `tier2::plan` draws these
     /// faults separately.
-    pub fn is_of_servers(self) -> bool {
+    pub fn is_servers_only(self) -> bool {
         use Fault::*;
         matches!(self, Stop | LostAnswer | Garbled | Stranger | WallJump)
             || matches!(self, Operator | WrongFlags | MixedRestore | Takeover | BackupOutage)
@@ -190,7 +190,7 @@ impl Fault {
                 | Fault::StandAlone
                 | Fault::Inherited
                 | Fault::Upgrade
-        ) && !self.is_of_servers()
+        ) && !self.is_servers_only()
     }
 }
 

@@ -5,7 +5,7 @@ use crate::faults::Fault;
 use crate::history::Call;
 use crate::member::STORE;
 use crate::plan::{MS, SECOND, everything};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::world::{Condition, World};
 use bytes::Bytes;
@@ -36,7 +36,10 @@ impl World {
         let at_once = 1.max(self.plan.append_bytes / entry_bytes) * self.plan.inflight_appends;
         let behind = |group: GroupId| {
             let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
-            let last = lives.filter_map(|live| live.raft_state(group)).map(|raft_state| raft_state.last).max();
+            let last = lives
+                .filter_map(|live| live.raft_state(group))
+                .map(|raft_state| raft_state.last)
+                .max();
             last.map_or(0, |last| {
                 last.0.saturating_sub(self.checkers.safety.committed_index(group).0)
             })
@@ -97,7 +100,7 @@ impl World {
         self.note(|| "everything heals".to_owned());
         self.chaos.details = self.plan.stream("crashes-finale");
         if self.service.phase.take().is_some() {
-            self.checkers.history.quorum_back();
+            self.checkers.history.quorum_restored();
         }
         self.net.set_calm(true);
         self.clear_member_faults();
@@ -190,7 +193,7 @@ impl World {
             let (Some(live), Some(&by)) = (&slot.live, members.keys().next()) else { continue };
             let knows_nobody = !live.root().members.keys().any(|node| members.contains_key(node));
             if knows_nobody && self.is_removed(m) {
-                self.deliver_after(1, m, Action::ToldRemoved { by, agreed: true });
+                self.deliver_after(1, m, Action::RemovalReported { by, agreed: true });
             }
         }
     }
@@ -279,7 +282,7 @@ impl World {
                 let Some(live) = &self.slots[m].live else { continue };
                 let model = self.checkers.history.model(group);
                 let found = match live.contents(group, &everything) {
-                    Ok(_) if is_spoilt("replica-content") => Default::default(),
+                    Ok(_) if is_corrupted("replica-content") => Default::default(),
                     Ok(found) => found,
                     Err(error) => {
                         self.storage_error(m, "final read", &error)?;

@@ -4,7 +4,7 @@
 //! The cores, WALs and stores are the product's. The network is lossless and the disks are
 //! instantaneous, so these clusters run in rounds instead of events.
 
-use crate::member::{MemberSetup, Live, shake_hands};
+use crate::member::{Live, MemberSetup, shake_hands};
 use crate::plan::{MS, Plan};
 use quorate::io::MemDisk;
 use quorate::multiraft::NodeMessage;
@@ -122,7 +122,9 @@ impl Lab {
     }
 
     pub fn leader(&self, group: GroupId) -> Option<usize> {
-        let leads = |m: &usize| self.live(*m).raft_state(group).is_some_and(|raft_state| raft_state.is_leader);
+        let leads = |m: &usize| {
+            self.live(*m).raft_state(group).is_some_and(|raft_state| raft_state.is_leader)
+        };
         (0..self.members.len()).find(leads)
     }
 
@@ -199,7 +201,7 @@ impl Lab {
     fn turn(&mut self, m: usize) -> Result<bool, StorageError> {
         let now_ms = self.now_ms;
         let LabMember { live, node, incarnation } = &mut self.members[m];
-        let mut effects = live.end_turn();
+        let mut effects = live.end_iteration();
         let is_busy = !effects.is_empty();
         while !effects.is_empty() {
             for mut effect in std::mem::take(&mut effects) {
@@ -214,7 +216,7 @@ impl Lab {
                 }
                 match live.member.take(effect) {
                     Some(Effect::Publish(batch)) => effects.extend(publish(batch)),
-                    Some(Effect::Send { to, message } | Effect::SendPiece { to, message }) => {
+                    Some(Effect::Send { to, message } | Effect::SendChunk { to, message }) => {
                         self.wires.push((*node, *incarnation, to, message));
                     }
                     Some(Effect::Answer { token, answer }) => {
@@ -234,7 +236,8 @@ impl Lab {
 }
 
 fn diverge(entry: &mut Entry) {
-    if let Some(at) = entry.data.windows(AGREED_VALUE.len()).position(|bytes| bytes == AGREED_VALUE) {
+    if let Some(at) = entry.data.windows(AGREED_VALUE.len()).position(|bytes| bytes == AGREED_VALUE)
+    {
         let mut data = entry.data.to_vec();
         data[at..at + AGREED_VALUE.len()].copy_from_slice(DIVERGED_VALUE);
         entry.data = data.into();

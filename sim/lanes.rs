@@ -7,10 +7,10 @@ use crate::plan::MS;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::world::{Event, UPKEEP_US, World};
 use quorate::multiraft::apply::AppliedBatch;
-use quorate::node::lanes::log::{LogJob, Tidied};
+use quorate::node::lanes::log::{Maintenance, WalJob};
 use quorate::node::lanes::state::{StateJob, StateStep};
 use quorate::node::lanes::store::{StoreJob, StoreStep};
-use quorate::node::{Action, Effect, Told, publish};
+use quorate::node::{Action, Effect, LogEvent, publish};
 use quorate::types::{LogIndex, StorageError};
 use quorate::wal::Record;
 use std::cmp::Ordering;
@@ -49,7 +49,7 @@ impl World {
         }
         self.step(m, kind);
         let done = match work {
-            Work::Turn => return self.end_turn(m),
+            Work::Turn => return self.end_iteration(m),
             Work::Log => self.log_step(m)?,
             Work::State => self.state_step(m)?,
             Work::Store => self.store_step(m)?,
@@ -79,10 +79,10 @@ impl World {
         let now_ms = self.slots[m].now_ms(self.now_us);
         match work {
             Work::Log => match live.member.log.next() {
-                Some(LogJob::Write(_)) => Moment::LogWrite,
-                Some(LogJob::Sync(_)) => Moment::LogSync,
-                Some(LogJob::Read(_)) => Moment::LogRead,
-                Some(LogJob::Measure { .. }) | None => Moment::LogUpkeep,
+                Some(WalJob::Write(_)) => Moment::LogWrite,
+                Some(WalJob::Sync(_)) => Moment::LogSync,
+                Some(WalJob::Read(_)) => Moment::LogRead,
+                Some(WalJob::Measure { .. }) | None => Moment::LogUpkeep,
             },
             Work::State => match live.member.state.next(now_ms) {
                 Some(StateStep::Job(_)) => Moment::Apply,
@@ -114,13 +114,13 @@ impl World {
                 if !live.member.log.needs_upkeep() {
                     return Ok(Ok(false));
                 }
-                let tidied = live.member.log.tidy();
-                if let Ok(Tidied::Done) = &tidied {
+                let tidied = live.member.log.maintain();
+                if let Ok(Maintenance::Done) = &tidied {
                     self.check_log_length(m)?;
                 }
                 return Ok(tidied.map(|_| false));
             }
-            Some(LogJob::Write(batch)) => {
+            Some(WalJob::Write(batch)) => {
                 let records = batch.batch.records.clone();
                 let mut enters = false;
                 for record in &records {
@@ -134,7 +134,7 @@ impl World {
                     self.checkers.safety.on_write(node, &records);
                 }
             }
-            Some(LogJob::Sync(_) | LogJob::Read(_) | LogJob::Measure { .. }) => {}
+            Some(WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. }) => {}
         }
         let outcome = match self.live(m).member.log.step() {
             Ok(outcome) => outcome,
@@ -270,43 +270,43 @@ impl World {
     }
 
     /// Checks an event that a member logs for violations, and records it for coverage.
-    pub(super) fn on_log_event(&mut self, m: usize, event: &Told) -> Checked {
+    pub(super) fn on_log_event(&mut self, m: usize, event: &LogEvent) -> Checked {
         match event {
-            Told::Offered { group, meta, .. } => {
+            LogEvent::Offered { group, meta, .. } => {
                 let pinned = &mut self.live(m).pinned;
                 pinned.insert(*group, meta.index);
                 if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
                     self.report.coverage.reached("pins-at-one-index");
                 }
             }
-            Told::Installed { group, meta } => {
+            LogEvent::Installed { group, meta } => {
                 self.report.snapshots += 1;
                 self.report.coverage.reached("snapshot-installed");
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
-            Told::Saved(_) => self.report.coverage.reached("checkpoint-finished"),
-            Told::Defragmented { done, .. } => {
+            LogEvent::Saved(_) => self.report.coverage.reached("checkpoint-finished"),
+            LogEvent::Defragmented { done, .. } => {
                 self.report.coverage.reached("defragmented");
                 self.note(|| format!("{m} is defragmented: {done:?}"));
                 if done.asked {
                     self.report.faults.mattered(Fault::Defragment);
                 }
             }
-            Told::Room(group) => {
+            LogEvent::Room(group) => {
                 self.report.coverage.reached("room-again");
                 self.note(|| format!("{m} has room again in group {group}"));
             }
-            Told::News(news) => {
+            LogEvent::ClusterEvent(news) => {
                 self.report.coverage.reached(news.name());
                 self.note(|| format!("{m} tells {news:?}"));
             }
-            Told::Disk(report) => self.disk_reported(m, report),
-            Told::SnapshotTooLarge(group) => {
+            LogEvent::Disk(report) => self.disk_reported(m, report),
+            LogEvent::SnapshotTooLarge(group) => {
                 self.note(|| format!("{m} has no room for group {group}"))
             }
-            Told::Note(group, note) => self.on_raft_event(m, *group, note)?,
-            Told::Compacts(group, progress) => self.compacts(m, *group, progress)?,
-            Told::Difference(..) | Told::Compacted(_) | Told::Defragments { .. } => {}
+            LogEvent::Note(group, note) => self.on_raft_event(m, *group, note)?,
+            LogEvent::Compacts(group, progress) => self.compacts(m, *group, progress)?,
+            LogEvent::Difference(..) | LogEvent::Compacted(_) | LogEvent::Defragments { .. } => {}
         }
         Ok(())
     }

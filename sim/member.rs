@@ -5,7 +5,7 @@ use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
 use crate::history::{Answer, LeaseRow};
 use crate::model::UserRows;
 use crate::plan::Plan;
-use crate::safety::{LogShape, Said};
+use crate::safety::{LogShape, RaftState};
 use crate::stores;
 use crate::strangers::round_trip_hello;
 use crate::trace::hash_bytes;
@@ -15,19 +15,20 @@ use quorate::btree::{Store, StoreOptions};
 use quorate::io::{Disk, MemDisk};
 use quorate::multiraft::checkpoint::CheckpointPolicy;
 use quorate::multiraft::meta::GroupMeta;
-use quorate::multiraft::root::RootState;
+use quorate::multiraft::root::ClusterState;
 use quorate::multiraft::{Applier, TrimPolicy};
 use quorate::mvcc::{Keyspace, KeyspaceView, ReadError};
-use quorate::node::rest::Rests;
+use quorate::node::rest::QuiescenceConfig;
 use quorate::node::tokens::Tokens;
 use quorate::node::upgrade::UpgradeConfig;
 use quorate::node::{
-    Action, BootConfig, BootError, CoreConfig, Effect, Engine, Events, Founding, WatchRoom, boot,
+    Action, BootConfig, BootError, Bootstrap, CoreConfig, Effect, Engine, Events, WatchRegistry,
+    boot,
 };
 use quorate::raft::{PeerState, PeerStatus, Role};
 use quorate::transport::handshake::Side;
 use quorate::transport::{
-    Hello, LocalIdentity, Mark, PeerBook, Refusal, StreamKind, Verdict, judge,
+    DirectoryMark, Hello, LocalIdentity, PeerBook, Refusal, StreamKind, Verdict, check_hello,
 };
 use quorate::types::auth::TokenChange;
 use quorate::types::command::{AlarmKind, RangeRequest};
@@ -69,7 +70,7 @@ pub enum Origin {
 }
 
 impl Origin {
-    fn founding(&self, groups: Vec<GroupId>) -> Founding {
+    fn bootstrap(&self, groups: Vec<GroupId>) -> Bootstrap {
         match self {
             Origin::New { members } => {
                 let row = |(id, urls): &(NodeId, Vec<String>)| MemberRow {
@@ -77,9 +78,9 @@ impl Origin {
                     peer_urls: urls.clone(),
                     ..MemberRow::default()
                 };
-                Founding::New { members: members.iter().map(row).collect(), groups }
+                Bootstrap::New { members: members.iter().map(row).collect(), groups }
             }
-            Origin::Join => Founding::Join,
+            Origin::Join => Bootstrap::Join,
         }
     }
 }
@@ -125,10 +126,10 @@ pub struct Live {
     pub busy: [bool; 3],
     pub is_iteration_end_due: bool,
     /// The root state at the beginning and at the end of the core's latest iteration.
-    pub roots: [Arc<RootState>; 2],
+    pub roots: [Arc<ClusterState>; 2],
     /// Effects of the apply worker's last step that are waiting to be published.
     pub publishing: Vec<Effect>,
-    watch_hubs: BTreeMap<GroupId, WatchRoom>,
+    watch_hubs: BTreeMap<GroupId, WatchRegistry>,
     /// Each keyspace's stored state as of its last eviction. Readers and checkers use this copy, so
     /// that they do not load the keyspace.
     evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
@@ -175,8 +176,8 @@ impl Live {
         // Without a reserve, a member notices a full disk only when a reservation fails.
         core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
         let groups = (1..=plan.groups).map(GroupId).collect();
-        let founding = setup.origin.founding(groups);
-        let config = tuned(plan, BootConfig::new("/data", core, founding));
+        let bootstrap = setup.origin.bootstrap(groups);
+        let config = with_small_limits(plan, BootConfig::new("/data", core, bootstrap));
         let (wal_options, store_options) = (config.wal, config.store);
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot(arc, config)?;
@@ -238,17 +239,18 @@ impl Live {
         now_ms: u64,
     ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
         let applier = &mut self.member.state.applier;
-        if !applier.is_fold_due(now_ms) {
+        if !applier.is_eviction_due(now_ms) {
             return Ok(BTreeMap::new());
         }
         let mut before: BTreeMap<_, _> = applier
             .groups()
             .filter_map(|group| Some((group, applier.state_hash(group)?)))
             .collect();
-        applier.fold(now_ms, |_| true);
-        before.retain(|group, _| applier.is_folded(*group));
+        applier.evict(now_ms, |_| true);
+        before.retain(|group, _| applier.is_evicted(*group));
         for &group in before.keys() {
-            let meta = applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
+            let meta =
+                applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
             let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
             self.evicted.insert(group, (applied, Keyspace::open(group, applier.store())?));
         }
@@ -256,7 +258,7 @@ impl Live {
     }
 
     fn evicted_state(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
-        self.evicted.get(&group).filter(|_| self.applier().is_folded(group))
+        self.evicted.get(&group).filter(|_| self.applier().is_evicted(group))
     }
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
         self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()))
@@ -283,14 +285,14 @@ impl Live {
         self.member.core.handle(action);
     }
 
-    pub fn end_turn(&mut self) -> Vec<Effect> {
+    pub fn end_iteration(&mut self) -> Vec<Effect> {
         self.is_iteration_end_due = false;
         self.roots = [self.roots[1].clone(), self.root()];
-        self.member.core.end_turn()
+        self.member.core.end_iteration()
     }
 
     /// Updates the peer book from the membership in `root`.
-    pub fn follow_root(&mut self, root: &RootState) {
+    pub fn follow_root(&mut self, root: &ClusterState) {
         self.book.set_cluster_version(root.version);
         for (id, member) in &root.members {
             self.book.add(*id, member.incarnation);
@@ -311,7 +313,7 @@ impl Live {
     }
 
     /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
-    pub fn heard_of(&mut self, root: &RootState) {
+    pub fn heard_of(&mut self, root: &ClusterState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
                 self.book.add(*id, None);
@@ -325,7 +327,7 @@ impl Live {
         self.book.refused_by(self.identity.node, peer)
     }
 
-    pub fn root(&self) -> Arc<RootState> {
+    pub fn root(&self) -> Arc<ClusterState> {
         self.member.core.root().clone()
     }
     /// Returns whether the peer book has recorded the removal of `node`. The frames of the
@@ -338,13 +340,13 @@ impl Live {
     }
 
     /// Returns the group's watch hub, which is the one that production uses.
-    pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRoom> {
+    pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRegistry> {
         self.watch_hubs.get_mut(&group)
     }
     /// Creates the watch hub of a group that is new on this member, at `revision`.
     fn create_watch_hub(&mut self, group: GroupId, revision: i64) {
         let plan = &self.watch;
-        let mut watch_hub = WatchRoom::new(revision, plan.progress_ms);
+        let mut watch_hub = WatchRegistry::new(revision, plan.progress_ms);
         watch_hub.set_bounds(plan.buffer_bytes, plan.records);
         self.watch_hubs.insert(group, watch_hub);
     }
@@ -390,7 +392,7 @@ impl Live {
         self.watch_hubs.keys().copied().collect()
     }
 
-    pub fn raft_state(&self, group: GroupId) -> Option<Said> {
+    pub fn raft_state(&self, group: GroupId) -> Option<RaftState> {
         self.raft_state_and_sample(group).map(|both| both.0)
     }
 
@@ -403,7 +405,7 @@ impl Live {
     }
 
     /// Returns the replica's status, for the safety checker and for coverage.
-    pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(Said, CoverageSample)> {
+    pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(RaftState, CoverageSample)> {
         let status = self.status(group)?;
         let is_fetching = self.member.core.is_fetching(group);
         let mut phases = u16::from(is_fetching || self.member.store.is_installing())
@@ -420,7 +422,7 @@ impl Live {
             phases,
             conf: conf_kind(&status.conf),
         };
-        let raft_state = Said {
+        let raft_state = RaftState {
             term: status.term,
             vote: status.vote,
             is_leader: status.role == Role::Leader,
@@ -582,7 +584,7 @@ impl Live {
 }
 
 /// Sets internal limits that no flag exposes, to values small enough for a run to reach in seconds.
-pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
+pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     boot.store.cache_bytes = plan.cache_bytes;
     boot.checkpoint = CheckpointPolicy {
@@ -595,7 +597,8 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot.chunk_bytes = plan.snapshot_chunk_bytes;
     let core = &mut boot.core;
     core.pre_vote = plan.pre_vote;
-    core.rests = Rests { after_ticks: plan.rest_ticks, woken_per_tick: plan.woken_per_tick };
+    core.quiescence =
+        QuiescenceConfig { after_ticks: plan.rest_ticks, woken_per_tick: plan.woken_per_tick };
     core.tail_bytes = plan.wal_tail_bytes.max(64 << 10);
     core.trim =
         TrimPolicy { keep_entries: plan.trim_keep_entries, keep_bytes: 64 << 20, step_entries: 1 };
@@ -610,22 +613,24 @@ pub fn tuned(plan: &Plan, mut boot: BootConfig) -> BootConfig {
 fn proven_hello(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
     let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
     let hello = Hello { protocol_version: from.supported().0, ..hello };
-    let hello = from.identity.proven(&from.book, Side::Dialer, drawn, hello);
+    let hello = from.identity.with_proofs(&from.book, Side::Dialer, drawn, hello);
     round_trip_hello(&hello).expect("a hello arrives as it was sent")
 }
 
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
     // Each member finds the other at the expected address, whether or not it then accepts it.
-    a.book.pin(b.identity.node, Mark::of(b.identity.incarnation));
-    b.book.pin(a.identity.node, Mark::of(a.identity.incarnation));
+    a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
+    b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
     let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);
     let refusal = |verdict| match verdict {
         Verdict::Accept => None,
         Verdict::Refuse(refusal) => Some(refusal),
     };
-    let by_a = refusal(judge(&a.identity, &a.book, &proven_hello(b, a, nonce_b, nonce_a), nonce_a));
-    let by_b = refusal(judge(&b.identity, &b.book, &proven_hello(a, b, nonce_a, nonce_b), nonce_b));
+    let by_a =
+        refusal(check_hello(&a.identity, &a.book, &proven_hello(b, a, nonce_b, nonce_a), nonce_a));
+    let by_b =
+        refusal(check_hello(&b.identity, &b.book, &proven_hello(a, b, nonce_a, nonce_b), nonce_b));
     if by_b.is_none() {
         a.book.accepted_by(b.identity.node);
     }

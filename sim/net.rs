@@ -16,7 +16,7 @@ pub use session::SILENCE_US;
 use crate::faults::{Counters, Fault};
 use crate::plan::{Delay, MS, Plan, SECOND};
 use crate::seed;
-use crate::tape::{Decision, Fate, Fates, SendTime, Script};
+use crate::tape::{Decision, Fate, Fates, Script, SendTime};
 use crate::world::SLOTS_MAX;
 use quorate::multiraft::NodeMessage;
 use quorate::types::prng::Prng;
@@ -426,7 +426,7 @@ fn is_repeatable(message: &NodeMessage) -> bool {
         NodeMessage::Raft(messages) => {
             !messages.iter().any(|m| matches!(m.body, MessageBody::Propose { .. }))
         }
-        NodeMessage::MembershipAsk { .. } => false,
+        NodeMessage::MembershipRequest { .. } => false,
         _ => true,
     }
 }

@@ -10,7 +10,7 @@ use crate::faults::Fault;
 use crate::history::Call;
 use crate::member::CLUSTER;
 use crate::plan::SECOND;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, ensure};
 use crate::world::World;
 use bytes::Bytes;
@@ -50,8 +50,8 @@ impl World {
         let groups = plan.groups + 2;
         let others = plan.quota_bytes * self.slots.len() as u64;
         let bound = plan.quota_bytes + others + groups * (EMPTY_BYTES + tombstones);
-        let spoilt = u64::from(is_spoilt("over-quota")) << 40;
-        let held = self.live(m).applier().pressure().in_use_bytes + spoilt;
+        let corrupt = u64::from(is_corrupted("over-quota")) << 40;
+        let held = self.live(m).applier().pressure().in_use_bytes + corrupt;
         ensure!(
             held <= bound,
             "over-quota",

@@ -257,7 +257,11 @@ pub fn report<T: Default>(
     rule: &'static str,
     detail: impl FnOnce() -> String,
 ) -> Result<T, Violation> {
-    if is_rule_disabled(rule) { Ok(T::default()) } else { Err(Violation { rule, detail: detail() }) }
+    if is_rule_disabled(rule) {
+        Ok(T::default())
+    } else {
+        Err(Violation { rule, detail: detail() })
+    }
 }
 
 thread_local! {
@@ -273,7 +277,7 @@ pub fn is_rule_disabled(rule: &'static str) -> bool {
 
 /// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
 /// invariant, which proves that this invariant had detected it.
-pub fn blinded<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
+pub fn with_rule_disabled<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     let before = DISABLED_RULE.replace(rule);
     let result = run();
     DISABLED_RULE.set(before);
@@ -282,12 +286,12 @@ pub fn blinded<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
 
 /// Returns whether a self-test on this thread wants this invariant's observation corrupted. It is
 /// called where the observation comes from a whole run and cannot be constructed directly.
-pub fn is_spoilt(rule: &'static str) -> bool {
+pub fn is_corrupted(rule: &'static str) -> bool {
     CORRUPTED_RULE.get() == rule
 }
 
-/// Calls `run` with `is_spoilt` returning true for this invariant.
-pub fn spoilt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
+/// Calls `run` with `is_corrupted` returning true for this invariant.
+pub fn corrupt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     let before = CORRUPTED_RULE.replace(rule);
     let result = run();
     CORRUPTED_RULE.set(before);
@@ -311,17 +315,17 @@ pub mod control {
         if let Err(other) = feed(false) {
             panic!("[{rule}] a good observation is taken for bad: {other:?}");
         }
-        caught(rule, || feed(true));
+        assert_detected(rule, || feed(true));
     }
 
     /// Runs the negative half of a self-test: `feed` must violate `rule`, except when `rule` is
     /// disabled.
-    pub fn caught(rule: &'static str, feed: impl Fn() -> Checked) {
+    pub fn assert_detected(rule: &'static str, feed: impl Fn() -> Checked) {
         match feed() {
             Ok(()) => panic!("[{rule}] is broken and nobody notices"),
             Err(found) => assert_eq!(found.rule, rule, "another rule spoke: {found:?}"),
         }
-        if let Err(found) = blinded(rule, feed) {
+        if let Err(found) = with_rule_disabled(rule, feed) {
             assert_ne!(found.rule, rule, "switched off, and it speaks: {found:?}");
         }
         assert!(is_listed(rule), "[{rule}] is in no list");
@@ -329,7 +333,7 @@ pub mod control {
     }
 
     /// Returns the invariants that no self-test has violated.
-    pub fn never_noticed() -> Vec<&'static str> {
+    pub fn never_violated() -> Vec<&'static str> {
         let noticed = lock(&VIOLATED);
         let asleep = |rule: &&Rule| !noticed.contains(rule.id);
         ALL.iter().filter(asleep).map(|rule| rule.id).collect()

@@ -116,7 +116,7 @@ struct Seen {
 
 /// The Raft status that a replica reports.
 #[derive(Clone, Debug, Default)]
-pub struct Said {
+pub struct RaftState {
     pub term: Term,
     pub vote: NodeId,
     pub is_leader: bool,
@@ -185,7 +185,7 @@ impl Safety {
         process: u64,
         node: NodeId,
         group: GroupId,
-        raft_state: &Said,
+        raft_state: &RaftState,
     ) -> Checked {
         let committed = self.committed.get(&group);
         let seen = self.seen.entry((node, group)).or_default();
@@ -208,7 +208,8 @@ impl Safety {
             );
         }
         // A replica that has not received its first snapshot has no configuration.
-        let expected = self.confs.at(group, raft_state.applied).filter(|_| !raft_state.conf.voters.is_empty());
+        let expected =
+            self.confs.at(group, raft_state.applied).filter(|_| !raft_state.conf.voters.is_empty());
         ensure!(
             expected.is_none_or(|expected| *expected == raft_state.conf),
             "configuration",
@@ -220,7 +221,11 @@ impl Safety {
         // A leader commits an entry by counting replicas in its current configuration.
         let reigned = seen.process == process && seen.leads && seen.term == raft_state.term;
         let lives = !self.destroyed.contains(&group);
-        if raft_state.is_leader && reigned && raft_state.commit > seen.commit && raft_state.conf == seen.conf && lives
+        if raft_state.is_leader
+            && reigned
+            && raft_state.commit > seen.commit
+            && raft_state.conf == seen.conf
+            && lives
         {
             let durable = &self.durable;
             let has = |id: NodeId| {
@@ -279,7 +284,8 @@ impl Safety {
                     raft_state.term,
                     raft_state.conf
                 );
-                let before = committed.map_or(LogIndex::ZERO, |log| log.last_before(raft_state.term));
+                let before =
+                    committed.map_or(LogIndex::ZERO, |log| log.last_before(raft_state.term));
                 ensure!(
                     raft_state.last >= before,
                     "leader-completeness",

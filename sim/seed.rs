@@ -23,7 +23,7 @@ pub fn at(key: u64, place: u64) -> u64 {
 pub struct Seed {
     pub number: u64,
     /// The reseeded streams, as a prefix of the purpose and a variant number.
-    pub redrawn: Vec<(String, u64)>,
+    pub reseeded: Vec<(String, u64)>,
     /// An additional crash to inject.
     pub point: Option<Point>,
 }
@@ -33,12 +33,12 @@ impl Seed {
         Seed { number, ..Seed::default() }
     }
     pub fn is_plain(&self) -> bool {
-        self.redrawn.is_empty() && self.point.is_none()
+        self.reseeded.is_empty() && self.point.is_none()
     }
 
     /// Returns the number that seeds the stream for `purpose`.
     pub fn word(&self, purpose: &str) -> u64 {
-        self.redrawn.iter().filter(|(part, _)| purpose.starts_with(part.as_str())).fold(
+        self.reseeded.iter().filter(|(part, _)| purpose.starts_with(part.as_str())).fold(
             self.number,
             |word, (_, variant)| {
                 (word ^ variant.wrapping_mul(0xd6e8_feb8_6659_fd93))
@@ -59,7 +59,7 @@ impl Seed {
 impl fmt::Display for Seed {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}", self.number)?;
-        self.redrawn.iter().try_for_each(|(part, variant)| write!(f, "/{part}:{variant}"))?;
+        self.reseeded.iter().try_for_each(|(part, variant)| write!(f, "/{part}:{variant}"))?;
         self.point.iter().try_for_each(|point| write!(f, "@{point}"))
     }
 }
@@ -87,12 +87,12 @@ impl FromStr for Seed {
         };
         let mut parts = text.split('/');
         let number = parts.next().and_then(|n| n.parse().ok()).ok_or_else(wrong)?;
-        let redrawn = parts
+        let reseeded = parts
             .map(|part| {
                 let (name, variant) = part.split_once(':').ok_or_else(wrong)?;
                 Ok((name.to_owned(), variant.parse().map_err(|_| wrong())?))
             })
             .collect::<Result<_, String>>()?;
-        Ok(Seed { number, redrawn, point })
+        Ok(Seed { number, reseeded, point })
     }
 }

@@ -6,14 +6,16 @@
 //! acceptor decided.
 
 use crate::member::Live;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use bytes::BytesMut;
 use quorate::codec::Reader;
 use quorate::transport::handshake::{
-    HelloReply, Side, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
-    judge_reply,
+    HelloReply, Side, check_reply, decode_hello, decode_hello_reply, encode_hello,
+    encode_hello_reply,
 };
-use quorate::transport::{Hello, LocalIdentity, Mark, Refusal, StreamKind, Verdict, judge};
+use quorate::transport::{
+    DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind, Verdict, check_hello,
+};
 use quorate::types::{ClusterId, NodeId};
 
 const KINDS: [StreamKind; 2] = [StreamKind::Messages, StreamKind::Bulk];
@@ -41,14 +43,14 @@ pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
 
 fn dial(dialer: &Live, acceptor: &Live, to: NodeId, kind: StreamKind) -> Result<(), String> {
     let hello = round_trip_hello(&dialer.identity().hello(to, kind, DIALER_NONCE))?;
-    let there = judge(acceptor.identity(), acceptor.book(), &hello, ACCEPTOR_NONCE);
+    let there = check_hello(acceptor.identity(), acceptor.book(), &hello, ACCEPTOR_NONCE);
     mismatch(&there, acceptor.identity().cluster, dialer.identity().cluster)?;
     let answer = acceptor.identity().hello(hello.from, kind, ACCEPTOR_NONCE);
     let reply = HelloReply { hello: answer, verdict: there };
     let reply = round_trip_reply(&reply)?;
     // The reply tells the dialer of the mismatch, but the dialer must also detect it by itself.
     mismatch(&reply.verdict, acceptor.identity().cluster, dialer.identity().cluster)?;
-    let here = judge_reply(dialer.identity(), dialer.book(), to, DIALER_NONCE, &reply);
+    let here = check_reply(dialer.identity(), dialer.book(), to, DIALER_NONCE, &reply);
     mismatch(&here, dialer.identity().cluster, acceptor.identity().cluster)
 }
 
@@ -63,12 +65,18 @@ pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), Strin
         let speaker = LocalIdentity { node: peer, incarnation, ..local.clone() };
         for kind in KINDS {
             let hello = speaker.hello(local.node, kind, DIALER_NONCE);
-            let belongs = speaker.proven(live.book(), Side::Dialer, ACCEPTOR_NONCE, hello);
-            if let Verdict::Refuse(refusal) = judge(local, live.book(), &belongs, ACCEPTOR_NONCE) {
+            let belongs = speaker.with_proofs(live.book(), Side::Dialer, ACCEPTOR_NONCE, hello);
+            if let Verdict::Refuse(refusal) =
+                check_hello(local, live.book(), &belongs, ACCEPTOR_NONCE)
+            {
                 return Err(format!("peer {peer} itself is refused: {refusal}"));
             }
             let hello = round_trip_hello(&Hello { cluster: other, ..belongs })?;
-            mismatch(&judge(local, live.book(), &hello, ACCEPTOR_NONCE), local.cluster, other)?;
+            mismatch(
+                &check_hello(local, live.book(), &hello, ACCEPTOR_NONCE),
+                local.cluster,
+                other,
+            )?;
         }
     }
     if before == live.fingerprint() { Ok(()) } else { Err("traces of an old id".to_owned()) }
@@ -81,25 +89,26 @@ pub fn check_impostors(live: &Live) -> Result<(), String> {
     for peer in live.peers() {
         let Some(secret) = book.published(peer) else { continue };
         let speaker = LocalIdentity { node: peer, incarnation: secret, ..local.clone() };
-        let prove = |side, hello: Hello| match is_spoilt("liar-heard") {
-            true => speaker.proven(book, side, ACCEPTOR_NONCE, hello),
+        let prove = |side, hello: Hello| match is_corrupted("liar-heard") {
+            true => speaker.with_proofs(book, side, ACCEPTOR_NONCE, hello),
             false => hello,
         };
         let hello = prove(Side::Dialer, speaker.hello(local.node, KINDS[0], DIALER_NONCE));
-        if judge(local, book, &hello, ACCEPTOR_NONCE) == Verdict::Accept {
+        if check_hello(local, book, &hello, ACCEPTOR_NONCE) == Verdict::Accept {
             return Err(format!("who only calls itself {peer} is let in"));
         }
         // The impostor listens at the address of a member that is down.
         let hello = speaker.hello(local.node, KINDS[0], ACCEPTOR_NONCE);
         let verdict = Verdict::Refuse(Refusal::RemovedMember { id: local.node });
         let reply = HelloReply { hello, verdict };
-        if judge_reply(local, book, peer, DIALER_NONCE, &reply) == Verdict::Accept {
+        if check_reply(local, book, peer, DIALER_NONCE, &reply) == Verdict::Accept {
             return Err(format!("who only listens at the address of {peer} is believed"));
         }
     }
     let nobody = LocalIdentity { node: NodeId(0x0b0d), ..local.clone() };
-    let hello = Hello { directory: Mark(5), ..nobody.hello(local.node, KINDS[0], DIALER_NONCE) };
-    match judge(local, book, &hello, ACCEPTOR_NONCE) {
+    let hello =
+        Hello { directory: DirectoryMark(5), ..nobody.hello(local.node, KINDS[0], DIALER_NONCE) };
+    match check_hello(local, book, &hello, ACCEPTOR_NONCE) {
         Verdict::Refuse(_) => Ok(()),
         Verdict::Accept => Err("a stranger is let in".to_owned()),
     }

@@ -86,11 +86,11 @@ pub fn self_check() {
     };
     let yes = message(2, 1, MessageBody::PreVoteReply { granted: true });
     let own = Some((Term(3), LogIndex(10)));
-    control("vote-for-an-older-log", |spoilt| {
+    control("vote-for-an-older-log", |corrupt| {
         let mut votes = Votes::default();
         votes.on_vote_request(own, &asks(9));
         // The candidate asks again, with a longer log.
-        if !spoilt {
+        if !corrupt {
             votes.on_vote_request(own, &asks(10));
         }
         votes.on_vote_reply(&yes)

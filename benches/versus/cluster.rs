@@ -110,9 +110,9 @@ impl Cluster {
     /// Stops all members gracefully, and kills any member that takes more than 20 s.
     pub fn stop(&mut self) {
         let running = || self.inner.members.iter().filter(|member| member.is_running());
-        running().for_each(Member::ask_to_end);
+        running().for_each(Member::send_sigterm);
         for member in self.inner.members.iter_mut().filter(|member| member.is_running()) {
-            if member.ends_within(Duration::from_secs(20)).is_none() {
+            if member.exits_within(Duration::from_secs(20)).is_none() {
                 member.kill();
             }
         }

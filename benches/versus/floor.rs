@@ -43,8 +43,10 @@ pub fn serve_if_member() {
     let queue = Arc::new(Queue::default());
     let writer = queue.clone();
     std::thread::spawn(move || write(&writer, Path::new(&dir)).expect("the disk takes it"));
-    let service =
-        FloorService(Arc::new(Floor { queue, value: vec![b'v'; crate::loads::VALUE_BYTES].into() }));
+    let service = FloorService(Arc::new(Floor {
+        queue,
+        value: vec![b'v'; crate::loads::VALUE_BYTES].into(),
+    }));
     crate::harness::runtime().block_on(async {
         let listener = tokio::net::TcpListener::bind(&address).await.expect("the port is free");
         loop {
@@ -174,7 +176,10 @@ impl pb::kv_server::Kv for Floor {
     async fn txn(&self, _: Request<pb::TxnRequest>) -> RpcResult<pb::TxnResponse> {
         Err(Status::unimplemented("not measured"))
     }
-    async fn compact(&self, _: Request<pb::CompactionRequest>) -> RpcResult<pb::CompactionResponse> {
+    async fn compact(
+        &self,
+        _: Request<pb::CompactionRequest>,
+    ) -> RpcResult<pb::CompactionResponse> {
         Err(Status::unimplemented("not measured"))
     }
 }

@@ -141,7 +141,11 @@ impl ResponseStream {
     async fn of(response: ResponseFuture) -> Outcome<ResponseStream> {
         let response = response.await.map_err(context("answer"))?;
         check_status(response.headers())?;
-        Ok(ResponseStream { stream: response.into_body(), bytes: BytesMut::new(), request_body: None })
+        Ok(ResponseStream {
+            stream: response.into_body(),
+            bytes: BytesMut::new(),
+            request_body: None,
+        })
     }
 
     /// Appends the next data frame to the buffer. Returns false at the end of the stream.

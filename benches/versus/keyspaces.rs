@@ -150,8 +150,9 @@ async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
 async fn measure_failover(cluster: &mut Cluster) {
     let leaders = async |member: &Connection| {
         let all = quoratepb::KeyspaceListRequest::default();
-        let response =
-            member.call::<_, quoratepb::KeyspaceListResponse>("/quorate.Keyspaces/List", &all).await;
+        let response = member
+            .call::<_, quoratepb::KeyspaceListResponse>("/quorate.Keyspaces/List", &all)
+            .await;
         response.map(|response| response.keyspaces.iter().map(|one| one.leader).collect::<Vec<_>>())
     };
     let (id, led) = loop {
@@ -225,7 +226,8 @@ async fn round_robin_puts(clients: Rc<[Connection]>, concurrency: usize, seconds
 async fn bystander_p99_ms(cluster: &Cluster, seconds: f64) -> f64 {
     let address = cluster.addresses().remove(0);
     let puts = async move {
-        let keyspace = Connection::open(&address).await.expect("a connection").for_keyspace(&name(0));
+        let keyspace =
+            Connection::open(&address).await.expect("a connection").for_keyspace(&name(0));
         let mut took = Vec::new();
         for n in 0..(seconds * 200.0) as u64 {
             let began = Instant::now();
@@ -261,7 +263,8 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
         let held = status(&heavy).await.db_size_in_use as u64;
         let quota_bytes = Some(held + if requests > 0 { 200_000 } else { 8_000_000 });
         let name = "heavy".into();
-        let change = quoratepb::KeyspaceChangeRequest { name, limits, quota_bytes, ..Default::default() };
+        let change =
+            quoratepb::KeyspaceChangeRequest { name, limits, quota_bytes, ..Default::default() };
         member
             .call::<_, quoratepb::Keyspace>("/quorate.Keyspaces/Change", &change)
             .await

@@ -88,7 +88,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     tokio::time::sleep(Duration::from_secs(2)).await;
     let (begun, cpu_time) = (Instant::now(), cluster.cpu_time());
     tokio::time::sleep(IDLE).await;
-    let share = cluster.cpu_time().saturating_sub(cpu_time).as_secs_f64() / begun.elapsed().as_secs_f64();
+    let share =
+        cluster.cpu_time().saturating_sub(cpu_time).as_secs_f64() / begun.elapsed().as_secs_f64();
     figures.push(("idle, % of a core", share * 100.0));
 
     let connection = Connection::open(&address).await.expect("a connection");

@@ -30,8 +30,12 @@ struct ObjectKind {
     per_second: u64,
 }
 
-const OBJECTS: ObjectKind =
-    ObjectKind { key_prefix: "/registry/pods/", count: 20_000, value_bytes: 2_000, per_second: 100 };
+const OBJECTS: ObjectKind = ObjectKind {
+    key_prefix: "/registry/pods/",
+    count: 20_000,
+    value_bytes: 2_000,
+    per_second: 100,
+};
 const LEASES: ObjectKind =
     ObjectKind { key_prefix: "/registry/leases/", count: 1_000, value_bytes: 300, per_second: 100 };
 const EVENTS_PER_SECOND: u64 = 20;
@@ -222,7 +226,12 @@ impl Client {
 
     /// Updates object `at` with a Kubernetes-style txn: puts a new value if the mod revision is
     /// unchanged, and otherwise reads the current value.
-    async fn update(&self, object_kind: &ObjectKind, seen: &RefCell<Vec<i64>>, at: usize) -> Outcome<()> {
+    async fn update(
+        &self,
+        object_kind: &ObjectKind,
+        seen: &RefCell<Vec<i64>>,
+        at: usize,
+    ) -> Outcome<()> {
         let key = Bytes::from(format!("{}{at:06}", object_kind.key_prefix));
         let value = vec![b'v'; object_kind.value_bytes].into();
         let compare = pb::Compare {

@@ -4,7 +4,7 @@
 use crate::Options;
 use crate::cluster::{Cluster, Kind};
 use crate::grpc::Connection;
-use crate::loads::{self, Metrics, KEY_SPACE, Load, compact, puts, revision, wait_ready};
+use crate::loads::{self, KEY_SPACE, Load, Metrics, compact, puts, revision, wait_ready};
 use quorate::api::proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 

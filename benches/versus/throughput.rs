@@ -2,7 +2,7 @@
 //! with the minimal server in `floor`.
 
 use crate::cluster::{Cluster, Kind};
-use crate::loads::{self, Metrics, KEY_SPACE, Load, VALUE_BYTES};
+use crate::loads::{self, KEY_SPACE, Load, Metrics, VALUE_BYTES};
 use crate::{Options, median, order, ratio, servers};
 use std::path::PathBuf;
 

@@ -127,7 +127,11 @@ fn handshakes(options: &Options, binaries: &[(Kind, PathBuf)], key_type: &'stati
                     [(); HANDSHAKE_THREADS].map(|()| scope.spawn(|| connect_until(server, end)));
                 threads.map(|thread| thread.join().expect("no panic")).iter().sum()
             });
-            all[at].push(round(count, begun.elapsed(), cpu_time(&server.member).saturating_sub(cpu)));
+            all[at].push(round(
+                count,
+                begun.elapsed(),
+                cpu_time(&server.member).saturating_sub(cpu),
+            ));
         }
         report(&format!("{name} handshakes, server key {key_type}"), binaries, &all);
     }

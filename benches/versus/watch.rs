@@ -1,7 +1,7 @@
 //! Measures watch fan-out: the events per second delivered to many watchers of one key.
 
 use crate::cluster::Cluster;
-use crate::grpc::{ResponseStream, Connection, Outcome};
+use crate::grpc::{Connection, Outcome, ResponseStream};
 use crate::loads::{Load, VALUE_BYTES, request};
 use crate::{median, order, ratio, servers};
 use bytes::{Buf, Bytes};

@@ -3,7 +3,7 @@
 //! validation can continue.
 
 use super::duration::{millis, nanos_or_zero as nanos};
-use super::flags::{Typed, find, truth};
+use super::flags::{RawFlags, find, parse_bool};
 use super::go_number::{integer, octal_warning};
 use super::table::Value;
 use quorate::types::url::Url;
@@ -23,7 +23,7 @@ const ZERO_IS_DEFAULT: [&str; 7] = [
 
 /// Reads and validates flag values, and accumulates errors and warnings.
 pub(super) struct FlagReader<'a> {
-    pub typed: &'a Typed,
+    pub typed: &'a RawFlags,
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -61,7 +61,7 @@ impl FlagReader<'_> {
         let text = self.typed.value(name);
         self.warnings.extend(octal_warning(&format!("--{name}"), text));
         let mut value = integer(text);
-        let default = || integer(Typed::default().value(name));
+        let default = || integer(RawFlags::default().value(name));
         if value == Some(0) && ZERO_IS_DEFAULT.contains(&name) {
             value = default();
             self.warn_default_used(name);
@@ -79,8 +79,8 @@ impl FlagReader<'_> {
                     _ => "",
                 };
                 self.add_error(format!(
-                    "--{name}={text} is not an integer in the allowed range: expected a number{unit} \
-                     without a unit suffix"
+                    "--{name}={text} is not an integer in the allowed range: expected a whole \
+                     number{unit}, written without a unit suffix"
                 ));
             }
         }
@@ -89,15 +89,17 @@ impl FlagReader<'_> {
     }
 
     fn warn_default_used(&mut self, name: &str) {
-        let (text, defaults) = (self.typed.value(name), Typed::default());
+        let (text, defaults) = (self.typed.value(name), RawFlags::default());
         let default = defaults.value(name);
-        self.warnings
-            .push(format!("--{name}={text} selects the default value, which is {default}"));
+        self.warnings.push(format!(
+            "--{name}={text} is treated as if the flag were not set, so the default \
+             value {default} is used"
+        ));
     }
 
     pub fn switch(&mut self, name: &str) -> bool {
         let text = self.typed.value(name);
-        truth(text).unwrap_or_else(|| {
+        parse_bool(text).unwrap_or_else(|| {
             self.add_error(format!("--{name}={text} is not a boolean: expected true or false"));
             false
         })
@@ -111,7 +113,10 @@ impl FlagReader<'_> {
             return second.1;
         }
         if text != first.0 {
-            self.add_error(format!("--{name}={text} is invalid: expected {} or {}", first.0, second.0));
+            self.add_error(format!(
+                "--{name}={text} is invalid: expected {} or {}",
+                first.0, second.0
+            ));
         }
         first.1
     }
@@ -126,7 +131,7 @@ impl FlagReader<'_> {
                 "--{name}={text} is not a duration: expected a value such as 500ms, 5s, 10m or 48h"
             )),
         }
-        millis(Typed::default().value(name)).unwrap_or_default()
+        millis(RawFlags::default().value(name)).unwrap_or_default()
     }
     pub fn duration_ms_at_least(&mut self, name: &str, min: &str) -> u64 {
         let text = self.typed.value(name);

@@ -5,7 +5,7 @@ use super::auth_token::TokenOptions;
 use super::checks::{FlagReader, parse_url};
 use super::discovery::Discovery;
 use super::duration::nanos_or_zero;
-use super::flags::{Typed, truth};
+use super::flags::{RawFlags, parse_bool};
 use super::go_text::escape_controls;
 use super::logging::{self, Format, LogOptions, Output};
 use super::memory::Memory;
@@ -16,7 +16,7 @@ use quorate::api::traces::TraceOptions;
 use quorate::node::compactor::Retention;
 pub(super) use quorate::startup::joined;
 use quorate::startup::{ClusterOptions, Location, Names};
-pub use quorate::startup::{ClusterState, InitialMember};
+pub use quorate::startup::{InitialClusterState, InitialMember};
 use quorate::tls::TlsOptions;
 use quorate::types::keyspace::is_keyspace_name;
 use quorate::types::limits::QUOTA_BYTES_DEFAULT;
@@ -74,7 +74,7 @@ pub struct Config {
     /// How to discover the initial members. If set, `initial_cluster` lists only this member.
     pub discovery: Option<Discovery>,
     pub cluster_token: String,
-    pub cluster_state: ClusterState,
+    pub cluster_state: InitialClusterState,
     pub force_new_cluster: bool,
 
     pub client_tls: TlsOptions,
@@ -115,7 +115,7 @@ pub struct Config {
     pub console: bool,
     /// Origins allowed by CORS; `*` allows all.
     pub cors: Vec<String>,
-    /// Host names accepted in HTTP requests without TLS; `*` allows all.
+    /// Host names accepted in the Host header of HTTP requests that do not use TLS; `*` allows all.
     pub host_whitelist: Vec<String>,
     /// Clients that connect to the host `NAME.DOMAIN` under this domain use the keyspace `NAME`.
     pub keyspace_domain: Option<String>,
@@ -154,7 +154,7 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
 
 impl Config {
     /// Validates the raw flags. The error has one line per problem.
-    pub fn new(typed: &Typed, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
+    pub fn new(typed: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
         let mut reader = FlagReader { typed, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
         warnings.append(&mut reader.warnings);
@@ -191,7 +191,8 @@ impl Config {
             &listen_metrics_urls,
             (&peer_tls, &listen_peer_urls),
         );
-        let this_member = InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
+        let this_member =
+            InitialMember { name: name.clone(), peer_urls: advertise_peer_urls.clone() };
         let discovery = Discovery::read(flags);
         let data_dir = flags.path("data-dir");
         let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
@@ -277,7 +278,7 @@ impl Config {
             discovery,
             cluster_state: flags.choice(
                 "initial-cluster-state",
-                [("new", ClusterState::New), ("existing", ClusterState::Existing)],
+                [("new", InitialClusterState::New), ("existing", InitialClusterState::Existing)],
             ),
             force_new_cluster: flags.switch("force-new-cluster"),
             client_tls,
@@ -322,7 +323,10 @@ impl Config {
             keyspace_domain: {
                 let domain = flags.typed.value("keyspace-domain");
                 let domain = (!domain.is_empty()).then(|| naming::domain(domain)).transpose();
-                flags.or_fallback(domain.map_err(|error| format!("--keyspace-domain: {error}")), None)
+                flags.or_fallback(
+                    domain.map_err(|error| format!("--keyspace-domain: {error}")),
+                    None,
+                )
             },
             listen_keyspace_urls: {
                 let urls = flags.list("listen-keyspace-urls").into_iter().map(|text| {
@@ -411,7 +415,11 @@ impl Config {
     pub fn own_entry(&self) -> Result<&InitialMember, ConfigError> {
         let cluster = self.cluster();
         let own = cluster.own_entry().map_err(ConfigError)?;
-        Ok(self.initial_cluster.iter().find(|entry| *entry == own).expect("`cluster` was built from `initial_cluster`"))
+        Ok(self
+            .initial_cluster
+            .iter()
+            .find(|entry| *entry == own)
+            .expect("`cluster` was built from `initial_cluster`"))
     }
 
     /// Checks that the configuration allows a member without data to bootstrap a cluster.
@@ -546,9 +554,10 @@ const GATES: [(&str, Option<&str>); 9] = [
     ("StopGRPCServiceOnDefrag", Some("experimental-stop-grpc-service-on-defrag")),
     ("TxnModeWriteWithSharedBuffer", Some("experimental-txn-mode-write-with-shared-buffer")),
 ];
-/// The feature gates whose features Quorate implements. The other gates have no effect.
-const IMPLEMENTED_GATES: [&str; 4] =
-    ["CompactHashCheck", "InitialCorruptCheck", "LeaseCheckpoint", "LeaseCheckpointPersist"];
+/// The feature gates that turn a feature of Quorate on or off. The other gates have no effect.
+const IMPLEMENTED_GATES: [&str; 2] = ["InitialCorruptCheck", "LeaseCheckpoint"];
+/// The feature gates whose features cannot be turned off in Quorate.
+const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"];
 
 /// Returns the feature gates that the flags enable.
 fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
@@ -562,7 +571,7 @@ fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
     let mut ignored = Vec::new();
     for part in flags.list("feature-gates") {
         let Some((name, Some(on))) =
-            part.split_once('=').map(|(name, on)| (name.trim(), truth(on.trim())))
+            part.split_once('=').map(|(name, on)| (name.trim(), parse_bool(on.trim())))
         else {
             flags.add_error(format!("--feature-gates: {part} is not name=true or name=false"));
             continue;
@@ -576,12 +585,16 @@ fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
             }
             continue;
         };
+        let is_always_on = ALWAYS_ON_GATES.contains(gate);
+        if is_always_on {
+            ignored.push(format!("{gate} (this feature is always on)"));
+        }
         if !on {
             enabled.remove(gate);
             continue;
         }
         enabled.insert(gate);
-        if !IMPLEMENTED_GATES.contains(gate) {
+        if !is_always_on && !IMPLEMENTED_GATES.contains(gate) {
             ignored.push(part);
         }
     }
@@ -653,7 +666,7 @@ pub(super) mod tests {
             (Some(2 << 30), Memory::of_this_process().cache_bytes())
         );
         assert_eq!(c.cluster_token, "etcd-cluster");
-        assert_eq!(c.cluster_state, ClusterState::New);
+        assert_eq!(c.cluster_state, InitialClusterState::New);
         c.check_bootstrap(&Names::default()).expect("a member of its own cluster");
     }
 
@@ -778,7 +791,8 @@ pub(super) mod tests {
         let options = log(&args).expect("valid");
         assert_eq!(options.outputs, [Output::Stdout, Output::File("/a".into())]);
         assert_eq!((options.rotation.is_some(), options.format), (true, Format::Console));
-        for invalid in [&["--enable-log-rotation"][..], &["--logger=capnslog"], &["--log-format=xml"]]
+        for invalid in
+            [&["--enable-log-rotation"][..], &["--logger=capnslog"], &["--log-format=xml"]]
         {
             log(invalid).expect_err("wrong");
         }
@@ -809,5 +823,15 @@ pub(super) mod tests {
         }
         let c = config(&["--feature-gates=InitialCorruptCheck=true,AllAlpha=false"]);
         assert!(c.expect("valid").initial_corrupt_check);
+    }
+
+    #[test]
+    fn gates_that_are_always_on_cause_a_warning() {
+        let args = ["--feature-gates=CompactHashCheck=false,LeaseCheckpointPersist=true"];
+        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        let mut warnings = Vec::new();
+        Config::new(&typed, &mut warnings).expect("valid");
+        let warnings = warnings.join("; ");
+        assert_eq!(warnings.matches("(this feature is always on)").count(), 2, "{warnings}");
     }
 }

@@ -7,7 +7,7 @@ mod reverse_dns;
 use super::config::Config;
 use quorate::api::server::{self, Endpoint, OpenPort, ServerOptions, Serves};
 use quorate::io::sockets::SocketOptions;
-use quorate::tls::{Guest, PeerNet, Port, Side, TlsOptions, net};
+use quorate::tls::{AcceptedConnection, PeerNet, Port, TlsContext, TlsOptions, net};
 use quorate::types::url::Url;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ pub struct ClientPorts {
     pub open: Vec<OpenPort>,
     pub options: ServerOptions,
     /// Connections to the peer ports that speak HTTP instead of the peer protocol.
-    pub peer_http: mpsc::Receiver<Guest>,
+    pub peer_http: mpsc::Receiver<AcceptedConnection>,
 }
 
 impl Listeners {
@@ -54,13 +54,13 @@ impl Listeners {
             )
         })?;
 
-        let (guests, peer_http) = net::guests();
+        let (http_channel, peer_http) = net::http_channel();
         let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
         // Other members may have TLS URLs even if this member listens without TLS.
         let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
         let dials = known.any(|url| url.scheme().is_secure());
         let secure = tls_config(config, &config.peer_tls, Port::Peers, &urls, dials)?;
-        let peers = PeerNet::new(secure, Some(guests));
+        let peers = PeerNet::new(secure, Some(http_channel));
         for url in urls {
             peers.bind(&url.address(), socket).map_err(|error| {
                 format!(
@@ -97,7 +97,7 @@ fn endpoints(config: &Config) -> Vec<Endpoint> {
 }
 
 fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
-    for url in urls.filter(|url| options.is_on() && !url.scheme().is_secure()) {
+    for url in urls.filter(|url| options.is_enabled() && !url.scheme().is_secure()) {
         tracing::warn!(
             %url,
             "scheme is http or unix while key and cert files are present; this URL is served \
@@ -114,7 +114,7 @@ fn tls_config(
     port: Port,
     urls: &[&Url],
     dials: bool,
-) -> Result<Option<Arc<Side>>, String> {
+) -> Result<Option<Arc<TlsContext>>, String> {
     let prefix = if port == Port::Peers { "peer-" } else { "" };
     if !dials && !urls.iter().any(|url| url.scheme().is_secure()) {
         return Ok(None);
@@ -123,7 +123,7 @@ fn tls_config(
     let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
     let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
     let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
-    let side = Side::open_with_reverse_dns(&options, port, Some(reverse_dns::names))
+    let side = TlsContext::open_with_reverse_dns(&options, port, Some(reverse_dns::names))
         .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
     let shown = |file: &Option<std::path::PathBuf>| file.clone().unwrap_or_default();
     tracing::info!(

@@ -5,7 +5,7 @@
 //! unknown key only causes a warning, because etcd ignores it. Keys are case-insensitive. If two
 //! keys differ only in case, the later one in byte order wins, as in etcd.
 
-use super::flags::{Typed, find, nearest};
+use super::flags::{RawFlags, closest_flag, find};
 use super::go_number::{octal_warning, yaml_integer};
 use super::table::{OBSOLETE, Value};
 use super::yaml::{self, FILE_BYTES_MAX, Node};
@@ -81,13 +81,13 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
 
 /// Reads the settings from the file. They replace all command-line flags, but the errors and
 /// warnings in `flags` are still reported.
-pub fn read(path: &Path, flags: Typed) -> Typed {
+pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(bytes));
     let mut typed = parsed.unwrap_or_else(|why| {
-        let mut nothing = Typed::default();
+        let mut nothing = RawFlags::default();
         nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
@@ -98,9 +98,9 @@ pub fn read(path: &Path, flags: Typed) -> Typed {
 }
 
 /// Parses the content of a configuration file. Returns `Err` unless it is a YAML mapping or empty.
-pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
+pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     let document = yaml::parse(bytes.as_ref())?;
-    let mut typed = Typed::default();
+    let mut typed = RawFlags::default();
     let settings = match &*document {
         Node::Null => return Ok(typed),
         Node::Map(settings) => settings,
@@ -120,7 +120,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
         }
     }
     if !unknown.is_empty() {
-        let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match nearest(path) {
+        let named = unknown.iter().take(UNKNOWN_NAMED_MAX).map(|path| match closest_flag(path) {
             Some(near) if !path.contains('.') => format!("{path} (did you mean {near}?)"),
             _ => path.clone(),
         });
@@ -142,7 +142,7 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<Typed, String> {
 /// Sets the flags of a nested map. `within` is the path of `settings` inside that map: empty, or
 /// keys that are each followed by a dot.
 fn set_nested(
-    typed: &mut Typed,
+    typed: &mut RawFlags,
     map: &(&str, &[(&str, &str)]),
     within: &str,
     settings: &Settings,
@@ -165,7 +165,7 @@ fn set_nested(
 
 /// Sets `flag` to `value`, which was found at the key `path`. Null keeps the default, and so does
 /// an empty string for most flags.
-fn set(typed: &mut Typed, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
+fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
     // etcd spells this one key differently from its flag.
     let name = match flag {
         "experimental-snapshot-catch-up-entries" => "snapshot-catchup-entries",
@@ -297,8 +297,8 @@ discovery-config:
     fn json_and_empty_files_are_accepted() {
         let typed = parse(r#"{"name": "a", "max-learners": 2}"#).expect("JSON");
         assert_eq!((typed.given("name"), typed.given("max-learners")), (Some("a"), Some("2")));
-        assert_eq!(parse("").expect("empty"), Typed::default());
-        assert_eq!(parse("# nothing\n").expect("empty"), Typed::default());
+        assert_eq!(parse("").expect("empty"), RawFlags::default());
+        assert_eq!(parse("# nothing\n").expect("empty"), RawFlags::default());
     }
 
     #[test]

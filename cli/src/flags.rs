@@ -12,7 +12,7 @@ pub use version::version;
 
 use super::Exit;
 use super::duration::nanos;
-use super::table::{OBSOLETE, Flag, GROUPS, Support, V2, Value, flags};
+use super::table::{Flag, GROUPS, OBSOLETE, Support, V2, Value, flags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
@@ -23,7 +23,7 @@ const SIMILARITY_MIN: f64 = 0.8;
 
 /// The raw values of the flags that were set on the command line, in the environment or in a file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Typed {
+pub struct RawFlags {
     values: BTreeMap<&'static str, String>,
     /// Paths that are not valid UTF-8. `values` holds their lossy conversions.
     raw_paths: BTreeMap<&'static str, PathBuf>,
@@ -35,7 +35,7 @@ pub struct Typed {
     pub problems: Vec<String>,
 }
 
-impl Typed {
+impl RawFlags {
     /// Returns the flag's value if it was set explicitly.
     pub fn given(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str)
@@ -135,7 +135,7 @@ impl Typed {
 /// Returns whether `value` differs from the flag's default.
 fn differs_from_default(flag: &Flag, value: &str) -> bool {
     let same = match flag.value {
-        Value::Switch => truth(value) == truth(flag.default),
+        Value::Switch => parse_bool(value) == parse_bool(flag.default),
         Value::Named("DURATION") => nanos(value).is_some() && nanos(value) == nanos(flag.default),
         Value::Named(_) => value == flag.default,
     };
@@ -143,7 +143,7 @@ fn differs_from_default(flag: &Flag, value: &str) -> bool {
 }
 
 /// Parses a boolean in any of the spellings that Go accepts.
-pub fn truth(text: &str) -> Option<bool> {
+pub fn parse_bool(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
@@ -168,7 +168,7 @@ fn names() -> impl Iterator<Item = String> {
 }
 
 /// Returns the flag name that is most similar to `typo`, if any is similar enough.
-pub fn nearest(typo: &str) -> Option<String> {
+pub fn closest_flag(typo: &str) -> Option<String> {
     let similarity = |name: String| (strsim::jaro_winkler(typo, &name), name);
     let best = names().map(similarity).max_by(|a, b| a.0.total_cmp(&b.0))?;
     (best.0 >= SIMILARITY_MIN).then_some(best.1)
@@ -184,8 +184,8 @@ fn env_name(flag: &str) -> String {
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<Typed, Exit> {
-    let mut typed = Typed::default();
+) -> Result<RawFlags, Exit> {
+    let mut typed = RawFlags::default();
     let mut args = args.into_iter().peekable();
     if let Some(command @ ("gateway" | "grpc-proxy")) = args.peek().and_then(|arg| arg.to_str()) {
         return Err(Exit::fail(
@@ -220,7 +220,7 @@ pub fn parse(
         let value = raw.as_bytes().splitn(2, |byte| *byte == b'=').nth(1);
         let value = value.map(|value| OsStr::from_bytes(value).to_owned());
         match name {
-            "version" if value.as_ref().and_then(|it| truth(it.to_str()?)) == Some(false) => {
+            "version" if value.as_ref().and_then(|it| parse_bool(it.to_str()?)) == Some(false) => {
                 continue;
             }
             "version" => return Err(Exit::print(version())),
@@ -231,7 +231,7 @@ pub fn parse(
             Some(flag) => flag.value == Value::Switch,
             None if OBSOLETE.contains(&name) => true,
             None => {
-                typed.problems.push(match nearest(name) {
+                typed.problems.push(match closest_flag(name) {
                     Some(near) => format!("unknown flag --{name}: did you mean --{near}?"),
                     None => format!("unknown flag --{name}: 'quorate --help' lists all flags"),
                 });
@@ -246,7 +246,7 @@ pub fn parse(
             Some(value) => value,
             // Go refuses `--switch false`, but earlier releases of Quorate accepted it.
             None if is_switch => args
-                .next_if(|next| next.to_str().and_then(truth).is_some())
+                .next_if(|next| next.to_str().and_then(parse_bool).is_some())
                 .unwrap_or_else(|| "true".into()),
             None => match args.next() {
                 Some(value) => value,
@@ -282,7 +282,7 @@ pub fn parse(
     Ok(typed)
 }
 
-fn add_env(typed: &mut Typed, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
+fn add_env(typed: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
     let by_flag: BTreeSet<&'static str> = typed.values.keys().copied().collect();
     let mut set: Vec<(String, OsString)> = env
@@ -375,7 +375,7 @@ fn wrapped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn run(args: &[&str], env: &[(&str, &str)]) -> Result<Typed, Exit> {
+    fn run(args: &[&str], env: &[(&str, &str)]) -> Result<RawFlags, Exit> {
         let env = env.iter().map(|(k, v)| (OsString::from(k), OsString::from(v)));
         parse(args.iter().map(OsString::from), env)
     }
@@ -505,7 +505,8 @@ mod tests {
         let typed = run(&["--enable-v2=false", "--proxy=off"], &[]).expect("valid");
         assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
         for flag in ["--enable-v2", "--proxy"] {
-            let expected = format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
+            let expected =
+                format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
             assert!(typed.warnings[0].contains(&expected), "{:?}", typed.warnings);
         }
     }

@@ -17,7 +17,9 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\x0c' => out.push_str("\\f"),
                 '\n' | '\r' | '\t' => out.extend(c.escape_default()),
                 ' '..='~' => out.push(c),
-                '\0'..='\x7f' => write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail"),
+                '\0'..='\x7f' => {
+                    write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail")
+                }
                 // Go also prints the characters that Rust leaves unescaped.
                 _ if c.escape_debug().len() == 1 && !c.is_whitespace() => out.push(c),
                 _ if c as u32 > 0xffff => {

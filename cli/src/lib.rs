@@ -85,7 +85,7 @@ fn tool_version(args: &[OsString], ours: &str) -> String {
 
 /// The server's exit code for a failure that needs an operator. A supervisor should not restart the
 /// server after it.
-pub const FINAL: u8 = 78;
+pub const EXIT_NO_RESTART: u8 = 78;
 
 /// The result of a process: its exit code, and the text for standard output and standard error.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -29,7 +29,7 @@ fn serve(args: Vec<OsString>) -> ExitCode {
     match cli::serve::serve(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            let code = if failure.is_final { cli::FINAL } else { 1 };
+            let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };
             Exit::fail(code, format!("quorate: {}\n", failure.text)).finish()
         }
     }

@@ -18,16 +18,31 @@ pub fn human_bytes(bytes: u64) -> String {
 /// Formats a configured size in binary or decimal units, whichever the user most likely typed: `2.0
 /// GiB`, `500 MB`.
 pub fn human_limit(bytes: u64) -> String {
-    let is_binary = bytes.is_multiple_of(1 << 20)
-        || bytes.is_multiple_of(1 << 10) && !bytes.is_multiple_of(1000);
+    if is_binary(bytes) { binary_bytes(bytes) } else { human_bytes(bytes) }
+}
+
+/// Formats a measured size. A terminal gets binary units, unless the size stands beside a `quota`
+/// (0 for none) that was given in decimal units. Scripts always get decimal units.
+pub fn human_size(bytes: u64, quota: u64) -> String {
+    match crate::terminal::stdout_is_terminal() && is_binary(quota) {
+        true => binary_bytes(bytes),
+        false => human_bytes(bytes),
+    }
+}
+
+fn is_binary(limit: u64) -> bool {
+    limit.is_multiple_of(1 << 20) || limit.is_multiple_of(1 << 10) && !limit.is_multiple_of(1000)
+}
+
+fn binary_bytes(bytes: u64) -> String {
     let units = [(40, "TiB"), (30, "GiB"), (20, "MiB"), (10, "KiB")];
-    match units.into_iter().find(|(shift, _)| is_binary && bytes >> shift > 0) {
+    match units.into_iter().find(|(shift, _)| bytes >> shift > 0) {
         Some((shift, unit)) => {
             let value = bytes as f64 / (1u64 << shift) as f64;
             let digits = usize::from(value < 9.95);
             format!("{value:.digits$} {unit}")
         }
-        None => human_bytes(bytes),
+        None => format!("{bytes} B"),
     }
 }
 

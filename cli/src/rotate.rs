@@ -2,6 +2,7 @@
 //! compressed, and the oldest rotated files are deleted.
 
 use super::logging::timestamp;
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
@@ -114,27 +115,32 @@ impl RotatingFile {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
-        let mut rotated = Vec::new();
+        // While a backup is being compressed, it consists of two files, `X.log` and `X.log.gz`.
+        let mut backups: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         for entry in std::fs::read_dir(folder)? {
             let name = entry?.file_name().to_string_lossy().into_owned();
             let plain = name.strip_suffix(GZIP_EXTENSION).and_then(|name| name.strip_suffix('.'));
             let plain = plain.unwrap_or(&name);
             let time = plain.strip_prefix(before).and_then(|rest| rest.strip_suffix(after));
             if time.is_some_and(|time| time.len() == 23 && time.starts_with(char::is_numeric)) {
-                rotated.push(folder.join(name));
+                backups.entry(plain.to_string()).or_default().push(folder.join(&name));
             }
         }
-        // The names contain the timestamp, so this sorts the files from newest to oldest.
-        rotated.sort();
-        rotated.reverse();
         let age = Duration::from_secs(self.rotation.days_max.saturating_mul(86_400));
-        for (newer, path) in rotated.iter().enumerate() {
+        // The names contain the timestamp, so this visits the backups from newest to oldest.
+        for (newer, paths) in backups.values().rev().enumerate() {
             let too_many = self.rotation.files_max > 0 && newer >= self.rotation.files_max;
-            let written = || std::fs::metadata(path).and_then(|data| data.modified());
-            let too_old = self.rotation.days_max > 0
-                && written().is_ok_and(|at| now.duration_since(at).is_ok_and(|old| old > age));
-            if too_many || too_old {
-                std::fs::remove_file(path)?;
+            for path in paths {
+                let written = || std::fs::metadata(path).and_then(|data| data.modified());
+                let too_old = self.rotation.days_max > 0
+                    && written().is_ok_and(|at| now.duration_since(at).is_ok_and(|old| old > age));
+                if too_many || too_old {
+                    match std::fs::remove_file(path) {
+                        // The compression thread has deleted the file since it was listed.
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                        removed => removed?,
+                    }
+                }
             }
         }
         Ok(())
@@ -203,6 +209,22 @@ mod tests {
         assert!(folder.join(format!("{}.gz", names[0])).exists());
         file.write(b"fifth, long\n").expect("written");
         assert!(!folder.join(format!("{}.gz", names[0])).exists(), "the oldest is gone");
+        std::fs::remove_dir_all(&folder).expect("removed");
+    }
+
+    #[test]
+    fn a_backup_that_is_being_compressed_counts_once() {
+        let folder = std::env::temp_dir().join(format!("quorate-gzip-{}", std::process::id()));
+        std::fs::create_dir_all(&folder).expect("a folder");
+        let backups = ["1.000.log.gz", "2.000.log.gz", "3.000.log", "3.000.log.gz"]
+            .map(|end| folder.join(format!("q-2026-01-02T03-04-0{end}")));
+        for path in &backups {
+            std::fs::write(path, "lines").expect("written");
+        }
+        let rotation = Rotation { file_bytes_max: 10, files_max: 2, days_max: 0, compress: true };
+        let file = RotatingFile::open(&folder.join("q.log"), rotation).expect("opened");
+        file.remove_old(SystemTime::now(), "q-", ".log").expect("pruned");
+        assert_eq!(backups.map(|path| path.exists()), [false, true, true, true]);
         std::fs::remove_dir_all(&folder).expect("removed");
     }
 }

@@ -66,18 +66,18 @@ pub fn check_urls(
     (peer_tls, peer_urls): (&TlsOptions, &[Url]),
 ) {
     let secure = |urls: &[Url]| urls.iter().find(|url| url.scheme().is_secure()).cloned();
-    if let (Some(url), false) = (secure(client_urls), client_tls.is_on()) {
+    if let (Some(url), false) = (secure(client_urls), client_tls.is_enabled()) {
         flags.add_error(format!(
             "TLS key/cert (--cert-file, --key-file) must be provided for client url {url} with \
              HTTPS scheme"
         ));
     }
-    if secure(metrics_urls).is_some() && !client_tls.is_on() {
+    if secure(metrics_urls).is_some() && !client_tls.is_enabled() {
         flags.add_error(
             "client TLS key/cert (--cert-file, --key-file) must be provided for metrics secure url",
         );
     }
-    if let (Some(url), false) = (secure(peer_urls), peer_tls.is_on()) {
+    if let (Some(url), false) = (secure(peer_urls), peer_tls.is_enabled()) {
         flags.add_error(format!(
             "TLS key/cert (--peer-cert-file, --peer-key-file) must be provided for peer url {url} \
              with HTTPS scheme"

@@ -19,11 +19,11 @@ use quorate::btree::StoreOptions;
 use quorate::io::{Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend};
 use quorate::multiraft::host::TrimPolicy;
 use quorate::node::handle::RequestLimits;
-use quorate::node::shared::Ended;
+use quorate::node::shared::ExitReason;
 use quorate::node::shell::Running;
 use quorate::node::start::{self, StartConfig};
-use quorate::node::telling::Expected;
-use quorate::node::{BootConfig, CoreConfig, Founding, NodeHandle};
+use quorate::node::telling::SlowThresholds;
+use quorate::node::{BootConfig, Bootstrap, CoreConfig, NodeHandle};
 use quorate::startup::{self, Action, Options, Plan};
 use quorate::types::command::AlarmKind;
 use quorate::types::url::Url;
@@ -58,7 +58,7 @@ impl From<String> for Failure {
 pub fn serve(config: &Config) -> Result<(), Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .on_thread_park(quorate::io::memory::tidy)
+        .on_thread_park(quorate::io::memory::release_freed)
         .build()
         .map_err(|error| format!("cannot start the async runtime: {error}"))?;
     let mut io = tokio_backend::io(runtime.handle().clone());
@@ -93,7 +93,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let store = config.data_dir.join("member/snap/db");
     story::starting(config, io.disk.exists(&store).unwrap_or(false));
     let Plan { action, .. } = plan.map_err(|error| error.to_string())?;
-    descriptors::claim();
+    descriptors::raise_limit();
     let listeners = Listeners::open(config)?;
     io.net = Arc::new(listeners.peers);
 
@@ -116,8 +116,8 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let ended = start::close(&running, &*io.clock).await;
     outcome?;
     let text = match ended {
-        Ended::Asked => return Ok(()),
-        Ended::Removed => {
+        ExitReason::Asked => return Ok(()),
+        ExitReason::Removed => {
             // The operator that removed the member may be about to send SIGTERM. That counts as a
             // clean exit.
             biased_select! {
@@ -126,13 +126,13 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
             }
             "this member has been removed from the cluster".to_string()
         }
-        Ended::IncarnationRefused => {
+        ExitReason::IncarnationRefused => {
             "this member's data directory is not the one registered with the cluster \
              (the directory was wiped or replaced). Remove the member, add it again, and start it \
              with an empty data directory and --initial-cluster-state existing"
                 .to_string()
         }
-        Ended::OlderCopy { acked, last } => {
+        ExitReason::OlderCopy { acked, last } => {
             format!(
                 "this member's Raft log ends at index {last}, but the member had acknowledged \
                  index {acked}, so its data directory is an older copy. To recover, remove the \
@@ -142,7 +142,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
         }
         // A restart is unsafe: after a failed write, the kernel may serve data that never reached
         // the disk.
-        Ended::Storage(error) => format!("stopped: {error}"),
+        ExitReason::Storage(error) => format!("stopped: {error}"),
     };
     Err(Failure { text, is_final: true })
 }
@@ -303,7 +303,7 @@ pub fn start_config(config: &Config) -> StartConfig {
         },
         checkpoint_entries: config.snapshot_count,
         progress_interval_ms: config.progress_interval_ms,
-        expected: Expected {
+        expected: SlowThresholds {
             round_trip: Duration::from_millis(config.heartbeat_ms),
             apply: Duration::from_millis(config.warning_apply_ms),
             request: Duration::from_millis(config.warning_request_ms),
@@ -346,7 +346,7 @@ pub fn startup_options(config: &Config) -> Options {
     core.quota_bytes = config.quota_bytes.unwrap_or(0);
     core.auto_compaction = config.auto_compaction;
     core.lease_checkpoint_ms = config.lease_checkpoints.then_some(LEASE_CHECKPOINT_MS);
-    let mut boot = BootConfig::new(&config.data_dir, core, Founding::Never);
+    let mut boot = BootConfig::new(&config.data_dir, core, Bootstrap::Never);
     boot.wal_dir = config.wal_dir.clone();
     boot.store = StoreOptions { cache_bytes: config.cache_bytes };
     boot.checkpoint.buffer_bytes = quorate::types::limits::buffer_bytes(config.cache_bytes);

@@ -1,7 +1,7 @@
 //! The log messages for startup and shutdown: the version and settings, and the reason for exiting.
 //! The wording and field names are etcd's.
 
-use super::config::{ClusterState, Config, joined};
+use super::config::{Config, InitialClusterState, joined};
 use super::memory::Memory;
 use quorate::types::version::{ETCD_VERSION, QUORATE_VERSION};
 use std::time::Duration;
@@ -15,8 +15,8 @@ pub fn starting(config: &Config, initialized: bool) {
         .flat_map(|member| member.peer_urls.iter().map(|url| format!("{}={url}", member.name)))
         .collect();
     let state = match config.cluster_state {
-        ClusterState::New => "new",
-        ClusterState::Existing => "existing",
+        InitialClusterState::New => "new",
+        InitialClusterState::Existing => "existing",
     };
     tracing::info!(
         "quorate-version" = QUORATE_VERSION,

@@ -79,7 +79,14 @@ const fn flag(
 
 const fn switch(name: &'static str, default: bool, help: &'static str) -> Flag {
     let default = if default { "true" } else { "false" };
-    Flag { name, value: Value::Switch, default, help, support: Support::Implemented, was_experimental: false }
+    Flag {
+        name,
+        value: Value::Switch,
+        default,
+        help,
+        support: Support::Implemented,
+        was_experimental: false,
+    }
 }
 
 /// All flags, grouped under their headings in the help.
@@ -164,12 +171,13 @@ const MEMBER: &[Flag] = &[
     switch("strict-reconfig-check", true,
         "Reject membership changes that would cause a loss of quorum"),
     flag("feature-gates", "GATES", "",
-        "etcd feature gates as NAME=true or NAME=false, comma-separated. Only LeaseCheckpoint \
-         and InitialCorruptCheck have an effect. CompactHashCheck and LeaseCheckpointPersist are \
-         always on"),
+        "etcd feature gates as NAME=true or NAME=false, comma-separated. Only LeaseCheckpoint and \
+         InitialCorruptCheck can be switched. CompactHashCheck and LeaseCheckpointPersist are \
+         always on, and the other gates have no effect"),
     flag("client-threads", "N", "0",
-        "Number of threads that serve client requests; 0 means one per CPU core. Under a cgroup \
-         memory limit, 0 starts at most one thread per 64 MiB of the limit"),
+        "Number of threads that serve client requests; 0 means one per CPU core. If the value is \
+         0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \
+         MiB of that limit"),
 ];
 
 #[rustfmt::skip]
@@ -284,7 +292,7 @@ const CLIENTS: &[Flag] = &[
         "Time to wait for the reply to a ping before closing the connection; 0 disables pings"),
     switch("socket-reuse-port", false,
         "Set SO_REUSEPORT on listeners, so that several processes can bind the same port"),
-    switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate sets this socket option even without the flag"),
+    switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate always sets this socket option").ignored(),
     flag("keyspace-domain", "DOMAIN", "",
         "Domain for selecting a keyspace by host name: clients that connect to NAME.DOMAIN use \
          keyspace NAME"),
@@ -292,8 +300,8 @@ const CLIENTS: &[Flag] = &[
         "How long a member may be unreachable before the keyspace replicas that it hosts are \
          recreated on other members (minimum: 1s)"),
     switch("hold-cluster-version", false,
-        "Never finalize an upgrade automatically, so that a rollback stays possible until you \
-         run `quorate ctl upgrade finalize`"),
+        "Keep the cluster version unchanged after an upgrade, so that members can be rolled back \
+         to the previous release until you run `quorate ctl upgrade finalize`"),
     flag("finalize-upgrade-after", "DURATION", "24h",
         "How long to wait, once all members run a new release, before finalizing the upgrade \
          automatically. A finalized upgrade cannot be rolled back"),
@@ -304,7 +312,8 @@ const CLIENTS: &[Flag] = &[
         "Serve the web console at /console; requires --enable-grpc-gateway"),
     flag("cors", "ORIGINS", "*", "Origins allowed by CORS, comma-separated; * allows all"),
     flag("host-whitelist", "NAMES", "*",
-        "Host names accepted in HTTP requests without TLS, comma-separated; * allows all"),
+        "Host names accepted in the Host header of HTTP requests that do not use TLS, \
+         comma-separated; * allows all"),
     flag("watch-progress-notify-interval", "DURATION", "10m",
         "Interval between progress notifications, which are sent to idle watchers that ask for \
          them")

@@ -99,7 +99,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.job }}: keyspace {{ $labels.keyspace }} is under-replicated"
-          description: "The keyspace is serving, but has fewer reachable replicas than its replication factor. Restart or replace the unreachable members, or add a member."
+          description: "The keyspace is serving, but has fewer reachable replicas than its replica count. Restart or replace the unreachable members, or add a member."
       - alert: QuorateSpaceGoneSoon
         expr: |
           predict_linear(etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}[4h], 4 * 3600)

@@ -159,7 +159,7 @@ tests:
           - exp_labels: { job: quorate, keyspace: blog, severity: warning }
             exp_annotations:
               summary: "quorate: keyspace blog is under-replicated"
-              description: "The keyspace is serving, but has fewer reachable replicas than its replication factor. Restart or replace the unreachable members, or add a member."
+              description: "The keyspace is serving, but has fewer reachable replicas than its replica count. Restart or replace the unreachable members, or add a member."
       - eval_time: 22m
         alertname: QuorateKeyspaceUnavailable
         exp_alerts:

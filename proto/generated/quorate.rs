@@ -38,7 +38,7 @@ impl ::prost::Name for KeyspaceLimits {
 /// Says which members hold the replicas of a keyspace. The lists below contain member IDs in ascending order.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct KeyspacePlacement {
-    /// The replication factor.
+    /// The replica count.
     #[prost(uint64, tag = "1")]
     pub copies: u64,
     /// The members that an operator pinned the replicas to. Empty for automatic placement.
@@ -70,7 +70,7 @@ pub struct KeyspaceHealth {
     /// Whether the keyspace is available.
     #[prost(enumeration = "KeyspaceState", tag = "1")]
     pub state: i32,
-    /// The replication factor. For a keyspace on every member, the number of voting members.
+    /// The replica count. For a keyspace on every member, the number of voting members.
     #[prost(uint64, tag = "2")]
     pub replicas: u64,
     /// The number of voting replicas that are reachable.
@@ -153,7 +153,7 @@ pub struct KeyspaceCreateRequest {
     /// returns the keyspace as `SERVING` if the load has finished. With 0, the name must be unused.
     #[prost(uint64, tag = "5")]
     pub load_id: u64,
-    /// The replication factor, from 1 to 7. With 0 the keyspace has a replica on every member, which cannot be changed later.
+    /// The replica count, from 1 to 7. With 0 the keyspace has a replica on every member, which cannot be changed later.
     #[prost(uint64, tag = "4")]
     pub copies: u64,
 }
@@ -255,11 +255,11 @@ pub struct KeyspaceChangeRequest {
     /// The limits to change.
     #[prost(message, optional, tag = "4")]
     pub limits: ::core::option::Option<KeyspaceLimits>,
-    /// The new replication factor, from 1 to 7. If `pins` is empty, existing pins are removed.
+    /// The new replica count, from 1 to 7. If `pins` is empty, existing pins are removed.
     #[prost(uint64, optional, tag = "5")]
     pub copies: ::core::option::Option<u64>,
     /// IDs of the members to pin the replicas to, one for each replica. If `copies` is absent, their number becomes the
-    /// replication factor.
+    /// replica count.
     #[prost(uint64, repeated, tag = "6")]
     pub pins: ::prost::alloc::vec::Vec<u64>,
 }
@@ -396,7 +396,7 @@ pub struct Site {
     /// The member is unreachable from the responding member.
     #[prost(bool, tag = "6")]
     pub away: bool,
-    /// The number of replicas on the member, counting only keyspaces that have a replication factor.
+    /// The number of replicas on the member, counting only keyspaces that have a replica count.
     #[prost(uint64, tag = "7")]
     pub copies: u64,
 }
@@ -615,9 +615,9 @@ impl KeyspacePhase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, ::prost::Enumeration)]
 #[repr(i32)]
 pub enum KeyspaceState {
-    /// It has a leader, and as many reachable replicas as its replication factor.
+    /// It has a leader, and as many reachable replicas as its replica count.
     Healthy = 0,
-    /// It has a quorum, but fewer reachable replicas than its replication factor.
+    /// It has a quorum, but fewer reachable replicas than its replica count.
     UnderReplicated = 1,
     /// A majority of its replicas is reachable, but has no leader. This is normal during an election.
     NoLeader = 2,

@@ -7,12 +7,12 @@
 
 use crate::faults::Fault;
 use crate::member::Live;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, broken, ensure};
 use crate::world::{Condition, Gone, World};
 use quorate::io::Disk;
 use quorate::node::survivor::{self, Tail};
-use quorate::node::{BootConfig, CoreConfig, Founding};
+use quorate::node::{BootConfig, Bootstrap, CoreConfig};
 use quorate::types::GroupId;
 use quorate::wal::WalOptions;
 use std::sync::Arc;
@@ -85,7 +85,7 @@ impl World {
         );
         let root = self.live(survivor).root();
         ensure!(
-            root.members.len() + usize::from(is_spoilt("not-alone")) == 1,
+            root.members.len() + usize::from(is_corrupted("not-alone")) == 1,
             "not-alone",
             "member {survivor} was forced to be the only one, and knows {:?}",
             root.members
@@ -109,7 +109,7 @@ impl World {
     pub fn convert_directory(&mut self, m: usize, cut: Option<u64>) -> Checked {
         let slot = &self.slots[m];
         let core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
-        let mut config = BootConfig::new("/data", core, Founding::Never);
+        let mut config = BootConfig::new("/data", core, Bootstrap::Never);
         config.wal = WalOptions { segment_bytes: self.plan.segment_bytes, spare_segments: 2 };
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());
         if let Some(after_ops) = cut {

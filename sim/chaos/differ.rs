@@ -7,7 +7,7 @@
 
 use crate::lab::{AGREED_VALUE, Lab};
 use crate::member::MemberSetup;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, broken, ensure};
 use crate::world::World;
 use quorate::io::MemDisk;
@@ -36,7 +36,7 @@ impl World {
         let failed = |error: &dyn std::fmt::Display| broken!("older-copy", error.to_string());
 
         let copy = disks[m].fork();
-        let older = if is_spoilt("older-copy") { disks[m].clone() } else { copy };
+        let older = if is_corrupted("older-copy") { disks[m].clone() } else { copy };
         if let Err(error) = put(lab, b"since the copy") {
             return failed(&error);
         }
@@ -65,7 +65,7 @@ impl World {
             return failed(&error);
         }
         lab.stopped.clear();
-        lab.diverging_member = (!is_spoilt("differs-unnoticed")).then_some(m);
+        lab.diverging_member = (!is_corrupted("differs-unnoticed")).then_some(m);
         if let Err(error) = put(lab, AGREED_VALUE) {
             return broken!("differs-unnoticed", error);
         }

@@ -8,7 +8,7 @@
 
 use crate::faults::Fault;
 use crate::member::{Live, STORE};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, LogShape, broken, ensure};
 use crate::world::World;
 use quorate::io::{Disk, MemDisk, OpenMode};
@@ -46,7 +46,7 @@ impl World {
             Err(error @ BootError::OtherCluster { expected, found, .. })
                 if (expected, found) == (ours, theirs) =>
             {
-                let text = match is_spoilt("cluster-id-untold") {
+                let text = match is_corrupted("cluster-id-untold") {
                     true => String::new(),
                     false => error.to_string(),
                 };
@@ -64,7 +64,7 @@ impl World {
                 );
             }
         }
-        if is_spoilt("refused-dir-changed") {
+        if is_corrupted("refused-dir-changed") {
             disk.overwrite(STORE, 0, b"mine");
         }
         ensure!(
@@ -166,7 +166,8 @@ impl World {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
                 // Whether a log is unchanged since its group was created or fetched.
-                let is_untouched = |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
+                let is_untouched =
+                    |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
                 let ends = |logs: BTreeMap<&GroupId, &LogShape>| {
                     let end = |(g, log): (&GroupId, &LogShape)| {
                         (*g, log.last(), log.hard.term, log.hard.vote)
@@ -194,10 +195,9 @@ impl World {
                 let is_recreated = |group: &GroupId, own: &LogShape| {
                     !mixed.logs.contains_key(group) && is_untouched(&own)
                 };
-                let own = whole
-                    .logs
-                    .iter()
-                    .filter(|(group, own)| !before.contains_key(group) && !is_recreated(group, own));
+                let own = whole.logs.iter().filter(|(group, own)| {
+                    !before.contains_key(group) && !is_recreated(group, own)
+                });
                 let (there, own) = (ends(there), ends(own.collect()));
                 ensure!(
                     there == own && gone.values().all(is_untouched),

@@ -21,7 +21,9 @@ impl World {
     }
 
     pub(super) fn crash_in_write(&mut self, m: usize, after_ops: u64, down_us: u64) {
-        self.arm_disk_fault(m, Fault::CrashInWrite, down_us, |disk| disk.set_crash_after(after_ops));
+        self.arm_disk_fault(m, Fault::CrashInWrite, down_us, |disk| {
+            disk.set_crash_after(after_ops)
+        });
     }
 
     pub(super) fn disk_error(&mut self, m: usize, down_us: u64) {
@@ -133,7 +135,7 @@ impl World {
         let (lost, torn) = (self.plan.on(Fault::LostWrites), self.plan.on(Fault::TornWrites));
         let draw = self.chaos.details.next_u64();
         let slot = &mut self.slots[m];
-        let doubtful = slot.disk.is_in_doubt();
+        let doubtful = slot.disk.has_unsynced_changes();
         slot.disk.reseed(draw);
         slot.sabotaged = None;
         slot.disk.clear_faults();

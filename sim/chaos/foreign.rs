@@ -9,8 +9,8 @@
 
 use crate::faults::Fault;
 use crate::lab::Lab;
-use crate::member::{MemberSetup, FOREIGN_CLUSTER, Origin};
-use crate::rules::is_spoilt;
+use crate::member::{FOREIGN_CLUSTER, MemberSetup, Origin};
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::strangers::{check_impostors, check_wrong_cluster_id, strangers};
 use crate::world::World;
@@ -44,7 +44,7 @@ impl World {
         let own = &self.slots[m].setup;
         let setup = MemberSetup {
             binary: Default::default(),
-            cluster: match is_spoilt("foreign-heard") || is_spoilt("other-cluster-dir") {
+            cluster: match is_corrupted("foreign-heard") || is_corrupted("other-cluster-dir") {
                 true => own.cluster,
                 false => FOREIGN_CLUSTER,
             },
@@ -57,7 +57,7 @@ impl World {
         let mut lab = Lab::new(&self.plan);
         let process = self.processes + 1;
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
-        if is_spoilt("foreign-lab") {
+        if is_corrupted("foreign-lab") {
             disk.set_crash_after(1);
         }
         if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
@@ -197,7 +197,8 @@ impl World {
         let peers: Vec<_> = live.peers().collect();
         for from in peers {
             let Some(incarnation) = live.bound(from) else { continue };
-            let own = live.raft_state(GroupId::ROOT).map_or(Term::ZERO, |raft_state| raft_state.term);
+            let own =
+                live.raft_state(GroupId::ROOT).map_or(Term::ZERO, |raft_state| raft_state.term);
             if own == Term::ZERO {
                 continue;
             }

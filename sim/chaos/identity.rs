@@ -4,7 +4,7 @@ use crate::conf::is_quorum;
 use crate::faults::Fault;
 use crate::member::{self, CLUSTER, FOREIGN_CLUSTER};
 use crate::plan::MS;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::world::{Event, World};
 use quorate::io::mem_disk::MemDisk;
@@ -105,7 +105,7 @@ impl World {
         self.discover_members(to);
         let Some(mut dialer) = self.slots[from].live.take() else { return Ok(false) };
         let mut verdicts = member::shake_hands(&mut dialer, self.live(to));
-        if is_spoilt("handshake-refused") {
+        if is_corrupted("handshake-refused") {
             let (local, remote) = (CLUSTER, FOREIGN_CLUSTER);
             verdicts.0 = Some(Refusal::ClusterIdMismatch { local, remote });
         }
@@ -125,7 +125,7 @@ impl World {
                 }
                 for (knows, other) in [(from, b), (to, a)] {
                     let removed =
-                        self.live(knows).has_removed(other) || is_spoilt("removed-accepted");
+                        self.live(knows).has_removed(other) || is_corrupted("removed-accepted");
                     ensure!(
                         !removed,
                         "removed-accepted",
@@ -167,7 +167,7 @@ impl World {
                         );
                         is_removal = true;
                         let agreed = self.live(m).is_refused_by(by) || !self.chaos.is_on;
-                        self.deliver_after(1, m, Action::ToldRemoved { by, agreed });
+                        self.deliver_after(1, m, Action::RemovalReported { by, agreed });
                     }
                 }
                 if is_removal {

@@ -125,8 +125,13 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     let groups: Vec<GroupId> = (1..=plan.groups).map(GroupId).collect();
     let (node, peer_urls) = (NodeId(0x99), vec!["http://before:2380".to_owned()]);
     let origin = Origin::New { members: vec![(node, peer_urls.clone())] };
-    let setup =
-        MemberSetup { cluster: ClusterId(0xbef0), node, peer_urls, origin, binary: Default::default() };
+    let setup = MemberSetup {
+        cluster: ClusterId(0xbef0),
+        node,
+        peer_urls,
+        origin,
+        binary: Default::default(),
+    };
     let mut lab = Lab::new(&plan);
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
@@ -180,7 +185,7 @@ impl Past {
             let by = proposal.caller.as_ref();
             let outcome = model.apply_for(by, command, entry.index, entry.term);
             let (reply, revision) = (outcome.reply, outcome.revision);
-            writer.heard(group, &Answer::Wrote { reply, revision, index: entry.index });
+            writer.record_answer(group, &Answer::Wrote { reply, revision, index: entry.index });
         }
     }
 }

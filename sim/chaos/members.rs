@@ -8,11 +8,11 @@
 use crate::ages;
 use crate::conf::{changed, is_quorum};
 use crate::faults::Fault;
-use crate::member::{MemberSetup, CLUSTER, Origin};
+use crate::member::{CLUSTER, MemberSetup, Origin};
 use crate::plan::{MS, Plan, SECOND};
 use crate::safety::{Checked, ensure};
 use crate::world::{Condition, Gone, SLOTS_MAX, Slot, World};
-use quorate::multiraft::RootState;
+use quorate::multiraft::ClusterState;
 use quorate::multiraft::catalogue::Listed;
 use quorate::node::membership::{MembershipChange, member_id};
 use quorate::node::{Action, Answer, Token};
@@ -51,11 +51,11 @@ struct Asked {
 pub struct Roster {
     rng: Prng,
     /// The newest membership that any member has applied.
-    pub root: Arc<RootState>,
+    pub root: Arc<ClusterState>,
     pub index: LogIndex,
     /// The root state that members reported after each index, with the first member that reported
     /// it.
-    reported: BTreeMap<LogIndex, (Arc<RootState>, NodeId)>,
+    reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
     asked: Option<Asked>,
     /// New members whose addition was requested. Each needs a slot if its change commits, which may
     /// happen minutes after the request timed out.
@@ -81,7 +81,7 @@ impl Roster {
     }
 
     /// Resets the membership to `root` as of `index`, for a change that no log entry records.
-    pub fn reset_to(&mut self, index: LogIndex, root: Arc<RootState>) {
+    pub fn reset_to(&mut self, index: LogIndex, root: Arc<ClusterState>) {
         self.reported.clear();
         (self.index, self.root, self.asked) = (index, root, None);
     }
@@ -98,13 +98,13 @@ impl Roster {
     }
 
     /// Returns the latest committed root state.
-    pub fn root(&self) -> &RootState {
+    pub fn root(&self) -> &ClusterState {
         &self.root
     }
 
     /// Returns an index of the root group by which `node` had been bound to `incarnation`.
     pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
-        let binds = |root: &RootState| {
+        let binds = |root: &ClusterState| {
             root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
         };
         self.reported.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
@@ -135,7 +135,8 @@ impl World {
             let is_backwards = match kind {
                 ConfChangeKind::Remove => root.members.contains_key(id) && !was_to_go(id),
                 _ => {
-                    root.removed.contains(id) && self.checkers.safety.confs.dropped(group, index, *id)
+                    root.removed.contains(id)
+                        && self.checkers.safety.confs.dropped(group, index, *id)
                 }
             };
             ensure!(
@@ -149,7 +150,7 @@ impl World {
 
     /// Checks that all members report the same root state after `index`, and registers new groups
     /// and members.
-    pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<RootState>) -> Checked {
+    pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
         let node = self.slots[m].node;
         let (old, who) =
             self.chaos.roster.reported.entry(index).or_insert_with(|| (root.clone(), node)).clone();

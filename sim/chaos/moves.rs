@@ -9,7 +9,7 @@
 use crate::faults::Fault;
 use crate::member::CLUSTER;
 use crate::plan::SECOND;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, ensure};
 use crate::world::World;
 use quorate::types::placement::{Members, PlaceCommand, Placement};
@@ -75,7 +75,7 @@ impl World {
             let conf = self.checkers.safety.confs.newest(group);
             ensure!(
                 conf.members().iter().all(|id| it.holders.contains(id))
-                    && !is_spoilt("copy-dropped"),
+                    && !is_corrupted("copy-dropped"),
                 "copy-dropped",
                 "group {group} has {conf:?}, and {it:?}"
             );
@@ -107,8 +107,9 @@ impl World {
         fit.retain(|id| live(*id).is_some() && !root.catalogue.is_drained(*id));
         let conf = self.checkers.safety.confs.newest(group);
         let has_forgotten = |id| {
-            live(id)
-                .is_none_or(|live| !live.has_state(group) && !self.checkers.safety.has_log(id, group))
+            live(id).is_none_or(|live| {
+                !live.has_state(group) && !self.checkers.safety.has_log(id, group)
+            })
         };
         !it.is_moving()
             && conf.voters.iter().eq(&it.homes)
@@ -117,7 +118,7 @@ impl World {
             && it.homes.intersection(&fit).count() == fit.len().min(it.copies as usize)
             && (it.pins.is_empty() || !it.pins.is_subset(&fit) || it.pins == it.homes)
             && root.members.keys().all(|id| it.homes.contains(id) || has_forgotten(*id))
-            && !is_spoilt("misplaced")
+            && !is_corrupted("misplaced")
     }
 
     /// Cuts the power of a member that holds replicas, and restarts it only after other members

@@ -192,7 +192,7 @@ impl World {
         let acks = self.service.acks.clone();
         self.note(|| format!("phase {phase:?} ends, answered {acks:?}"));
         if phase == Phase::Loss {
-            self.checkers.history.quorum_back();
+            self.checkers.history.quorum_restored();
             if self.chaos.is_on {
                 self.service.phase = Some(Phase::Resume);
                 for m in 0..self.slots.len() {

@@ -31,7 +31,10 @@ impl World {
             return;
         }
         let lost = self.lost_voters();
-        if !self.all_have_applied(&conf) || !self.is_membership_quiet() || !self.has_quorum_without(&lost) {
+        if !self.all_have_applied(&conf)
+            || !self.is_membership_quiet()
+            || !self.has_quorum_without(&lost)
+        {
             if tries > 0 {
                 self.after(self.plan.tick_us * 2, Event::Act { act: again });
             }
@@ -129,7 +132,13 @@ impl World {
             match lost {
                 Some(id) => {
                     let change = MembershipChange::Remove { id };
-                    self.request_single_change(Fault::Remedy, draw, change, ConfChangeKind::Remove, id);
+                    self.request_single_change(
+                        Fault::Remedy,
+                        draw,
+                        change,
+                        ConfChangeKind::Remove,
+                        id,
+                    );
                 }
                 None if fewer => self.add_newcomer(Fault::Remedy, draw),
                 None => return,

@@ -11,7 +11,7 @@ use crate::faults::Fault;
 use crate::lab::Lab;
 use crate::member::{MemberSetup, Origin, STORE};
 use crate::plan::{Plan, everything};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, broken, ensure};
 use crate::strangers::strangers;
 use crate::world::World;
@@ -21,7 +21,7 @@ use quorate::multiraft::apply::Applier;
 use quorate::node::membership::{cluster_id, member_id};
 use quorate::node::survivor::{self, Tail};
 use quorate::node::{
-    BootConfig, BootError, CoreConfig, Founding, RestoreConfig, RestoreError, RestoreSource,
+    BootConfig, BootError, Bootstrap, CoreConfig, RestoreConfig, RestoreError, RestoreSource,
     StoreSource, restore,
 };
 use quorate::types::command::AlarmKind;
@@ -86,7 +86,12 @@ impl World {
                 origin: Origin::New { members: members.clone() },
             };
             let config = restore_config(&self.plan, &setup, incarnation);
-            match restore_maybe_crashing(&disk, &|| opened(&source.0, source.1), &config, &mut draws) {
+            match restore_maybe_crashing(
+                &disk,
+                &|| opened(&source.0, source.1),
+                &config,
+                &mut draws,
+            ) {
                 Ok(Some(end)) => ends = end,
                 Ok(None) => {}
                 Err(error) => return broken!("restore", format!("{from:?}: {error}")),
@@ -101,7 +106,7 @@ impl World {
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
         self.check_restored_content(&lab, &groups, &ends, from)?;
         let mut awaited = groups.clone();
-        if is_spoilt("restore-no-service") {
+        if is_corrupted("restore-no-service") {
             // A group that does not exist never gets a leader.
             awaited.push(GroupId(u64::MAX));
         }
@@ -200,7 +205,7 @@ impl World {
                     Ok(found) => found,
                     Err(error) => return broken!("restore", format!("a first read: {error}")),
                 };
-                let revision = found.1 + i64::from(is_spoilt("restored-content"));
+                let revision = found.1 + i64::from(is_corrupted("restored-content"));
                 // A WAL may record a commit that no member has applied yet, but a store cannot.
                 let ahead = revision > model.revision();
                 ensure!(
@@ -260,7 +265,7 @@ fn snapshot(
     directory: &MemDisk,
 ) -> Result<MemDisk, String> {
     let core = CoreConfig::new(setup.cluster, setup.node, incarnation, 1);
-    let mut config = BootConfig::new("/data", core, Founding::Never);
+    let mut config = BootConfig::new("/data", core, Bootstrap::Never);
     config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
     config.chunk_bytes = plan.snapshot_chunk_bytes;
     let survivor = survivor::caught_up(shared(directory), config, Tail::Committed)
@@ -283,7 +288,9 @@ pub(super) fn restore_config(
     setup: &MemberSetup,
     incarnation: Incarnation,
 ) -> RestoreConfig {
-    let Origin::New { members } = &setup.origin else { unreachable!("only initial members are restored") };
+    let Origin::New { members } = &setup.origin else {
+        unreachable!("only initial members are restored")
+    };
     let row = |(id, peer_urls): &(NodeId, Vec<String>)| Member {
         id: *id,
         peer_urls: peer_urls.clone(),
@@ -301,7 +308,7 @@ pub(super) type Open<'a> = &'a dyn Fn() -> Result<Box<dyn RestoreSource>, Restor
 
 pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource>, RestoreError> {
     let state = backup::open(&shared(disk), Path::new(path))?;
-    state.check_sum()?;
+    state.verify_checksum()?;
     Ok(Box::new(state))
 }
 

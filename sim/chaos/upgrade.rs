@@ -8,7 +8,7 @@
 use crate::faults::Fault;
 use crate::member::{CLUSTER, STORE};
 use crate::plan::Plan;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, ensure};
 use crate::world::{Event, World};
 use bytes::Bytes;
@@ -16,7 +16,7 @@ use quorate::btree::{Store, StoreOptions, format_of};
 use quorate::codec::command::decode_proposal;
 use quorate::io::MemDisk;
 use quorate::io::mem_disk::{CrashMode, CrashPlan};
-use quorate::multiraft::{ApplyJob, NodeMessage, RootState};
+use quorate::multiraft::{ApplyJob, ClusterState, NodeMessage};
 use quorate::node::upgrade::UpgradeConfig;
 use quorate::node::{Action, Token};
 use quorate::types::prng::Prng;
@@ -234,7 +234,7 @@ impl World {
 
     /// Checks the cluster version in `root`, which member `m` has just applied. If `m` is the first
     /// to apply it, the roster still has the previous state.
-    pub fn check_version(&mut self, m: usize, root: &RootState) -> Checked {
+    pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
             "version-gate",
@@ -307,7 +307,7 @@ impl World {
             self.run_to(self.now_us + self.plan.election_us(), is_final)?;
         }
         ensure!(
-            (is_final(self) || !can_finalize(self)) && !is_spoilt("not-finalized"),
+            (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
             "not-finalized",
             "all members run the new release, and the cluster version stays {OLD}"
         );

@@ -1,6 +1,6 @@
 //! Checks each response against the model at its log index, and that index against real-time order.
 
-use super::{Answer, Call, Applied, Keyspace, Open, unique_value};
+use super::{Answer, Applied, Call, Keyspace, Open, unique_value};
 use crate::safety::{Checked, broken, ensure};
 use quorate::mvcc::quota_cost;
 use quorate::types::command::AlarmKind;

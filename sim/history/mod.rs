@@ -15,7 +15,7 @@ mod rights;
 
 pub use answers::is_refusal;
 pub use control::self_check;
-pub use rights::Demand;
+pub use rights::RequiredPermission;
 
 use crate::model::{Model, Outcome, Users};
 use crate::safety::{Checked, Violation, ensure};
@@ -243,7 +243,7 @@ impl History {
         self.silence_since_us = Some(now_us);
         self.silent = silent;
     }
-    pub fn quorum_back(&mut self) {
+    pub fn quorum_restored(&mut self) {
         self.silence_since_us = None;
     }
 

@@ -7,7 +7,7 @@
 //! of those decisions, no response may contain a key that its caller may not read.
 
 use super::{Answer, CallId, History, Keyspace};
-use crate::model::{Users, Verdict, Wish};
+use crate::model::{Access, Users, Verdict};
 use crate::rules::control::control;
 use crate::safety::{Checked, ensure};
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// The permission that a member must check before it serves a request.
 #[derive(Clone, Debug)]
-pub enum Demand {
+pub enum RequiredPermission {
     /// No check; permissions are checked when the command is applied.
     Nothing,
     /// The request must name a user.
@@ -29,7 +29,7 @@ pub enum Demand {
     Read(KeyRange),
     ReadTxn(TxnRequest),
     /// The user must have this access to every key attached to the lease.
-    Lease(LeaseId, Wish),
+    Lease(LeaseId, Access),
     /// The user must have read access to the keys of all leases.
     Leases,
 }
@@ -46,25 +46,30 @@ impl Keyspace {
         newest.map_or(1, |(_, done)| done.outcome.revision)
     }
 
-    fn verdict(&self, applied: LogIndex, caller: Option<&Caller>, demand: &Demand) -> Verdict {
+    fn verdict(
+        &self,
+        applied: LogIndex,
+        caller: Option<&Caller>,
+        demand: &RequiredPermission,
+    ) -> Verdict {
         let users = self.users_at(applied);
         if !users.is_enabled() {
             return Ok(());
         }
         let keys_of = |id| self.model.lease_keys_at(id, self.revision_at(applied));
         match demand {
-            Demand::Nothing => Ok(()),
-            Demand::Known => users.known(caller),
-            Demand::Root => users.admin(caller),
-            Demand::Read(range) => users.range(caller, Wish::Read, range),
-            Demand::ReadTxn(txn) => users.txn(caller, txn, &keys_of),
-            Demand::Lease(id, access) => {
+            RequiredPermission::Nothing => Ok(()),
+            RequiredPermission::Known => users.known(caller),
+            RequiredPermission::Root => users.admin(caller),
+            RequiredPermission::Read(range) => users.range(caller, Access::Read, range),
+            RequiredPermission::ReadTxn(txn) => users.txn(caller, txn, &keys_of),
+            RequiredPermission::Lease(id, access) => {
                 users.known(caller)?;
                 users.keys(caller, *access, &keys_of(*id))
             }
-            Demand::Leases => {
+            RequiredPermission::Leases => {
                 users.known(caller)?;
-                users.keys(caller, Wish::Read, &self.model.leased_at(self.revision_at(applied)))
+                users.keys(caller, Access::Read, &self.model.leased_at(self.revision_at(applied)))
             }
         }
     }
@@ -101,8 +106,8 @@ impl Keyspace {
         let users = self.users_at(index);
         for key in keys.iter().filter(|_| users.is_enabled()) {
             let right = match on_leases {
-                true => users.keys(caller, Wish::Read, std::slice::from_ref(key)),
-                false => users.range(caller, Wish::Read, &KeyRange::single(key.clone())),
+                true => users.keys(caller, Access::Read, std::slice::from_ref(key)),
+                false => users.range(caller, Access::Read, &KeyRange::single(key.clone())),
             };
             ensure!(
                 right.is_ok(),
@@ -134,7 +139,7 @@ fn shown(txn: &TxnReply, keys: &mut Vec<Bytes>) {
 
 impl History {
     /// Records the user that the receiving member resolved the call's credentials to.
-    pub fn asked_by(&mut self, call: CallId, caller: Option<Caller>) {
+    pub fn set_caller(&mut self, call: CallId, caller: Option<Caller>) {
         if let Some(open) = self.open.get_mut(&call) {
             open.caller = caller;
         }
@@ -147,7 +152,7 @@ impl History {
         group: GroupId,
         applied: LogIndex,
         caller: Option<&Caller>,
-        demand: &Demand,
+        demand: &RequiredPermission,
         verdict: &Verdict,
     ) -> Checked {
         let Some(keyspace) = self.groups.get(&group) else { return Ok(()) };
@@ -201,7 +206,7 @@ impl History {
 
     /// Checks that `token`, which a member accepted for `user` at log index `at`, is valid in the
     /// model.
-    pub fn token_stands(&self, group: GroupId, at: LogIndex, token: &str, user: &str) -> Checked {
+    pub fn check_token(&self, group: GroupId, at: LogIndex, token: &str, user: &str) -> Checked {
         let Some(keyspace) = self.groups.get(&group) else { return Ok(()) };
         let users = keyspace.users_at(at);
         ensure!(
@@ -270,7 +275,7 @@ pub(super) fn self_check() {
     control("wrong-caller", |corrupt| {
         let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("root's")));
-        h.asked_by(call, Some(by(ROOT, 9)));
+        h.set_caller(call, Some(by(ROOT, 9)));
         // The caller is root in both cases; the bad case commits with a different auth revision.
         let logged = by(ROOT, if corrupt { 10 } else { 9 });
         let index = commit(&mut h, Some(logged), put("root's"))?;
@@ -281,13 +286,13 @@ pub(super) fn self_check() {
     control("wrong-permission", |corrupt| {
         let denied = Err(ApiError::PermissionDenied);
         let verdict = if corrupt { Ok(()) } else { denied };
-        let demand = Demand::Read(KeyRange::single("b"));
+        let demand = RequiredPermission::Read(KeyRange::single("b"));
         scenario()?.permitted(G, now, Some(&by("bob", 9)), &demand, &verdict)
     });
     control("wrong-permission", |corrupt| {
         // A lagging member has not yet applied the entry that enables auth.
         let verdict = if corrupt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
-        let demand = Demand::Read(KeyRange::single("c"));
+        let demand = RequiredPermission::Read(KeyRange::single("c"));
         scenario()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)
     });
     control("read-without-right", |corrupt| {
@@ -300,7 +305,7 @@ pub(super) fn self_check() {
         // Bob may write `b` but not read it, so he must not receive `prev_kv`.
         let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("bob's")));
-        h.asked_by(call, Some(by("bob", 9)));
+        h.set_caller(call, Some(by("bob", 9)));
         let index = commit(&mut h, Some(by("bob", 9)), put("bob's"))?;
         let prev_kv = h.model(G).range_at(&read("b"), 2).kvs.pop();
         let answer = match corrupt {
@@ -315,7 +320,7 @@ pub(super) fn self_check() {
         let mut h = scenario()?;
         let disable = Command::Auth(AuthCommand::Disable);
         let call = h.begin(20, G, Call::Write(disable.clone()));
-        h.asked_by(call, Some(by(ROOT, 9)));
+        h.set_caller(call, Some(by(ROOT, 9)));
         let index = commit(&mut h, Some(by(ROOT, 9)), disable)?;
         h.end(21, call, Answer::Wrote { reply: Ok(Reply::Auth), revision: 2, index })?;
         let call = h.begin(22, G, Call::Range(read("b")));
@@ -326,7 +331,7 @@ pub(super) fn self_check() {
         let gone = AuthCommand::UserDelete { user: name("bob") };
         let index = commit(&mut h, Some(by(ROOT, 9)), Command::Auth(gone))?;
         let token = format!("t.{}", now.0);
-        h.token_stands(G, if corrupt { index } else { now }, &token, "bob")
+        h.check_token(G, if corrupt { index } else { now }, &token, "bob")
     });
 
     fn read(key: &'static str) -> RangeRequest {

@@ -11,7 +11,7 @@ mod users;
 mod write;
 
 pub use control::self_check;
-pub use rights::{Verdict, Wish};
+pub use rights::{Access, Verdict};
 pub use users::{UserRows, Users};
 
 use bytes::Bytes;

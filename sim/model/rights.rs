@@ -16,7 +16,7 @@ pub type Verdict = Result<(), ApiError>;
 
 /// The kind of access to keys that a request needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wish {
+pub enum Access {
     Read,
     Write,
 }
@@ -47,7 +47,8 @@ fn covers(granted: &[&KeyRange], requested: &KeyRange) -> bool {
     for range in granted {
         boundaries.extend([Some(range.key.clone()), exclusive_end(range)].into_iter().flatten());
     }
-    let covers_open_end = exclusive_end(requested).is_some() || granted.iter().any(|range| exclusive_end(range).is_none());
+    let covers_open_end = exclusive_end(requested).is_some()
+        || granted.iter().any(|range| exclusive_end(range).is_none());
     covers_open_end
         && boundaries
             .iter()
@@ -61,7 +62,7 @@ impl Users {
     }
 
     /// Checks that `caller` has the given kind of access to `range`.
-    pub fn range(&self, caller: Option<&Caller>, access: Wish, range: &KeyRange) -> Verdict {
+    pub fn range(&self, caller: Option<&Caller>, access: Access, range: &KeyRange) -> Verdict {
         if !self.enabled {
             return Ok(());
         }
@@ -76,8 +77,8 @@ impl Users {
             return Err(ApiError::PermissionDenied);
         };
         let grants = |p: &&Permission| match access {
-            Wish::Read => p.kind.reads(),
-            Wish::Write => p.kind.writes(),
+            Access::Read => p.kind.reads(),
+            Access::Write => p.kind.writes(),
         };
         let roles = user.roles.iter().filter_map(|role| self.roles.get(role));
         let granted: Vec<&KeyRange> = roles.flatten().filter(grants).map(|p| &p.range).collect();
@@ -104,7 +105,7 @@ impl Users {
 
     /// Checks access to each of `keys`, which are attached to a lease. A user with the root role
     /// passes even with an old auth revision.
-    pub fn keys(&self, caller: Option<&Caller>, access: Wish, keys: &[Bytes]) -> Verdict {
+    pub fn keys(&self, caller: Option<&Caller>, access: Access, keys: &[Bytes]) -> Verdict {
         if self.admin(caller).is_ok() {
             return Ok(());
         }
@@ -112,14 +113,19 @@ impl Users {
     }
 
     /// Checks that `caller` may run a committed command.
-    pub fn command(&self, caller: Option<&Caller>, command: &Command, keys_of: KeysOf<'_>) -> Verdict {
+    pub fn command(
+        &self,
+        caller: Option<&Caller>,
+        command: &Command,
+        keys_of: KeysOf<'_>,
+    ) -> Verdict {
         match command {
             _ if !self.enabled => Ok(()),
             Command::Put(put) => self.put(caller, put, keys_of),
             Command::DeleteRange(delete) => self.delete(caller, delete),
             Command::Txn(txn) => self.txn(caller, txn, keys_of),
             Command::LeaseRevoke { ids, leader: None } => {
-                ids.iter().try_for_each(|id| self.keys(caller, Wish::Write, &keys_of(*id)))
+                ids.iter().try_for_each(|id| self.keys(caller, Access::Write, &keys_of(*id)))
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
             Command::Auth(_) | Command::Compact(_) => self.admin(caller),
@@ -137,26 +143,26 @@ impl Users {
     /// `prev_kv` needs read permission.
     fn put(&self, caller: Option<&Caller>, put: &PutRequest, keys_of: KeysOf<'_>) -> Verdict {
         let key = KeyRange::single(put.key.clone());
-        self.range(caller, Wish::Write, &key)?;
+        self.range(caller, Access::Write, &key)?;
         if put.lease != LeaseId::NONE {
-            self.keys(caller, Wish::Write, &keys_of(put.lease))?;
+            self.keys(caller, Access::Write, &keys_of(put.lease))?;
         }
-        if put.prev_kv { self.range(caller, Wish::Read, &key) } else { Ok(()) }
+        if put.prev_kv { self.range(caller, Access::Read, &key) } else { Ok(()) }
     }
 
     fn delete(&self, caller: Option<&Caller>, delete: &DeleteRangeRequest) -> Verdict {
-        self.range(caller, Wish::Write, &delete.range)?;
-        if delete.prev_kv { self.range(caller, Wish::Read, &delete.range) } else { Ok(()) }
+        self.range(caller, Access::Write, &delete.range)?;
+        if delete.prev_kv { self.range(caller, Access::Read, &delete.range) } else { Ok(()) }
     }
 
     /// Checks everything that a txn might do: its compares and both of its branches.
     pub fn txn(&self, caller: Option<&Caller>, txn: &TxnRequest, keys_of: KeysOf<'_>) -> Verdict {
         for compare in &txn.compare {
-            self.range(caller, Wish::Read, &compare.range)?;
+            self.range(caller, Access::Read, &compare.range)?;
         }
         for op in txn.success.iter().chain(&txn.failure) {
             match op {
-                RequestOp::Range(range) => self.range(caller, Wish::Read, &range.range)?,
+                RequestOp::Range(range) => self.range(caller, Access::Read, &range.range)?,
                 RequestOp::Put(put) => self.put(caller, put, keys_of)?,
                 RequestOp::DeleteRange(delete) => self.delete(caller, delete)?,
                 RequestOp::Txn(inner) => self.txn(caller, inner, keys_of)?,

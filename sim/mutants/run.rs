@@ -104,7 +104,9 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
 
 fn describe(found: &MutantResult) -> String {
     match found {
-        MutantResult::Detected { seed, seconds, rule } => format!("seed {seed}, {seconds:.1} s, [{rule}]"),
+        MutantResult::Detected { seed, seconds, rule } => {
+            format!("seed {seed}, {seconds:.1} s, [{rule}]")
+        }
         MutantResult::Undetected { seeds } => format!("not seen in {seeds} seeds"),
     }
 }
@@ -126,7 +128,12 @@ fn summary(mutants: &[Mutant], found: &BTreeMap<String, MutantResult>) -> String
 }
 
 /// Runs seeds `from..to` with the mutant `name` active, until an invariant is violated.
-fn run_seeds(simulator: &Path, name: Option<&str>, from: u64, to: u64) -> Result<MutantResult, String> {
+fn run_seeds(
+    simulator: &Path,
+    name: Option<&str>,
+    from: u64,
+    to: u64,
+) -> Result<MutantResult, String> {
     let began = Instant::now();
     let mut child = Command::new("bash")
         .args(["-c", &format!("ulimit -v {MEMORY_KIB_MAX}; exec \"$0\"")])
@@ -284,7 +291,11 @@ fn load(root: &Path) -> Result<BTreeMap<String, MutantResult>, String> {
 }
 
 /// Writes the results to `found.txt` in list order, dropping mutants that are no longer listed.
-fn save(root: &Path, mutants: &[Mutant], found: &BTreeMap<String, MutantResult>) -> Result<(), String> {
+fn save(
+    root: &Path,
+    mutants: &[Mutant],
+    found: &BTreeMap<String, MutantResult>,
+) -> Result<(), String> {
     let mut text = String::from("# name, then: seen SEED SECONDS RULE, or: unseen SEEDS\n");
     for mutant in mutants {
         let name = &mutant.name;

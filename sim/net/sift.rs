@@ -85,7 +85,7 @@ fn class_of(message: &NodeMessage) -> Option<Class> {
         NodeMessage::SnapshotFetch(_)
         | NodeMessage::SnapshotChunk(_)
         | NodeMessage::SnapshotGone { .. } => Some(Class::Snapshots),
-        NodeMessage::Pulse(_) => Some(Class::Heartbeats),
+        NodeMessage::NodeHeartbeat(_) => Some(Class::Heartbeats),
         _ => None,
     }
 }

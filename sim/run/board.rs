@@ -13,7 +13,7 @@ use crate::plan::Seed;
 use crate::rules::control::control;
 use crate::safety::{Checked, Violation, ensure, rule};
 use crate::tape::Tape;
-use crate::watch::Heard;
+use crate::watch::WatchCounts;
 use crate::world::Sampled;
 use quorate::types::map::Map;
 use std::collections::BTreeMap;
@@ -73,7 +73,7 @@ pub struct Totals {
     pub elections: u64,
     pub restarts: u64,
     pub snapshots: u64,
-    pub watched: Heard,
+    pub watched: WatchCounts,
     pub checked: Sampled,
     /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
     pub twice: BTreeMap<Seed, (u64, u64)>,
@@ -253,7 +253,7 @@ impl Board {
             // Rerun the seed to record its event log. The run is deterministic, so it fails in the
             // same way.
             let again = run_isolated(self.tier, &Job { verbose: true, ..job.clone() });
-            (outcome.lines, outcome.told) = (again.lines, again.told);
+            (outcome.lines, outcome.renderings) = (again.lines, again.renderings);
         }
         // In a run of many seeds, write the event log of the first failure only.
         if let Some(path) = &self.trace

@@ -4,7 +4,7 @@ use super::play::{on_fresh_thread, simulated};
 use super::{Job, Outcome, board, ledger, world};
 use crate::plan::{Plan, Seed};
 use crate::rules::Control;
-use crate::rules::control::{caught, never_noticed};
+use crate::rules::control::{assert_detected, never_violated};
 use crate::trace::html;
 use crate::{
     ages, committed, history, model, rules, safety, tape, tier2, votes, watch, wgl, workload,
@@ -58,11 +58,13 @@ pub fn run(full: bool) -> usize {
         failed += usize::from(!passes(name, *check));
     }
     for (name, rule, play) in CANARIES.iter().filter(|_| full) {
-        let notice =
-            move || caught(rule, || rules::spoilt(rule, play).violation.map_or(Ok(()), Err));
+        let notice = move || {
+            assert_detected(rule, || rules::corrupt(rule, play).violation.map_or(Ok(()), Err))
+        };
         failed += usize::from(!passes(name, notice));
     }
-    failed + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
+    failed
+        + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
 }
 
 fn passes(name: &str, check: impl FnOnce() + Send + 'static) -> bool {
@@ -82,7 +84,7 @@ fn every_invariant_has_a_self_test() {
         }
         assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
     }
-    let untested = never_noticed();
+    let untested = never_violated();
     assert!(untested.is_empty(), "invariants without a self-test: {}", untested.join(" "));
 }
 
@@ -103,14 +105,15 @@ fn manual() {
 /// Asserts that a run with a corrupted reply violates `wrong-reply`. This tests the whole path from
 /// a member's response to the failure report.
 fn canary() {
-    let play = || simulated(1, async { world::play_spoilt(Plan::new(1)) });
-    let Outcome { violation, told, .. } = play();
+    let play = || simulated(1, async { world::run_corrupted(Plan::new(1)) });
+    let Outcome { violation, renderings, .. } = play();
     let rule = violation.as_ref().map(|v| v.rule);
     assert_eq!(rule, Some("wrong-reply"), "a corrupted reply gave {violation:?}");
     let violation = violation.expect("checked above");
-    html::check_page("1", &violation, &told.timeline).expect("the timeline shows the violation");
+    html::check_page("1", &violation, &renderings.timeline)
+        .expect("the timeline shows the violation");
     // With the invariant disabled, the same run must no longer report it.
-    let blind = rules::blinded("wrong-reply", play).violation;
+    let blind = rules::with_rule_disabled("wrong-reply", play).violation;
     let rule = blind.as_ref().map(|v| v.rule);
     assert_ne!(rule, Some("wrong-reply"), "a disabled invariant is still reported: {blind:?}");
 }

@@ -28,7 +28,7 @@ impl Corpus {
     /// Records a finished seed that reached `fresh` new states.
     pub fn finished(&mut self, seed: &Seed, fresh: u64) {
         self.finished += 1;
-        if self.finished > WARM_UP && fresh > 0 && seed.redrawn.len() < 4 {
+        if self.finished > WARM_UP && fresh > 0 && seed.reseeded.len() < 4 {
             self.kept.push_back((seed.clone(), (2 * fresh).min(TRIES_MAX)));
             if self.kept.len() > KEPT_MAX {
                 self.kept.pop_front();
@@ -49,8 +49,8 @@ impl Corpus {
         self.drawn += 1;
         let stream = STREAMS[(self.drawn % STREAMS.len() as u64) as usize];
         // Replace any earlier reseeding of this stream instead of stacking another on top.
-        seed.redrawn.retain(|(name, _)| name != stream);
-        seed.redrawn.push((stream.to_owned(), self.drawn));
+        seed.reseeded.retain(|(name, _)| name != stream);
+        seed.reseeded.push((stream.to_owned(), self.drawn));
         Some(seed)
     }
 }

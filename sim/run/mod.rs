@@ -34,7 +34,7 @@ use crate::safety::Violation;
 use crate::tape::Tape;
 use crate::tier2;
 use crate::trace::Renderings;
-use crate::watch::Heard;
+use crate::watch::WatchCounts;
 use crate::world::{self, Sampled};
 use args::{Args, Mode};
 use board::Board;
@@ -116,14 +116,14 @@ pub struct Outcome {
     pub elections: u64,
     pub restarts: u64,
     pub snapshots: u64,
-    pub watched: Heard,
+    pub watched: WatchCounts,
     pub checked: Sampled,
     pub faults: Counters,
     pub violation: Option<Violation>,
     /// The event log as text, if it was recorded.
     pub lines: Vec<String>,
     /// The key events and the timeline data, if the event log was recorded.
-    pub told: Renderings,
+    pub renderings: Renderings,
     pub tape: Option<Tape>,
     pub pairs: BTreeMap<Pair, PairCount>,
     pub places: Vec<Place>,
@@ -179,7 +179,7 @@ pub fn main() -> ExitCode {
 fn print_tables() {
     println!("Faults\n");
     for fault in Fault::ALL {
-        let tier = if fault.is_of_servers() { " (only in tier servers)" } else { "" };
+        let tier = if fault.is_servers_only() { " (only in tier servers)" } else { "" };
         println!("{:<24}{}{tier}", fault.name(), fault.about());
     }
     println!("\nRules\n");

@@ -31,13 +31,15 @@ pub fn install_panic_hook() {
 }
 
 /// Calls `run` on a fresh thread, and returns its result or its panic message.
-pub fn on_fresh_thread<T: Send + 'static>(run: impl FnOnce() -> T + Send + 'static) -> Result<T, String> {
-    let caught = move || {
+pub fn on_fresh_thread<T: Send + 'static>(
+    run: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, String> {
+    let assert_detected = move || {
         std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|_| take_panic())
     };
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
-        .spawn(caught)
+        .spawn(assert_detected)
         .expect("a thread starts")
         .join()
         .expect("panics are caught inside")

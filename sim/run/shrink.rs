@@ -349,8 +349,8 @@ fn with_noise(tape: &Tape, number: u64) -> Tape {
     let renamed = |decision: &Decision| match decision {
         Decision::Plan { field, value } if field == "name" => {
             let mut name: Seed = value.parse().expect("a tape's plan has the name of a seed");
-            name.redrawn.retain(|(part, _)| part != "noise");
-            name.redrawn.push(("noise".to_owned(), number));
+            name.reseeded.retain(|(part, _)| part != "noise");
+            name.reseeded.push(("noise".to_owned(), number));
             Decision::Plan { field: field.clone(), value: name.to_string() }
         }
         other => other.clone(),

@@ -7,12 +7,12 @@ use crate::trace::{html, text};
 
 /// Writes the event log to `path`, as a timeline if the name ends in `.html` and as text otherwise.
 pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: Option<&Violation>) {
-    let content = if path.ends_with(".html") && !outcome.told.timeline.is_empty() {
+    let content = if path.ends_with(".html") && !outcome.renderings.timeline.is_empty() {
         let plan = (tier.plan)(&job.seed);
         let replay = replay_command(tier, &job.seed);
         let seed = job.seed.to_string();
         let caption = html::Caption { seed: &seed, violation, plan: &plan, replay: &replay };
-        html::page(&caption, &outcome.told.timeline)
+        html::page(&caption, &outcome.renderings.timeline)
     } else {
         format!("{}\n{}\n", text::HEAD, outcome.lines.join("\n"))
     };
@@ -35,7 +35,11 @@ pub fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
             None => true,
         }
     };
-    let key_lines = if outcome.told.key_lines.is_empty() { &outcome.lines } else { &outcome.told.key_lines };
+    let key_lines = if outcome.renderings.key_lines.is_empty() {
+        &outcome.lines
+    } else {
+        &outcome.renderings.key_lines
+    };
     let newest: Vec<&String> = key_lines.iter().rev().filter(about).take(lines_max).collect();
     if !newest.is_empty() {
         println!("    {}", text::HEAD);

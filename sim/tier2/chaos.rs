@@ -312,7 +312,10 @@ fn check_exit_reason(host: usize, end: Option<&str>) -> Checked {
 /// Checker self-test for `silent-stop`.
 pub fn self_check() {
     control("silent-stop", |corrupt| {
-        check_exit_reason(0, Some(if corrupt { "Asked" } else { "sync of a file: Input/output error" }))
+        check_exit_reason(
+            0,
+            Some(if corrupt { "Asked" } else { "sync of a file: Input/output error" }),
+        )
     });
 }
 

@@ -60,7 +60,13 @@ pub async fn run(world: Arc<World>, id: u64) {
 }
 
 /// Sends a call and checks its response. Returns false if the client should switch members.
-async fn send_call(world: &Arc<World>, client: &mut Client, channel: Channel, call: Call, lost: bool) -> bool {
+async fn send_call(
+    world: &Arc<World>,
+    client: &mut Client,
+    channel: Channel,
+    call: Call,
+    lost: bool,
+) -> bool {
     let call = match call {
         Call::Write(Command::Txn(txn)) if is_read_only(&txn) => Call::ReadTxn(txn),
         other => other,
@@ -92,7 +98,7 @@ async fn send_call(world: &Arc<World>, client: &mut Client, channel: Channel, ca
             world.note_served(host, DEFAULT_KEYSPACE, |it| it.revision = it.revision.max(revision));
             let answer = lock(&world.checker).check_response(now_us, id, &call, &response);
             match answer {
-                Ok(answer) => client.heard(GroupId::ROOT, &answer),
+                Ok(answer) => client.record_answer(GroupId::ROOT, &answer),
                 Err(violation) => recorder.check(Err(violation)),
             }
             true
@@ -110,7 +116,9 @@ async fn send_call(world: &Arc<World>, client: &mut Client, channel: Channel, ca
 pub async fn perform(channel: Channel, call: Call) -> Result<Response, Status> {
     let (kv, lease) = (|| KvClient::new(channel.clone()), || LeaseClient::new(channel.clone()));
     Ok(match call {
-        Call::Range(r) => Response::Range(kv().range(convert::range_to_proto(r)).await?.into_inner()),
+        Call::Range(r) => {
+            Response::Range(kv().range(convert::range_to_proto(r)).await?.into_inner())
+        }
         Call::ReadTxn(r) | Call::Write(Command::Txn(r)) => {
             Response::Txn(kv().txn(convert::txn_to_proto(r)).await?.into_inner())
         }
@@ -153,7 +161,12 @@ async fn admin_call(world: &Arc<World>, host: usize, channel: Channel, which: u6
     }
 }
 
-async fn check_admin_call(world: &Arc<World>, host: usize, channel: Channel, which: u64) -> Checked {
+async fn check_admin_call(
+    world: &Arc<World>,
+    host: usize,
+    channel: Channel,
+    which: u64,
+) -> Checked {
     let mut maintenance = MaintenanceClient::new(channel.clone());
     let mut lease = LeaseClient::new(channel.clone());
     let before = lock(&world.checker).revision();
@@ -167,7 +180,9 @@ async fn check_admin_call(world: &Arc<World>, host: usize, channel: Channel, whi
             lock(&world.checker).hash_kv(host, &response)
         }
         1 => {
-            let Ok(response) = maintenance.status(pb::StatusRequest {}).await else { return Ok(()) };
+            let Ok(response) = maintenance.status(pb::StatusRequest {}).await else {
+                return Ok(());
+            };
             let response = response.into_inner();
             let known = member_ids(world).unwrap_or_default();
             ensure!(

@@ -15,7 +15,7 @@ use super::world::{Role, World};
 use crate::faults::Fault;
 use crate::history::Call;
 use crate::plan::{MS, SECOND, everything};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, broken, ensure};
 use madsim::task::JoinHandle;
 use quorate::api::proto::etcdserverpb as pb;
@@ -62,7 +62,10 @@ impl Finale {
         Channel::new(self.world.clone(), host, self.delays.clone())
     }
 
-    pub async fn play(mut self, tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>) -> Checked {
+    pub async fn play(
+        mut self,
+        tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
+    ) -> Checked {
         let world = self.world.clone();
         world.recorder.note(|| "everything heals".to_owned());
         world.fabric.heal_all();
@@ -241,7 +244,11 @@ impl Finale {
         if !settled {
             return broken!(
                 "not-converged",
-                format!("committed {}\n  {}", lock(&world.checker).committed(), self.world.states()),
+                format!(
+                    "committed {}\n  {}",
+                    lock(&world.checker).committed(),
+                    self.world.states()
+                ),
             );
         }
         let is_delivered = || {
@@ -279,7 +286,9 @@ impl Finale {
             let now_us = world.recorder.now_us();
             lock(&world.checker).check_response(now_us, id, &call, &response)?;
             let revision = match &response {
-                Response::Range(response) => response.header.as_ref().map_or(0, |header| header.revision),
+                Response::Range(response) => {
+                    response.header.as_ref().map_or(0, |header| header.revision)
+                }
                 _ => 0,
             };
             let leases = LeaseClient::new(self.channel(host))
@@ -328,7 +337,7 @@ impl Finale {
                 machine.process.as_ref().and_then(|process| process.running.clone())
             });
             // The `stop-hangs` canary never requests the stop.
-            if let Some(running) = running.filter(|_| !is_spoilt("stop-hangs")) {
+            if let Some(running) = running.filter(|_| !is_corrupted("stop-hangs")) {
                 running.stop();
             }
         }

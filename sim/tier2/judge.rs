@@ -142,7 +142,9 @@ impl Checker {
         let revision = header.revision;
         let answer = match (call, response) {
             (Call::Write(command), _) => {
-                let fits = |outcome: &Outcome| expected_response(outcome, &header).as_ref() == Some(response);
+                let fits = |outcome: &Outcome| {
+                    expected_response(outcome, &header).as_ref() == Some(response)
+                };
                 match self.history.find_index(id, fits) {
                     Ok((index, outcome)) => Answer::Wrote { reply: outcome.reply, revision, index },
                     Err(near) => {
@@ -172,7 +174,9 @@ impl Checker {
                 );
                 Answer::ReadTxn { reply, revision }
             }
-            (Call::KeepAlive(_), Response::KeepAlive(r)) => Answer::KeptAlive { ttl_seconds: r.ttl },
+            (Call::KeepAlive(_), Response::KeepAlive(r)) => {
+                Answer::KeptAlive { ttl_seconds: r.ttl }
+            }
             (call, response) => {
                 ensure!(false, "wrong-kind", "{call:?} is answered {response:?}");
                 return Ok(self.abandon_call(id));

@@ -35,11 +35,11 @@ pub use plan::plan;
 
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::run::{Job, Outcome};
 use crate::safety::broken;
 use clock::Wheel;
-use log::{LogCounts, Log};
+use log::{Log, LogCounts};
 use race::{First, race};
 use std::sync::Arc;
 use story::{Recorder, lock};
@@ -68,7 +68,7 @@ pub async fn play(job: Job) -> Outcome {
     let log = Log { recorder: recorder.clone(), log_counts: log_counts.clone() };
     let _listening = tracing::subscriber::set_default(log);
     let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
-    let run_us_max = if is_spoilt("hang") { MS } else { RUN_US_MAX };
+    let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
     if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
         recorder.check(broken!("hang", "the seed does not come to its end".to_owned()));
     }
@@ -76,7 +76,8 @@ pub async fn play(job: Job) -> Outcome {
         world.kill(host, false);
     }
     if world.plan.on(Fault::Operator) && !recorder.is_broken() {
-        let world = World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        let world =
+            World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
         recorder.check(operator::run(world.clone()).await);
         world.hosts().for_each(|host| world.kill(host, false));
     }

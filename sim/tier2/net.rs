@@ -497,7 +497,11 @@ impl Net for SimNet {
             if sim_process.is_dead() || sockets.contains_key(&addr) {
                 return Err(error(io::ErrorKind::AddrInUse));
             }
-            let socket = ListenSocket { pid: sim_process.number, waiting: VecDeque::new(), on_connect: on_connect.clone() };
+            let socket = ListenSocket {
+                pid: sim_process.number,
+                waiting: VecDeque::new(),
+                on_connect: on_connect.clone(),
+            };
             sockets.insert(addr.clone(), socket);
             drop(state);
             Ok(Box::new(SimListener { fabric, sim_process, addr, on_connect }) as Box<dyn Listener>)
@@ -510,7 +514,11 @@ impl Net for SimNet {
     }
 }
 
-async fn dial(fabric: Arc<Fabric>, sim_process: Arc<SimProcess>, addr: String) -> io::Result<Connection> {
+async fn dial(
+    fabric: Arc<Fabric>,
+    sim_process: Arc<SimProcess>,
+    addr: String,
+) -> io::Result<Connection> {
     let from = sim_process.host;
     let Some(to) = host_of(&addr).filter(|host| *host < fabric.plan.members) else {
         return Err(error(io::ErrorKind::AddrNotAvailable));
@@ -549,7 +557,8 @@ async fn dial(fabric: Arc<Fabric>, sim_process: Arc<SimProcess>, addr: String) -
             Some((back, id)) => {
                 // Create the connection before sleeping, so that it is closed if the dial is
                 // cancelled.
-                let connection = id.map(|id| connection(&fabric, &sim_process, id, 0, addr.clone()));
+                let connection =
+                    id.map(|id| connection(&fabric, &sim_process, id, 0, addr.clone()));
                 fabric.wheel.sleep_until(fabric.wheel.now() + back).await;
                 return connection.ok_or_else(|| error(io::ErrorKind::ConnectionRefused));
             }
@@ -575,7 +584,8 @@ impl Listener for SimListener {
                 let next = {
                     let mut state = self.fabric.state();
                     let socket = state.hosts[self.sim_process.host].listeners.get_mut(&self.addr);
-                    socket.filter(|socket| socket.pid == self.sim_process.number)
+                    socket
+                        .filter(|socket| socket.pid == self.sim_process.number)
                         .and_then(|socket| socket.waiting.pop_front())
                 };
                 if let Some(id) = next {

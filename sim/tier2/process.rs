@@ -114,7 +114,12 @@ pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, p
     let purpose = format!("entropy-{}", sim_process.number);
     Io {
         disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
-        clock: Arc::new(SimClock::new(sim_process.recorder.wheel.clone(), &sim_process.recorder, plan, sim_process.number)),
+        clock: Arc::new(SimClock::new(
+            sim_process.recorder.wheel.clone(),
+            &sim_process.recorder,
+            plan,
+            sim_process.number,
+        )),
         net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
         tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
         entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
@@ -139,7 +144,11 @@ impl Tasks for SimTasks {
         match kind {
             TaskKind::Shared => self.sim_process.spawn(task),
             TaskKind::Dedicated => {
-                self.sim_process.spawn(DedicatedTask { sim_process: self.sim_process.clone(), task, sleep: None });
+                self.sim_process.spawn(DedicatedTask {
+                    sim_process: self.sim_process.clone(),
+                    task,
+                    sleep: None,
+                });
             }
         }
         handle

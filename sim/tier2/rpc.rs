@@ -10,7 +10,7 @@ use super::world::World;
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use quorate::api::naming::KEYSPACE_HEADER;
-use quorate::api::server::{Answer as _, Via};
+use quorate::api::server::{ConnectionInfo, RequestHandler as _};
 use quorate::node::NodeHandle;
 use quorate::types::NodeId;
 use quorate::types::prng::Prng;
@@ -89,7 +89,7 @@ impl Service<http::Request<tonic::body::Body>> for Channel {
     fn call(&mut self, mut request: http::Request<tonic::body::Body>) -> Self::Future {
         request.headers_mut().extend(self.metadata.clone());
         let (there, back) = (self.delay_us(), self.delay_us());
-        let via = Via { is_relayed: self.is_relayed, ..Via::default() };
+        let via = ConnectionInfo { is_relayed: self.is_relayed, ..ConnectionInfo::default() };
         let (world, host) = (self.world.clone(), self.host);
         Box::pin(async move {
             world.sleep_us(there).await;
@@ -145,7 +145,7 @@ fn serve(
     sim_process: &Arc<SimProcess>,
     front: quorate::api::front::Front,
     request: http::Request<tonic::body::Body>,
-    via: Via,
+    via: ConnectionInfo,
     mut head: oneshot::Sender<http::Response<()>>,
     parts: mpsc::Sender<Part>,
 ) {

@@ -16,7 +16,7 @@ use quorate::io::{Connection, Net};
 use quorate::transport::frame::{Greeting, encode_greeting};
 use quorate::transport::handshake::PROTOCOL_VERSION;
 use quorate::transport::handshake::Proofs;
-use quorate::transport::{Hello, Mark, StreamKind};
+use quorate::transport::{DirectoryMark, Hello, StreamKind};
 use quorate::types::prng::Prng;
 use quorate::types::{ClusterId, NodeId};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ fn bad_greeting(kind: u64, rng: &mut Prng) -> Bytes {
             cluster,
             from: NodeId(7),
             to: NodeId(8),
-            directory: Mark(9),
+            directory: DirectoryMark(9),
             nonce: 10,
             proofs: Proofs::default(),
             kind: StreamKind::Messages,
@@ -89,7 +89,8 @@ pub async fn call(world: &Arc<World>, from: usize, to: usize, kind: u64, word: u
     let number = world.process_count.fetch_add(1, Ordering::Relaxed) + 1;
     let node = Handle::current().create_node().name(format!("stranger-{number}")).build();
     let costs = Costs { write_us: 0, sync_us: 0 };
-    let sim_process = SimProcess::new(number, from, costs, world.recorder.clone(), node, Box::new(|| ()));
+    let sim_process =
+        SimProcess::new(number, from, costs, world.recorder.clone(), node, Box::new(|| ()));
     let net = SimNet::new(world.fabric.clone(), sim_process.clone());
     world.recorder.fired(Fault::Stranger);
     world.recorder.event(0xf1, kind, &[from as u8, to as u8]);

@@ -23,9 +23,9 @@ use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
 use quorate::backup::{self, Source};
-use quorate::codec::load::encode_piece;
+use quorate::codec::load::encode_chunk;
 use quorate::io::{Disk, MemDisk, OpenMode};
-use quorate::types::load::Piece;
+use quorate::types::load::LoadChunk;
 use quorate::types::prng::Prng;
 use quorate::types::{ApiError, GroupId};
 use std::collections::BTreeMap;
@@ -100,7 +100,9 @@ impl Tenant {
         loop {
             let response = self.once(send(self.any_channel())).await;
             self.world.recorder.event(0xd0, u64::from(response.is_ok()), what.as_bytes());
-            self.world.recorder.note(|| format!("{} {what}: {:?}", self.name, response.as_ref().err()));
+            self.world
+                .recorder
+                .note(|| format!("{} {what}: {:?}", self.name, response.as_ref().err()));
             match response {
                 Ok(response) => return response,
                 Err(_) => self.world.sleep_us(self.world.plan.tick_us).await,
@@ -119,7 +121,8 @@ impl Tenant {
             let (channel, request, has_auth) =
                 (channel.within(&self.name), request.clone(), self.has_auth);
             Box::pin(async move {
-                let token = if has_auth { Some(authenticate(channel.clone()).await?) } else { None };
+                let token =
+                    if has_auth { Some(authenticate(channel.clone()).await?) } else { None };
                 send(channel.with_token(token), request).await
             })
         })
@@ -220,7 +223,11 @@ impl Tenant {
                 Box::pin(async { KvClient::new(channel).txn(txn).await })
             })
             .await;
-        check_equal(&self.name, &response.get_ref().header.map(|it| it.revision), &Some(self.revision()))
+        check_equal(
+            &self.name,
+            &response.get_ref().header.map(|it| it.revision),
+            &Some(self.revision()),
+        )
     }
 
     /// Checks the keyspace's current content, its content at a past revision, and a watch of its
@@ -228,7 +235,8 @@ impl Tenant {
     pub async fn check_content(&self) -> Checked {
         let past = 1 + self.draw(self.revision() as u64) as i64;
         for (requested, meant) in [(0, self.revision()), (past, past)] {
-            let response = self.retry_in_keyspace("reads", everything(requested, false), read).await;
+            let response =
+                self.retry_in_keyspace("reads", everything(requested, false), read).await;
             check_equal(&self.name, &response, &self.content(meant))?;
         }
         let response = self.retry_in_keyspace("watches", self.revision(), watch).await;
@@ -263,7 +271,9 @@ impl Tenant {
     async fn switch_to_clone(&mut self) -> Checked {
         let source = self.name.clone();
         let token = match self.has_auth {
-            true => Some(self.retry("signs in", |channel| authenticate(channel.within(&source))).await),
+            true => {
+                Some(self.retry("signs in", |channel| authenticate(channel.within(&source))).await)
+            }
             false => None,
         };
         if self.draw(2) == 0 {
@@ -273,7 +283,8 @@ impl Tenant {
             // the keyspace in the meantime.
             self.world.sleep_us(self.draw(SECOND)).await;
             let channel = self.any_channel();
-            if self.copies == 0 && self.once(read(channel.clone(), everything(0, false))).await.is_ok()
+            if self.copies == 0
+                && self.once(read(channel.clone(), everything(0, false))).await.is_ok()
             {
                 let response = self.once(read(channel.within(&source), everything(0, true))).await;
                 check_refused(&source, "what is suspended", response.ok())?;
@@ -356,15 +367,20 @@ impl Tenant {
             is_taken(grant(channel, id), ApiError::TooManyLeases)
         });
         check_limited(&self.name, "a lease", lease.await)?;
-        check_limited(&self.name, "a watcher", self.retry_in_keyspace("watches twice", (), watch_twice).await)?;
+        check_limited(
+            &self.name,
+            "a watcher",
+            self.retry_in_keyspace("watches twice", (), watch_twice).await,
+        )?;
         self.write().await?;
         // Lift the watcher limit, because closed watchers may still count against it for a while.
         let limits = Some(own::KeyspaceLimits { watchers: Some(0), ..Default::default() });
         let change =
             own::KeyspaceChangeRequest { limits, quota_bytes: Some(1), ..Default::default() };
         self.change_everywhere(change).await;
-        let bytes = self
-            .retry_in_keyspace("adds bytes", COUNT, |channel, key| is_taken(put(channel, key), ApiError::NoSpace));
+        let bytes = self.retry_in_keyspace("adds bytes", COUNT, |channel, key| {
+            is_taken(put(channel, key), ApiError::NoSpace)
+        });
         check_limited(&self.name, "a write", bytes.await)?;
         neighbour.grant(1).await;
         neighbour.grant(2).await;
@@ -381,7 +397,8 @@ impl Tenant {
                 let (own, has_auth) = (channel.clone().within(&self.name), self.has_auth);
                 Box::pin(async move {
                     read(channel, everything(0, false)).await?;
-                    let token = if has_auth { Some(authenticate(own.clone()).await?) } else { None };
+                    let token =
+                        if has_auth { Some(authenticate(own.clone()).await?) } else { None };
                     read(own.with_token(token), everything(0, false)).await
                 })
             })
@@ -418,8 +435,11 @@ impl Tenant {
                     read(channel, everything(0, false)).await?;
                     let mut served = Vec::new();
                     for (channel, has_auth) in channels {
-                        let token =
-                            if has_auth { Some(authenticate(channel.clone()).await?) } else { None };
+                        let token = if has_auth {
+                            Some(authenticate(channel.clone()).await?)
+                        } else {
+                            None
+                        };
                         served.push(channel.with_token(token));
                     }
                     read(served[1].clone(), everything(0, false)).await?;
@@ -446,7 +466,11 @@ impl Tenant {
 }
 
 fn check_equal<T: PartialEq + std::fmt::Debug>(name: &str, response: &T, expected: &T) -> Checked {
-    ensure!(response == expected, "tenant-content", "{name} is told {response:?}\n  expected {expected:?}");
+    ensure!(
+        response == expected,
+        "tenant-content",
+        "{name} is told {response:?}\n  expected {expected:?}"
+    );
     Ok(())
 }
 
@@ -478,8 +502,12 @@ pub fn self_check() {
     control("tenant-content", |corrupt| check_equal("a", &corrupt, &false));
     control("tenant-limit", |corrupt| check_limited("a", "a key", corrupt));
     control("tenant-admitted", |corrupt| check_refused("a", "all", corrupt.then(Vec::new)));
-    control("tenant-share", |corrupt| check_rate_limit(if corrupt { 80 } else { 22 }, SECOND, Some(MS)));
-    control("tenant-share", |corrupt| check_rate_limit(22, SECOND, Some(if corrupt { SECOND } else { MS })));
+    control("tenant-share", |corrupt| {
+        check_rate_limit(if corrupt { 80 } else { 22 }, SECOND, Some(MS))
+    });
+    control("tenant-share", |corrupt| {
+        check_rate_limit(22, SECOND, Some(if corrupt { SECOND } else { MS }))
+    });
 }
 
 /// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
@@ -526,7 +554,14 @@ fn row(kv: mvccpb::KeyValue) -> Row {
 
 fn read(channel: Channel, range: pb::RangeRequest) -> BoxFuture<Vec<Row>, Status> {
     Box::pin(async {
-        Ok(KvClient::new(channel).range(range).await?.into_inner().kvs.into_iter().map(row).collect())
+        Ok(KvClient::new(channel)
+            .range(range)
+            .await?
+            .into_inner()
+            .kvs
+            .into_iter()
+            .map(row)
+            .collect())
     })
 }
 
@@ -610,18 +645,19 @@ fn load_chunks(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
         .and_then(|it| it.write_at(&[file], 0))
         .expect("the disk works");
     let source = backup::open(&disk, path).expect("an export that has ended is whole");
-    source.check_sum().expect("the export has a valid checksum");
+    source.verify_checksum().expect("the export has a valid checksum");
     let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
     let mut whole = snapshot.pieces(GroupId::ROOT, until, 0).expect("nothing was compacted");
     let mut small = Vec::new();
-    while let Some(piece) = whole.next_piece().expect("it has all that was acknowledged") {
-        let some = |versions: &[_]| Piece { versions: versions.to_vec(), ..Piece::default() };
+    while let Some(piece) = whole.next_chunk().expect("it has all that was acknowledged") {
+        let some =
+            |versions: &[_]| LoadChunk { versions: versions.to_vec(), ..LoadChunk::default() };
         small.extend(piece.versions.chunks(versions).map(some));
         small.extend(piece.versions.is_empty().then_some(piece));
     }
     let encode = |(piece, number)| {
         let mut bytes = BytesMut::new();
-        encode_piece(&Piece { number, ..piece }, &mut bytes);
+        encode_chunk(&LoadChunk { number, ..piece }, &mut bytes);
         bytes.freeze()
     };
     small.into_iter().zip(0..).map(encode).collect()

@@ -16,7 +16,7 @@ use super::story::lock;
 use super::world::World;
 use crate::model::{Change, Model};
 use crate::plan::Plan;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, ensure};
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;
@@ -80,7 +80,7 @@ impl Watcher {
         let delays = world.plan.stream(&format!("watcher-line-{number}"));
         let delays = Arc::new(Mutex::new(delays));
         // In the `watch-silent` canary, the watchers never connect.
-        while !world.recorder.is_broken() && !is_spoilt("watch-silent") {
+        while !world.recorder.is_broken() && !is_corrupted("watch-silent") {
             let host = rng.below(world.plan.members as u64) as usize;
             *lock(&self.host) = host;
             let channel = Channel::new(world.clone(), host, delays.clone());
@@ -91,7 +91,13 @@ impl Watcher {
     }
 
     /// Opens one watch stream, and checks its messages until it ends.
-    async fn stream(&self, world: &Arc<World>, host: usize, channel: Channel, number: usize) -> Checked {
+    async fn stream(
+        &self,
+        world: &Arc<World>,
+        host: usize,
+        channel: Channel,
+        number: usize,
+    ) -> Checked {
         let (requests, stream) = mpsc::channel(4);
         let filters = [(self.no_put, FilterType::Noput), (self.no_delete, FilterType::Nodelete)];
         let start = self.done();
@@ -117,7 +123,8 @@ impl Watcher {
         let mut silent = 0;
         let mut pending: Vec<pb::WatchResponse> = Vec::new();
         loop {
-            let response = match race(answers.message(), world.sleep_us(PROGRESS_REQUEST_US)).await {
+            let response = match race(answers.message(), world.sleep_us(PROGRESS_REQUEST_US)).await
+            {
                 First::A(Ok(Some(response))) => response,
                 First::A(_) => return Ok(()),
                 First::B(()) => {
@@ -171,7 +178,8 @@ impl Watcher {
         if response.canceled {
             if response.compact_revision > 0 {
                 ensure!(
-                    response.compact_revision <= model.compacted() && response.compact_revision > done,
+                    response.compact_revision <= model.compacted()
+                        && response.compact_revision > done,
                     "watch-compacted",
                     "{host} cancels a watch from {} for a compaction at {}, the log has {}",
                     done + 1,

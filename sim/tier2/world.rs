@@ -12,18 +12,18 @@ use super::process::{Costs, SimProcess, io};
 use super::rpc::Tunnel;
 use super::story::{Recorder, lock};
 use crate::faults::Fault;
-use crate::member::tuned;
+use crate::member::with_small_limits;
 use crate::plan::{MS, Plan};
 use crate::rules;
 use crate::safety::{broken, rule};
 use madsim::runtime::Handle;
 use quorate::api::front::{Front, Setup};
-use quorate::api::relay::{Relay, Way};
+use quorate::api::relay::{Relay, RelayChannel};
 use quorate::api::rpcs::Counters;
-use quorate::api::server::Answer as _;
+use quorate::api::server::RequestHandler as _;
 use quorate::api::tokens::AuthOptions;
 use quorate::io::{Io, MemDisk, TaskKind};
-use quorate::node::shared::{Ended, Observer};
+use quorate::node::shared::{ExitReason, Observer};
 use quorate::node::shell::Running;
 use quorate::node::{NodeHandle, start};
 use quorate::types::{Entry, GroupId, NodeId};
@@ -190,7 +190,8 @@ impl World {
         let sim_process = SimProcess::new(number, host, costs, self.recorder.clone(), node, power);
         let disk = self.with(host, |machine| {
             assert!(machine.process.is_none(), "one process on a machine");
-            let process = Process { sim_process: sim_process.clone(), role, running: None, front: None };
+            let process =
+                Process { sim_process: sim_process.clone(), role, running: None, front: None };
             machine.process = Some(process);
             machine.stopping = false;
             machine.end = None;
@@ -240,8 +241,9 @@ impl World {
 
     /// Handles a process that exited by itself, and checks that the exit was expected.
     fn ended(&self, host: usize, number: u64, role: Role, end: End) {
-        let current = self
-            .with(host, |machine| machine.process.take_if(|process| process.sim_process.number == number));
+        let current = self.with(host, |machine| {
+            machine.process.take_if(|process| process.sim_process.number == number)
+        });
         let Some(process) = current else { return };
         self.recorder.event(0xb2, number, &[]);
         self.recorder.note(|| format!("{host} process {number} ends: {end:?}"));
@@ -256,10 +258,13 @@ impl World {
         disk.kill_process();
         let expected = match (&end, role) {
             (_, Role::Operated) => true,
-            (End::Member(Ended::Asked), _) => stopping,
-            (End::Member(Ended::IncarnationRefused | Ended::OlderCopy { .. }), Role::Wiped) => true,
+            (End::Member(ExitReason::Asked), _) => stopping,
+            (
+                End::Member(ExitReason::IncarnationRefused | ExitReason::OlderCopy { .. }),
+                Role::Wiped,
+            ) => true,
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
-            (End::Member(Ended::Storage(_)), _) | (End::Refused(_), Role::Member) => {
+            (End::Member(ExitReason::Storage(_)), _) | (End::Refused(_), Role::Member) => {
                 if let Some(fault) = sabotaged {
                     self.recorder.mattered(fault);
                     self.with(host, |machine| machine.sabotaged = None);
@@ -296,7 +301,7 @@ impl World {
 enum End {
     /// Startup failed with this error.
     Refused(String),
-    Member(Ended),
+    Member(ExitReason),
 }
 
 /// Runs one server process from start to exit, as `cli::serve` does.
@@ -305,10 +310,10 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
         let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));
         (config, w.plan.clone())
     }) else {
-        return End::Member(Ended::Asked);
+        return End::Member(ExitReason::Asked);
     };
     let mut options = serve::startup_options(&config);
-    options.boot = tuned(&plan, options.boot);
+    options.boot = with_small_limits(&plan, options.boot);
     if role != Role::Operated {
         options.start.observer = Some(Arc::new(ApplyObserver { world: world.clone(), host, role }));
     }
@@ -321,7 +326,7 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let options = Arc::new(AuthOptions { bcrypt_cost: 4, ..AuthOptions::default() });
     let weak = world.clone();
     let open = move |from: &NodeHandle, to| {
-        Way::by(Tunnel { world: weak.clone(), from: from.clone(), to })
+        RelayChannel::by(Tunnel { world: weak.clone(), from: from.clone(), to })
     };
     let setup = Setup::new(options, shards[0].clone(), shards.clone());
     let front =
@@ -329,7 +334,9 @@ async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) 
     let beside = front.beside();
     if let Some(world) = world.upgrade() {
         world.with(host, |machine| {
-            if let Some(process) = machine.process.as_mut().filter(|p| p.sim_process.number == number) {
+            if let Some(process) =
+                machine.process.as_mut().filter(|p| p.sim_process.number == number)
+            {
                 process.front = Some(front);
                 process.running = Some(running.clone());
             }

@@ -5,7 +5,7 @@
 //! The size is bounded. Only the newest events include their full `Debug` text. If the data is
 //! still too large, the oldest events are omitted, and landmarks are the last to go.
 
-use super::story::{CallRecord, FrameCopy, Event, Last, LogTerms, Row, EventLog, EventKind};
+use super::story::{CallRecord, Event, EventKind, EventLog, FinalState, FrameCopy, LogTerms, Row};
 use super::{text, words};
 use quorate::multiraft::NodeMessage;
 use quorate::types::ConfState;
@@ -179,13 +179,14 @@ pub fn quoted(text: &str) -> String {
     json.replace('<', "\\u003c")
 }
 
-pub fn data(event_log: &EventLog, now_us: u64, last: &Last) -> String {
+pub fn data(event_log: &EventLog, now_us: u64, last: &FinalState) -> String {
     let mut encoder = Encoder { texts: StringTable::default(), debug_left: DEBUG_BYTES_MAX };
     let mut events = Vec::new();
     let mut bytes = 0;
     let mut left_out = event_log.dropped();
     for event in event_log.events().rev() {
-        let landmark = matches!(event.what, EventKind::Note(_) | EventKind::State { is_key_event: true, .. });
+        let landmark =
+            matches!(event.what, EventKind::Note(_) | EventKind::State { is_key_event: true, .. });
         let budget = if landmark { EVENT_BYTES_MAX + 500_000 } else { EVENT_BYTES_MAX };
         if bytes + encoder.texts.bytes > budget + DEBUG_BYTES_MAX {
             left_out += 1;

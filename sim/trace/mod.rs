@@ -14,14 +14,14 @@ mod story;
 pub mod text;
 pub mod words;
 
-pub use story::{Fate, Last, LastReplica, LogTerms, Row, Standing};
+pub use story::{ActiveFault, Fate, FinalReplica, FinalState, LogTerms, Row};
 
 use crate::faults::Fault;
 use crate::history::{Call, CallId};
 use quorate::multiraft::NodeMessage;
 use quorate::types::{GroupId, LogIndex, Term};
 use std::rc::Rc;
-use story::{CallRecord, FrameCopy, CallResult, EventLog, EventKind};
+use story::{CallRecord, CallResult, EventKind, EventLog, FrameCopy};
 
 pub struct Trace {
     hash: u64,
@@ -70,7 +70,7 @@ impl Trace {
         }
     }
 
-    /// Records a sent frame. Returns the event number to pass to `met`, or 0 if the event log is
+    /// Records a sent frame. Returns the event number to pass to `record_fate`, or 0 if the event log is
     /// off.
     pub fn sent(
         &mut self,
@@ -82,11 +82,12 @@ impl Trace {
     ) -> u64 {
         let Some(event_log) = &mut self.event_log else { return 0 };
         let copy = FrameCopy { from: way.0, to: way.1, fault: copy, what: what.clone() };
-        event_log.push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::Flying })
+        event_log
+            .push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::Flying })
     }
 
     /// Records whether the frame with event number `number` arrived or was lost.
-    pub fn met(&mut self, number: u64, now_us: u64, end: Fate) {
+    pub fn record_fate(&mut self, number: u64, now_us: u64, end: Fate) {
         if let Some(event_log) = &mut self.event_log
             && let Some(EventKind::Message { until_us, fate, .. }) = event_log.find(number)
         {
@@ -164,7 +165,7 @@ impl Trace {
     }
 
     /// Records the set of faults that are currently active.
-    pub fn standing(&mut self, now_us: u64, now: &[Standing]) {
+    pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
         if let Some(event_log) = &mut self.event_log {
             event_log.standing(now_us, now);
         }
@@ -179,7 +180,7 @@ impl Trace {
 
     /// Takes the event log, and returns its text lines and its other renderings. Both are empty if
     /// the event log is off.
-    pub fn take_story(&mut self, now_us: u64, last: Last) -> (Vec<String>, Renderings) {
+    pub fn take_event_log(&mut self, now_us: u64, last: FinalState) -> (Vec<String>, Renderings) {
         let Some(event_log) = self.event_log.take() else { return Default::default() };
         let (lines, key_lines) = text::lines(&event_log);
         (lines, Renderings { key_lines, timeline: draw::data(&event_log, now_us, &last) })

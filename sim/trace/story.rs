@@ -126,7 +126,7 @@ impl Row {
 
 /// An active fault: its name, and the member or link that it affects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Standing {
+pub struct ActiveFault {
     pub name: &'static str,
     pub from: usize,
     /// Equal to `from` for a fault that affects a member instead of a link.
@@ -146,7 +146,12 @@ pub enum EventKind {
 
 impl EventKind {
     fn is_landmark(&self) -> bool {
-        matches!(self, EventKind::Note(_) | EventKind::Client { .. } | EventKind::State { is_key_event: true, .. })
+        matches!(
+            self,
+            EventKind::Note(_)
+                | EventKind::Client { .. }
+                | EventKind::State { is_key_event: true, .. }
+        )
     }
 }
 
@@ -158,7 +163,7 @@ pub struct Event {
 
 /// The observable state of one replica at the end of the run.
 #[derive(Clone, Debug, Default)]
-pub struct LastReplica {
+pub struct FinalReplica {
     pub m: usize,
     pub group: GroupId,
     /// "up", or the reason why the replica is not running.
@@ -192,14 +197,14 @@ impl LogTerms {
 
 /// The state of the cluster at the end of the run.
 #[derive(Clone, Debug, Default)]
-pub struct Last {
+pub struct FinalState {
     pub nodes: Vec<NodeId>,
     /// Number of client rows in the timeline. The watchers' rows come last.
     pub clients: usize,
     pub watchers: usize,
     pub groups: u64,
     pub election_us: u64,
-    pub replicas: Vec<LastReplica>,
+    pub replicas: Vec<FinalReplica>,
     /// For each group, the entries that any member has applied.
     pub committed: Vec<(GroupId, LogTerms)>,
 }
@@ -213,9 +218,9 @@ pub struct EventLog {
     open_calls: BTreeMap<CallId, u64>,
     working: BTreeMap<(usize, &'static str), VecDeque<u64>>,
     rows: BTreeMap<(usize, GroupId), Row>,
-    standing: BTreeMap<Standing, u64>,
+    standing: BTreeMap<ActiveFault, u64>,
     /// Faults that have ended, with their start and end times in microseconds.
-    bars: VecDeque<(Standing, u64, u64)>,
+    bars: VecDeque<(ActiveFault, u64, u64)>,
 }
 
 impl EventLog {
@@ -281,11 +286,11 @@ impl EventLog {
         self.push(now_us, EventKind::State { m, group, row: Box::new(row), is_key_event });
     }
 
-    pub fn standing(&mut self, now_us: u64, now: &[Standing]) {
+    pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
         if self.standing.len() == now.len() && now.iter().all(|s| self.standing.contains_key(s)) {
             return;
         }
-        let over: Vec<Standing> =
+        let over: Vec<ActiveFault> =
             self.standing.keys().filter(|s| !now.contains(s)).copied().collect();
         for standing in over {
             let from_us = self.standing.remove(&standing).unwrap_or(now_us);
@@ -312,7 +317,7 @@ impl EventLog {
         self.dropped - self.landmarks.len() as u64
     }
     /// Returns each lasting fault with its start time and, unless it is still active, its end time.
-    pub fn bars(&self) -> impl Iterator<Item = (Standing, u64, Option<u64>)> {
+    pub fn bars(&self) -> impl Iterator<Item = (ActiveFault, u64, Option<u64>)> {
         let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
         over.chain(self.standing.iter().map(|(s, from)| (*s, *from, None)))
     }

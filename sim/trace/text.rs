@@ -7,7 +7,7 @@
 //!    3.104800  c3         g1                               put hot/1 = c3-9
 //! ```
 
-use super::story::{CallRecord, Fate, Row, EventLog, EventKind};
+use super::story::{CallRecord, EventKind, EventLog, Fate, Row};
 use super::words;
 use quorate::multiraft::NodeMessage;
 use quorate::raft::Role;
@@ -61,7 +61,13 @@ fn note(at_us: u64, text: &str) -> Line {
     Line { at_us, who, group, what, is_key_event: true, ..Line::default() }
 }
 
-fn frame(at_us: u64, until_us: u64, copy: &super::story::FrameCopy, fate: Fate, out: &mut Vec<Line>) {
+fn frame(
+    at_us: u64,
+    until_us: u64,
+    copy: &super::story::FrameCopy,
+    fate: Fate,
+    out: &mut Vec<Line>,
+) {
     let lost = fate != Fate::Arrived;
     // Show a delivered frame at its arrival time, which is when it takes effect.
     let when_us = if lost { at_us } else { until_us };
@@ -133,7 +139,14 @@ pub fn lines(event_log: &EventLog) -> (Vec<String>, Vec<String>) {
                     };
                     let what = format!("{}, {leader}", role_word(row.role));
                     let (who, group) = (m.to_string(), Some(*group));
-                    all.push(Line { at_us, who, group, what, is_key_event: true, ..Line::default() });
+                    all.push(Line {
+                        at_us,
+                        who,
+                        group,
+                        what,
+                        is_key_event: true,
+                        ..Line::default()
+                    });
                 }
             }
         }

@@ -32,7 +32,7 @@ pub enum Asked {
 
 /// A request on a watch stream. Requests are delivered in order.
 #[derive(Clone, Debug)]
-pub enum Ask {
+pub enum WatchRequest {
     Create(CreateRequest, Asked),
     Cancel(i64),
     Progress,
@@ -42,14 +42,14 @@ pub enum Ask {
 #[derive(Debug)]
 pub enum Next {
     Nothing,
-    Ask(Ask),
+    WatchRequest(WatchRequest),
     /// Drop the connection and move to another member.
     Leave,
 }
 
 /// Counts of what watchers have received, for the report.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Heard {
+pub struct WatchCounts {
     pub events: u64,
     pub bookmarks: u64,
     pub compacted: u64,
@@ -69,15 +69,15 @@ struct Watch {
     cancelling: bool,
 }
 
-impl fmt::Display for Heard {
+impl fmt::Display for WatchCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Heard { events, bookmarks, compacted } = self;
+        let WatchCounts { events, bookmarks, compacted } = self;
         write!(f, "{events} revisions told, {bookmarks} bookmarks, {compacted} compacted")
     }
 }
 
-impl Heard {
-    pub fn add(&mut self, more: Heard) {
+impl WatchCounts {
+    pub fn add(&mut self, more: WatchCounts) {
         self.events += more.events;
         self.bookmarks += more.bookmarks;
         self.compacted += more.compacted;
@@ -190,7 +190,7 @@ impl Watcher {
         }
     }
 
-    fn create(&mut self, now: i64) -> Option<Ask> {
+    fn create(&mut self, now: i64) -> Option<WatchRequest> {
         let filters = Filters {
             no_put: self.plan.filters && self.rng.chance(1, 4),
             no_delete: self.plan.filters && self.rng.chance(1, 4),
@@ -219,10 +219,10 @@ impl Watcher {
         Some(self.watches.len() - 1)
     }
 
-    fn create_request(&mut self, at: usize) -> Ask {
+    fn create_request(&mut self, at: usize) -> WatchRequest {
         self.creating.push_back((Asked::Watch(at), None));
         let watch = self.watches[at].as_ref().expect("a watch that was just made or kept");
-        Ask::Create(
+        WatchRequest::Create(
             CreateRequest {
                 range: watch.checker.range.clone(),
                 start_revision: if watch.begun { watch.checker.next } else { watch.start },
@@ -237,7 +237,7 @@ impl Watcher {
     }
 
     /// Generates an invalid create request, which the hub must reject.
-    fn nonsense(&mut self) -> Ask {
+    fn nonsense(&mut self) -> WatchRequest {
         let (request, why) = match self.rng.below(2) {
             0 => {
                 let range = KeyRange::new("b", "a");
@@ -253,7 +253,7 @@ impl Watcher {
         let asked = Asked::Nonsense(self.nonsense);
         self.nonsense += 1;
         self.creating.push_back((asked, Some(why)));
-        Ask::Create(request, asked)
+        WatchRequest::Create(request, asked)
     }
 
     /// Forgets a create request that failed the permission check. Responses to earlier requests may
@@ -275,26 +275,26 @@ impl Watcher {
             })
             .collect();
         match self.rng.below(12) {
-            0..=4 => self.create(now).map_or(Next::Nothing, Next::Ask),
+            0..=4 => self.create(now).map_or(Next::Nothing, Next::WatchRequest),
             5 | 6 if !open.is_empty() => {
                 let at = open[self.rng.below(open.len() as u64) as usize];
                 let watch = self.watches[at].as_mut().expect("it is open");
                 watch.cancelling = true;
-                Next::Ask(Ask::Cancel(watch.id.expect("it is open")))
+                Next::WatchRequest(WatchRequest::Cancel(watch.id.expect("it is open")))
             }
-            7 | 8 => Next::Ask(Ask::Progress),
+            7 | 8 => Next::WatchRequest(WatchRequest::Progress),
             9 if self.plan.breaks => Next::Leave,
             10 => {
                 self.slow = !self.slow;
                 Next::Nothing
             }
-            11 if self.plan.nonsense => Next::Ask(self.nonsense()),
+            11 if self.plan.nonsense => Next::WatchRequest(self.nonsense()),
             _ => Next::Nothing,
         }
     }
 
     /// Switches to a new stream, and returns the requests that resume each watch where it left off.
-    pub fn resume(&mut self, stream: u64) -> Vec<Ask> {
+    pub fn resume(&mut self, stream: u64) -> Vec<WatchRequest> {
         self.stream = Some(stream);
         self.creating.clear();
         self.header = 0;
@@ -317,13 +317,13 @@ impl Watcher {
 
     /// Checks the next message of the stream. Requests that recreate compacted watches are appended
     /// to `follow_ups`.
-    pub fn hear(
+    pub fn receive(
         &mut self,
         model: &Model,
         out: &WatchOut,
-        follow_ups: &mut Vec<Ask>,
-    ) -> Result<Heard, Violation> {
-        let mut heard = Heard::default();
+        follow_ups: &mut Vec<WatchRequest>,
+    ) -> Result<WatchCounts, Violation> {
+        let mut heard = WatchCounts::default();
         let header = match out {
             WatchOut::Created { revision, .. }
             | WatchOut::Refused { revision, .. }
@@ -416,7 +416,8 @@ impl Watcher {
             Some((Asked::Watch(at), _)) => at,
             other => return broken!("watch-created", format!("{other:?} is created")),
         };
-        let watch = self.watches[at].as_mut().expect("a watch keeps its slot while it is being created");
+        let watch =
+            self.watches[at].as_mut().expect("a watch keeps its slot while it is being created");
         ensure!(
             watch.requested_id == 0 || watch.requested_id == watch_id,
             "watch-id",
@@ -446,20 +447,24 @@ impl Watcher {
         let end = model.revision() + 1;
         self.stream.is_some()
             && self.watches.iter_mut().flatten().all(|watch| {
-                watch.cancelling || watch.id.is_some() && watch.checker.owed(model, end).is_none()
+                watch.cancelling
+                    || watch.id.is_some() && watch.checker.undelivered(model, end).is_none()
             })
     }
 
     /// Describes each watch and its first undelivered revision, for the report of a stalled watch.
-    pub fn owed(&mut self, model: &Model) -> String {
+    pub fn undelivered(&mut self, model: &Model) -> String {
         let end = model.revision() + 1;
         let each: Vec<String> = self
             .watches
             .iter_mut()
             .flatten()
             .map(|w| {
-                let owed = w.checker.owed(model, end);
-                format!("{:?} id {:?} next {} owed {owed:?}", w.checker.range, w.id, w.checker.next)
+                let undelivered = w.checker.undelivered(model, end);
+                format!(
+                    "{:?} id {:?} next {} owed {undelivered:?}",
+                    w.checker.range, w.id, w.checker.next
+                )
             })
             .collect();
         format!(

@@ -1,6 +1,6 @@
 //! Checker self-tests. Each corrupts one watch message and expects a specific invariant to fail.
 
-use super::judge::{WatchChecker, handed_out};
+use super::judge::{WatchChecker, check_committed};
 use crate::model::Model;
 use crate::rules::control::control;
 use crate::safety::{Checked, Violation};
@@ -98,7 +98,7 @@ pub fn self_check() {
         control(rule, |corrupt| deliver(if corrupt { corruption } else { 0 }));
     }
     let progress = |revision| -> Checked {
-        handed_out(&model, &[WatchOut::Progress { watch_id: 0, revision }])
+        check_committed(&model, &[WatchOut::Progress { watch_id: 0, revision }])
     };
     control("watch-uncommitted", |corrupt| progress(if corrupt { 7 } else { 6 }));
     super::client::self_check();

@@ -66,7 +66,7 @@ impl WatchChecker {
     }
 
     /// Returns the first revision below `end` with an event that this watch has yet to receive.
-    pub fn owed(&mut self, model: &Model, end: i64) -> Option<i64> {
+    pub fn undelivered(&mut self, model: &Model, end: i64) -> Option<i64> {
         let mut revision = self.quiet_until.max(self.next).max(2);
         while revision < end {
             let thinned = model.was_compacted_at(revision);
@@ -89,7 +89,7 @@ impl WatchChecker {
             self.range,
             self.next - 1
         );
-        if let Some(missing) = self.owed(model, revision) {
+        if let Some(missing) = self.undelivered(model, revision) {
             return broken!(
                 "watch-missing",
                 format!(
@@ -153,7 +153,7 @@ impl WatchChecker {
 
     /// Checks a progress notification: all events up to `revision` must have been delivered.
     pub fn progress(&mut self, model: &Model, revision: i64) -> Checked {
-        if let Some(missing) = self.owed(model, revision + 1) {
+        if let Some(missing) = self.undelivered(model, revision + 1) {
             return broken!(
                 "watch-bookmark",
                 format!(
@@ -184,7 +184,7 @@ impl WatchChecker {
 }
 
 /// Checks that no watch message leaving a member has a revision beyond the committed one.
-pub fn handed_out(model: &Model, outs: &[WatchOut]) -> Checked {
+pub fn check_committed(model: &Model, outs: &[WatchOut]) -> Checked {
     for out in outs {
         let (header, newest) = match out {
             WatchOut::Created { revision, .. }

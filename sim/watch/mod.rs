@@ -12,9 +12,9 @@ mod client;
 mod control;
 mod judge;
 
-pub use client::{Ask, Asked, Heard, Next, Watcher};
+pub use client::{Asked, Next, WatchCounts, WatchRequest, Watcher};
 pub use control::self_check;
-pub use judge::handed_out;
+pub use judge::check_committed;
 
 use crate::seed::Seed;
 use crate::text::fields_of;

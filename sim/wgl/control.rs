@@ -3,7 +3,7 @@
 
 use super::Record;
 use crate::history::{Answer, Call};
-use crate::rules::control::caught;
+use crate::rules::control::assert_detected;
 use bytes::Bytes;
 use quorate::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
@@ -216,6 +216,6 @@ pub fn self_check() {
         ),
     ];
     for (_, scenario) in bad {
-        caught("black-box", || judge(scenario.clone()).map(drop));
+        assert_detected("black-box", || judge(scenario.clone()).map(drop));
     }
 }

@@ -10,7 +10,7 @@ mod people;
 mod programs;
 mod requests;
 
-pub use programs::{Promises, self_check};
+pub use programs::{ProgramChecker, self_check};
 
 use crate::history::{Answer, Call, CallId};
 use crate::plan::{OpKind, Plan};
@@ -271,7 +271,12 @@ impl Client {
 
     /// Generates a random write. With `keys_and_grants_only`, the write is a put, delete, txn or
     /// lease grant.
-    pub fn any_write(&mut self, plan: &Plan, group: GroupId, keys_and_grants_only: bool) -> Command {
+    pub fn any_write(
+        &mut self,
+        plan: &Plan,
+        group: GroupId,
+        keys_and_grants_only: bool,
+    ) -> Command {
         self.turn(None, true);
         match self.rng.below(if keys_and_grants_only { 9 } else { 12 }) {
             0 => {
@@ -372,7 +377,7 @@ impl Client {
     }
 
     /// Remembers the revisions and leases in a response.
-    pub fn heard(&mut self, group: GroupId, answer: &Answer) {
+    pub fn record_answer(&mut self, group: GroupId, answer: &Answer) {
         let memory = self.memory.entry(group).or_default();
         match answer {
             Answer::Wrote { reply, revision, .. } => {

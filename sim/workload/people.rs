@@ -55,7 +55,8 @@ impl Identity {
             n => USERS[(n as usize - 1) % 2],
         };
         let method =
-            [AuthMethod::Token, AuthMethod::Token, AuthMethod::Signed, AuthMethod::Certificate][rng.below(4) as usize];
+            [AuthMethod::Token, AuthMethod::Token, AuthMethod::Signed, AuthMethod::Certificate]
+                [rng.below(4) as usize];
         if id == 0 {
             Identity { user: ROOT, method: AuthMethod::Certificate }
         } else {
@@ -136,12 +137,18 @@ impl Client {
                 return call(AuthCommand::Enable);
             }
         }
-        if auth_state.needs_token && identity.method != AuthMethod::Certificate && self.rng.chance(3, 4) {
+        if auth_state.needs_token
+            && identity.method != AuthMethod::Certificate
+            && self.rng.chance(3, 4)
+        {
             let token_prefix = match identity.method {
                 AuthMethod::Token => format!("t{}-{}", self.id, self.nth),
                 _ => String::new(),
             };
-            return call(AuthCommand::Authenticate { user: identity.user.to_owned(), token_prefix });
+            return call(AuthCommand::Authenticate {
+                user: identity.user.to_owned(),
+                token_prefix,
+            });
         }
         None
     }
@@ -162,14 +169,16 @@ impl Client {
                 Credential::Signed(caller)
             }
             (AuthMethod::Token, _) if is_bogus => auth_state.older.clone(),
-            (AuthMethod::Certificate, _) if is_bogus => Credential::Certificate("nobody".to_owned()),
+            (AuthMethod::Certificate, _) if is_bogus => {
+                Credential::Certificate("nobody".to_owned())
+            }
             (AuthMethod::Certificate, _) => Credential::Certificate(identity.user.to_owned()),
             (_, credential) => credential.clone(),
         }
     }
 
     /// Updates the client's credentials and the operator's progress from a response.
-    pub fn people_answered(&mut self, plan: &Plan, group: GroupId, call: &Call, answer: &Answer) {
+    pub fn update_auth_state(&mut self, plan: &Plan, group: GroupId, call: &Call, answer: &Answer) {
         let Some(identity) = self.identity.clone() else { return };
         if let (Answer::Leases { leases, .. }, true) = (answer, plan.auth.edges) {
             self.learn_leases(plan, group, leases);
@@ -271,7 +280,12 @@ impl Client {
 }
 
 impl AuthState {
-    fn record_operator_step(&mut self, steps: &[AuthCommand], command: &AuthCommand, answer: &Answer) {
+    fn record_operator_step(
+        &mut self,
+        steps: &[AuthCommand],
+        command: &AuthCommand,
+        answer: &Answer,
+    ) {
         let error = match answer {
             Answer::Wrote { reply: Ok(_), .. } => None,
             Answer::Failed { error, .. } => Some(error),

@@ -1,7 +1,7 @@
 //! Client programs that span several calls, as in real applications: a Kubernetes-style
 //! read-modify-write loop, and a lock with a lease and a fencing revision.
 //!
-//! `Promises` checks the guarantees that the programs rely on. No two updates replace the same
+//! `ProgramChecker` checks the guarantees that the programs rely on. No two updates replace the same
 //! revision. No client acquires a lock while its holder may still trust its lease. The fencing
 //! revisions of writes made under a lock never decrease in revision order.
 
@@ -76,7 +76,7 @@ struct Holder {
 
 /// Checks the guarantees that the client programs rely on.
 #[derive(Debug, Default)]
-pub struct Promises {
+pub struct ProgramChecker {
     drift_ppm: u64,
     /// The client that replaced each (group, key, mod revision).
     updates: BTreeMap<(GroupId, Bytes, i64), u64>,
@@ -87,9 +87,9 @@ pub struct Promises {
     pub locked: u64,
 }
 
-impl Promises {
-    pub fn new(drift_ppm: u64) -> Promises {
-        Promises { drift_ppm, ..Promises::default() }
+impl ProgramChecker {
+    pub fn new(drift_ppm: u64) -> ProgramChecker {
+        ProgramChecker { drift_ppm, ..ProgramChecker::default() }
     }
 
     fn shortest_us(&self, ttl_seconds: i64) -> u64 {
@@ -241,7 +241,7 @@ impl Client {
 
     /// Must be called before a call is sent. A client stops trusting its lock as soon as it sends
     /// the release.
-    pub fn step_leaves(&mut self, group: GroupId, call: &Call, promises: &mut Promises) {
+    pub fn before_send(&mut self, group: GroupId, call: &Call, promises: &mut ProgramChecker) {
         if let Some(running) = &self.running
             && running.group == group
             && running.pending.as_ref() == Some(call)
@@ -252,13 +252,13 @@ impl Client {
     }
 
     /// Passes a response to the keeper, and advances the program if the call was its current step.
-    pub fn step_answered(
+    pub fn advance_program(
         &mut self,
         began_us: u64,
         now_us: u64,
         call: &Call,
         answer: &Answer,
-        promises: &mut Promises,
+        promises: &mut ProgramChecker,
     ) -> Checked {
         self.keeper_answered(began_us, call, answer);
         let id = self.id;
@@ -340,18 +340,18 @@ impl Client {
     }
 }
 
-/// Checker self-tests for `Promises`.
+/// Checker self-tests for `ProgramChecker`.
 pub fn self_check() {
     let (g, lock, key) = (GroupId(1), Bytes::from_static(b"l"), Bytes::from_static(b"k"));
     control("lost-update", |corrupt| {
-        let mut promises = Promises::default();
+        let mut promises = ProgramChecker::default();
         promises.updated(1, g, &key, 5)?;
         promises.updated(2, g, &key, 6)?;
         promises.updated(3, g, &key, if corrupt { 5 } else { 7 })
     });
     let lease = LeaseId;
     control("mutual-exclusion", |corrupt| {
-        let mut promises = Promises::default();
+        let mut promises = ProgramChecker::default();
         promises.acquired(1, g, &lock, (1, lease(1), 10))?;
         promises.kept(1_000, g, lease(1), 2);
         // A late response with an older fence is ignored.
@@ -360,7 +360,7 @@ pub fn self_check() {
         promises.acquired(now_us, g, &lock, (2, lease(2), 12))
     });
     control("mutual-exclusion", |corrupt| {
-        let mut promises = Promises::default();
+        let mut promises = ProgramChecker::default();
         promises.acquired(1, g, &lock, (2, lease(2), 12))?;
         promises.kept(2_001_000, g, lease(2), 2);
         if !corrupt {
@@ -369,7 +369,7 @@ pub fn self_check() {
         promises.acquired(2_002_000, g, &lock, (3, lease(3), 13))
     });
     control("mutual-exclusion", |corrupt| {
-        let mut promises = Promises::default();
+        let mut promises = ProgramChecker::default();
         promises.guarded(g, &lock, 20, 13)?;
         // An older write that is reported later is valid.
         promises.guarded(g, &lock, 15, 12)?;

@@ -6,10 +6,10 @@
 use super::World;
 use super::slot::{Held, Step};
 use crate::callers::Credential;
-use crate::history::{Answer, Call, CallId, Demand};
+use crate::history::{Answer, Call, CallId, RequiredPermission};
 use crate::member::Live;
-use crate::model::{Verdict, Wish};
-use crate::rules::is_spoilt;
+use crate::model::{Access, Verdict};
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation};
 use quorate::auth::Need;
 use quorate::mvcc::ReadError;
@@ -32,30 +32,32 @@ enum AuthOutcome {
 
 /// Returns the permission that a call needs before it reaches the core. Reads are checked when they
 /// are served.
-fn required_permission(call: CallId, what: &Call) -> Demand {
+fn required_permission(call: CallId, what: &Call) -> RequiredPermission {
     match what {
         Call::Write(command) => match command {
-            Command::Auth(AuthCommand::Authenticate { .. }) => Demand::Nothing,
-            Command::Auth(_) | Command::Compact(_) => Demand::Root,
-            Command::LeaseGrant { .. } | Command::LeaseRevoke { .. } => Demand::Known,
-            Command::Alarm(alarm) if alarm.action == AlarmAction::Get => Demand::Known,
-            Command::Alarm(_) => Demand::Root,
-            _ => Demand::Nothing,
+            Command::Auth(AuthCommand::Authenticate { .. }) => RequiredPermission::Nothing,
+            Command::Auth(_) | Command::Compact(_) => RequiredPermission::Root,
+            Command::LeaseGrant { .. } | Command::LeaseRevoke { .. } => RequiredPermission::Known,
+            Command::Alarm(alarm) if alarm.action == AlarmAction::Get => RequiredPermission::Known,
+            Command::Alarm(_) => RequiredPermission::Root,
+            _ => RequiredPermission::Nothing,
         },
-        Call::KeepAlive(id) => Demand::Lease(*id, Wish::Write),
-        Call::LeaseTtl(id) if call.is_multiple_of(KEYS_ONE_IN) => Demand::Lease(*id, Wish::Read),
-        Call::LeaseTtl(_) => Demand::Known,
-        Call::Range(_) | Call::ReadTxn(_) | Call::Leases => Demand::Nothing,
+        Call::KeepAlive(id) => RequiredPermission::Lease(*id, Access::Write),
+        Call::LeaseTtl(id) if call.is_multiple_of(KEYS_ONE_IN) => {
+            RequiredPermission::Lease(*id, Access::Read)
+        }
+        Call::LeaseTtl(_) => RequiredPermission::Known,
+        Call::Range(_) | Call::ReadTxn(_) | Call::Leases => RequiredPermission::Nothing,
     }
 }
 
 /// Returns the permission that a read needs.
-fn read_permission(what: &Call) -> Demand {
+fn read_permission(what: &Call) -> RequiredPermission {
     match what {
-        Call::Range(request) => Demand::Read(request.range.clone()),
-        Call::ReadTxn(txn) => Demand::ReadTxn(txn.clone()),
-        Call::Leases => Demand::Leases,
-        _ => Demand::Nothing,
+        Call::Range(request) => RequiredPermission::Read(request.range.clone()),
+        Call::ReadTxn(txn) => RequiredPermission::ReadTxn(txn.clone()),
+        Call::Leases => RequiredPermission::Leases,
+        _ => RequiredPermission::Nothing,
     }
 }
 
@@ -89,28 +91,28 @@ impl Live {
         &self,
         group: GroupId,
         caller: Option<&Caller>,
-        demand: &Demand,
+        demand: &RequiredPermission,
     ) -> Result<Verdict, StorageError> {
         let Some(view) = self.view(group) else { return Ok(Ok(())) };
         let auth = view.auth();
         let keys = |id| Ok(view.lease(id, true)?.map(|info| info.keys).unwrap_or_default());
-        let lease = |id, need| match auth.check_known(caller) {
+        let lease = |id, need| match auth.check_authenticated(caller) {
             Ok(()) => auth.check_lease(caller, need, || keys(id)),
             refused => Ok(refused),
         };
         match demand {
-            Demand::Nothing => Ok(Ok(())),
-            Demand::Known => Ok(auth.check_known(caller)),
-            Demand::Root => Ok(auth.check_admin(caller)),
-            Demand::Read(range) => Ok(auth.check_range(caller, Need::Read, range)),
-            Demand::ReadTxn(txn) => match view.permits_txn(caller, txn) {
+            RequiredPermission::Nothing => Ok(Ok(())),
+            RequiredPermission::Known => Ok(auth.check_authenticated(caller)),
+            RequiredPermission::Root => Ok(auth.check_admin(caller)),
+            RequiredPermission::Read(range) => Ok(auth.check_range(caller, Need::Read, range)),
+            RequiredPermission::ReadTxn(txn) => match view.permits_txn(caller, txn) {
                 Ok(()) => Ok(Ok(())),
                 Err(ReadError::Api(error)) => Ok(Err(error)),
                 Err(ReadError::Storage(error)) => Err(error),
             },
-            Demand::Lease(id, Wish::Read) => lease(*id, Need::Read),
-            Demand::Lease(id, Wish::Write) => lease(*id, Need::Write),
-            Demand::Leases => match auth.check_admin(caller) {
+            RequiredPermission::Lease(id, Access::Read) => lease(*id, Need::Read),
+            RequiredPermission::Lease(id, Access::Write) => lease(*id, Need::Write),
+            RequiredPermission::Leases => match auth.check_admin(caller) {
                 Err(error) if caller.is_none() => Ok(Err(error)),
                 Err(_) => {
                     for info in view.leases()? {
@@ -136,7 +138,8 @@ impl World {
         let Some(auth) = live.auth(group).filter(|auth| auth.is_enabled()) else {
             return Ok(AuthOutcome::Is(None));
         };
-        let current_caller = |user| AuthOutcome::Is(Some(Caller { user, auth_revision: auth.revision() }));
+        let current_caller =
+            |user| AuthOutcome::Is(Some(Caller { user, auth_revision: auth.revision() }));
         let token = match by {
             Credential::Nobody => return Ok(AuthOutcome::Is(None)),
             Credential::Certificate(name) => return Ok(current_caller(name.clone())),
@@ -147,7 +150,7 @@ impl World {
         let index = token.split_once('.').and_then(|(_, index)| index.parse().ok());
         match user {
             Some(user) => {
-                self.checkers.history.token_stands(group, at, token, &user)?;
+                self.checkers.history.check_token(group, at, token, &user)?;
                 Ok(current_caller(user))
             }
             None if index.is_some_and(|index| at < LogIndex(index)) => Ok(AuthOutcome::NotYet),
@@ -199,7 +202,7 @@ impl World {
             AuthOutcome::Refused(error) => return self.refuse(call, error, true),
         };
         let demand = required_permission(call, what);
-        if matches!(demand, Demand::Lease(..)) && self.is_auth_enabled(m, group) {
+        if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
             // The lease may have gained a key that the caller cannot access, so wait for a read
             // barrier first.
             if !waited {
@@ -217,14 +220,14 @@ impl World {
             return Ok(());
         }
         let phase = self.live(m).root().catalogue.phase(group);
-        let is_closed = phase != Phase::Serving || is_spoilt("suspended-served");
+        let is_closed = phase != Phase::Serving || is_corrupted("suspended-served");
         if is_closed && !what.is_serializable() {
             self.service.closed.insert(call);
         }
         match &**what {
             Call::Write(command) => {
                 let caller = logged_caller(command, caller);
-                self.checkers.history.asked_by(call, caller.clone());
+                self.checkers.history.set_caller(call, caller.clone());
                 let command = command.clone();
                 self.act(
                     m,
@@ -260,7 +263,7 @@ impl World {
         m: usize,
         group: GroupId,
         caller: Option<&Caller>,
-        demand: &Demand,
+        demand: &RequiredPermission,
     ) -> Result<Verdict, Violation> {
         // Without the group there are no users. The next step of the call reports that the group is
         // gone.
@@ -278,7 +281,7 @@ impl World {
             }
         };
         self.checkers.history.permitted(group, applied, caller, demand, &verdict)?;
-        if counts && !matches!(demand, Demand::Nothing) {
+        if counts && !matches!(demand, RequiredPermission::Nothing) {
             self.checkers.sampled.permitted += u64::from(verdict.is_ok());
             self.checkers.sampled.denied += u64::from(verdict.is_err());
         }

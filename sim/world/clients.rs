@@ -45,7 +45,7 @@ impl World {
             return;
         }
         if let Some((group, call)) = self.next_call(c) {
-            self.clients[c].step_leaves(group, &call, &mut self.checkers.promises);
+            self.clients[c].before_send(group, &call, &mut self.checkers.promises);
             self.start_call(c, group, call);
             // Start one call per event, so that replaying a tape produces the same events.
             if self.clients[c].open.len() < self.plan.pipeline {
@@ -203,10 +203,10 @@ impl World {
         if let Call::Write(Command::Put(put)) = &*open.call {
             self.record_probe(group, &put.value, (false, true));
         }
-        self.clients[c].heard(group, &answer);
+        self.clients[c].record_answer(group, &answer);
         let plan = self.plan.clone();
-        self.clients[c].people_answered(&plan, group, &open.call, &answer);
-        self.clients[c].step_answered(
+        self.clients[c].update_auth_state(&plan, group, &open.call, &answer);
+        self.clients[c].advance_program(
             open.began_us,
             self.now_us,
             &open.call,

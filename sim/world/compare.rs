@@ -173,8 +173,10 @@ impl World {
         let end = self.now_us + ttl_us + drift_us + self.bound_us();
         while left(self) > 0 {
             if self.now_us >= end {
-                let leases: Vec<_> =
-                    groups.iter().map(|group| self.checkers.history.model(*group).leases()).collect();
+                let leases: Vec<_> = groups
+                    .iter()
+                    .map(|group| self.checkers.history.model(*group).leases())
+                    .collect();
                 return broken!("lease-late", format!("long after their time: {leases:?}"));
             }
             self.run_until((self.now_us + SECOND / 2).min(end))?;

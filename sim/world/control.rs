@@ -2,7 +2,7 @@
 //! which one thing is wrong.
 //!
 //! Most tests modify the world directly. Where the product itself produces the observation, such as
-//! a refusal, a restored cluster or an encoded message, the observing code calls `rules::is_spoilt`
+//! a refusal, a restored cluster or an encoded message, the observing code calls `rules::is_corrupted`
 //! and corrupts the observation, but never the check.
 
 use super::{Slot, World};
@@ -105,14 +105,14 @@ fn run_self_test(rule: &'static str, feed: impl Fn(bool) -> Checked) {
 
 /// Runs a self-test in which `act` corrupts the world itself. Each call of `act` gets a new world.
 fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Checked) {
-    run_self_test(rule, |spoilt| act(&mut small(), spoilt));
+    run_self_test(rule, |corrupt| act(&mut small(), corrupt));
 }
 
-/// Runs a self-test in which `act` stays the same and `rules::is_spoilt` corrupts the observation.
+/// Runs a self-test in which `act` stays the same and `rules::is_corrupted` corrupts the observation.
 fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
-    run_self_test(rule, |spoilt| {
+    run_self_test(rule, |corrupt| {
         let mut world = small();
-        if spoilt { rules::spoilt(rule, || act(&mut world)) } else { act(&mut world) }
+        if corrupt { rules::corrupt(rule, || act(&mut world)) } else { act(&mut world) }
     });
 }
 
@@ -134,8 +134,8 @@ pub fn self_check() {
 }
 
 fn releases() {
-    with_corrupted_world("version-gate", |world, spoilt| {
-        if spoilt {
+    with_corrupted_world("version-gate", |world, corrupt| {
+        if corrupt {
             // Start the old release directly, bypassing the check that would refuse its data
             // directory.
             let Slot { setup, incarnation, disk, .. } = &mut world.slots[0];
@@ -146,8 +146,8 @@ fn releases() {
         let root = world.live(0).root();
         world.check_version(0, &root)
     });
-    run_self_test("version-unprepared", |spoilt| {
-        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, spoilt));
+    run_self_test("version-unprepared", |corrupt| {
+        let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, corrupt));
         let mut root = (*world.live(0).root()).clone();
         root.version = ClusterVersion::V1;
         world.chaos.roster.root = root.clone().into();
@@ -156,24 +156,24 @@ fn releases() {
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
-    run_self_test("rollback-lost", |spoilt| {
+    run_self_test("rollback-lost", |corrupt| {
         let mut world = small_with(|plan| _ = plan.faults.insert(Fault::Upgrade, true));
         let binary = &mut world.slots[0].setup.binary;
-        (binary.hold, binary.finalize_after_ms) = (spoilt, 0);
+        (binary.hold, binary.finalize_after_ms) = (corrupt, 0);
         world.check_prepared(0)
     });
     with_corrupted_observation("not-finalized", World::finalize_upgrade);
 }
 
 fn starts() {
-    with_corrupted_world("boot", |world, spoilt| {
+    with_corrupted_world("boot", |world, corrupt| {
         // Configure the member with another cluster ID.
-        world.slots[0].setup.cluster.0 ^= u64::from(spoilt);
+        world.slots[0].setup.cluster.0 ^= u64::from(corrupt);
         reboot(world, 0)
     });
     with_corrupted_observation("recovered-not-durable", |world| reboot(world, 0));
-    with_corrupted_world("unwanted-stop", |world, spoilt| {
-        world.slots[0].rolling = !spoilt;
+    with_corrupted_world("unwanted-stop", |world, corrupt| {
+        world.slots[0].rolling = !corrupt;
         world.stopped(0, StopReason::Asked)
     });
 }
@@ -186,8 +186,8 @@ fn empty_store(world: &World, m: usize) {
 }
 
 fn files() {
-    with_corrupted_world("older-checkpoint", |world, spoilt| {
-        if spoilt {
+    with_corrupted_world("older-checkpoint", |world, corrupt| {
+        if corrupt {
             empty_store(world, 0);
         }
         // The check runs only at every n-th event.
@@ -197,42 +197,42 @@ fn files() {
         }
         Ok(())
     });
-    with_corrupted_world("log-before-store", |world, spoilt| {
-        let index = if spoilt { LogIndex(u64::MAX) } else { LogIndex::ZERO };
+    with_corrupted_world("log-before-store", |world, corrupt| {
+        let index = if corrupt { LogIndex(u64::MAX) } else { LogIndex::ZERO };
         world.check_discarded_log(0, &[Record::Trim { group: G, index, term: Term(1) }])
     });
-    with_corrupted_world("store-structure", |world, spoilt| {
+    with_corrupted_world("store-structure", |world, corrupt| {
         // Restart first, so that the check reads from the disk instead of the cache.
         reboot(world, 0)?;
-        if spoilt {
+        if corrupt {
             empty_store(world, 0);
         }
         world.verify_stores()
     });
     let error = |path: &str| StorageError::corrupt(path, 0, "a page", "nothing");
-    with_corrupted_world("storage-error", |world, spoilt| {
-        world.slots[0].sabotaged = (!spoilt).then_some(Fault::DiskError);
+    with_corrupted_world("storage-error", |world, corrupt| {
+        world.slots[0].sabotaged = (!corrupt).then_some(Fault::DiskError);
         world.storage_error(0, "a control", &error(STORE))
     });
-    with_corrupted_world("damage-unnamed", |world, spoilt| {
+    with_corrupted_world("damage-unnamed", |world, corrupt| {
         world.slots[0].damaged = Some(Fault::BitRot);
-        let path = if spoilt { "/elsewhere" } else { STORE };
+        let path = if corrupt { "/elsewhere" } else { STORE };
         world.storage_error(0, "a control", &error(path))
     });
 }
 
 fn bounds() {
-    with_corrupted_world("unbounded", |world, spoilt| {
+    with_corrupted_world("unbounded", |world, corrupt| {
         calm(world)?;
         let disk = world.slots[0].disk.clone();
         let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("the store exists");
-        let _handles: Vec<_> = (0..if spoilt { 40 } else { 0 }).map(open).collect();
+        let _handles: Vec<_> = (0..if corrupt { 40 } else { 0 }).map(open).collect();
         world.check_log_length(0)
     });
     with_corrupted_observation("codec", |world| later(world, 200 * MS));
-    with_corrupted_world("bad-message", |world, spoilt| {
+    with_corrupted_world("bad-message", |world, corrupt| {
         let (to, from) = (leader(world), follower(world));
-        let index = if spoilt { LogIndex(u64::MAX) } else { LogIndex(1) };
+        let index = if corrupt { LogIndex(u64::MAX) } else { LogIndex(1) };
         let term = world.live(to).status(G).expect("the leader has the group").term;
         let (to_node, from) = (world.slots[to].node, &world.slots[from]);
         let body = MessageBody::AppendReply { index, reject: None };
@@ -242,14 +242,14 @@ fn bounds() {
         world.act(to, Action::Frame { from, incarnation, message })?;
         later(world, 100 * MS)
     });
-    with_corrupted_world("strange-address", |world, spoilt| {
-        let to = if spoilt { NodeId(9) } else { world.slots[1].node };
+    with_corrupted_world("strange-address", |world, corrupt| {
+        let to = if corrupt { NodeId(9) } else { world.slots[1].node };
         let message = heartbeat(world, 0, 1);
         world.send(0, to, message)
     });
-    with_corrupted_world("strange-address", |world, spoilt| {
+    with_corrupted_world("strange-address", |world, corrupt| {
         // Send a message that names another member as its sender.
-        let from = if spoilt { 2 } else { 0 };
+        let from = if corrupt { 2 } else { 0 };
         let message = heartbeat(world, from, 1);
         world.send(0, world.slots[1].node, message)
     });
@@ -267,24 +267,24 @@ fn replicas() {
         calm(world)?;
         world.compare_with_model()
     });
-    with_corrupted_world("replica-leases", |world, spoilt| {
+    with_corrupted_world("replica-leases", |world, corrupt| {
         calm(world)?;
         let applied = world.checkers.safety.committed_index(G);
         let mut leases = world.live(0).leases(G);
-        if spoilt {
+        if corrupt {
             leases.push((LeaseId(77), 5, vec![]));
         }
         world.check_lease_list(0, G, &Answer::Leases { leases, applied })
     });
-    with_corrupted_world("hash-kv", |world, spoilt| {
+    with_corrupted_world("hash-kv", |world, corrupt| {
         calm(world)?;
         let (revision, _, _) = world.live(0).numbers(G);
         let (hash, compacted) = world.live(0).hash_kv(G);
-        world.checkers.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(spoilt), 1));
+        world.checkers.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(corrupt), 1));
         world.compare_hash_kv(0, G)
     });
     for kind in [ConfChangeKind::Remove, ConfChangeKind::AddVoter] {
-        run_self_test("membership-backwards", |spoilt| {
+        run_self_test("membership-backwards", |corrupt| {
             let mut world = small_with(|plan| plan.groups = 2);
             let (group, stays, gone) = (GroupId(2), world.slots[0].node, world.slots[1].node);
             let mut root = (*world.chaos.roster.root).clone();
@@ -295,7 +295,7 @@ fn replicas() {
                 ConfChange { changes: vec![(ConfChangeKind::Remove, gone)], ..Default::default() };
             let at = LogIndex(1_000_000);
             world.checkers.safety.confs.on_verdict(stays, group, at, Some(&leaves))?;
-            let id = if spoilt == (kind == ConfChangeKind::Remove) { stays } else { gone };
+            let id = if corrupt == (kind == ConfChangeKind::Remove) { stays } else { gone };
             world.on_conf_change(
                 group,
                 at.next(),
@@ -303,10 +303,10 @@ fn replicas() {
             )
         });
     }
-    with_corrupted_world("membership-equality", |world, spoilt| {
+    with_corrupted_world("membership-equality", |world, corrupt| {
         let (index, root) = (world.chaos.roster.index, world.live(0).root());
         let mut other = (*root).clone();
-        if spoilt {
+        if corrupt {
             other.members.pop_first();
         }
         world.on_root(0, index, &root)?;
@@ -315,22 +315,22 @@ fn replicas() {
 }
 
 fn strangers() {
-    with_corrupted_world("wiped-accepted", |world, spoilt| {
+    with_corrupted_world("wiped-accepted", |world, corrupt| {
         let m = follower(world);
         world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
-        world.slots[m].wiped = spoilt;
+        world.slots[m].wiped = corrupt;
         later(world, 2 * SECOND)
     });
-    with_corrupted_world("wiped-heard", |world, spoilt| {
+    with_corrupted_world("wiped-heard", |world, corrupt| {
         let (from, to) = (follower(world), leader(world));
         let message = heartbeat(world, from, to);
-        world.slots[from].wiped = spoilt;
+        world.slots[from].wiped = corrupt;
         world.send(from, world.slots[to].node, message)?;
         world.slots[from].wiped = false;
         later(world, SECOND)
     });
-    with_corrupted_world("wiped-applies", |world, spoilt| {
-        world.slots[0].wiped = spoilt;
+    with_corrupted_world("wiped-applies", |world, corrupt| {
+        world.slots[0].wiped = corrupt;
         let entries: Vec<Entry> = Vec::new();
         let job = StateJob::Apply(ApplyJob { group: G, entries });
         world.perform(0, vec![Effect::State(job)])
@@ -352,17 +352,17 @@ fn directories() {
     with_corrupted_observation("cluster-id-untold", other_cluster);
     with_corrupted_observation("other-cluster-dir", other_cluster);
     with_corrupted_observation("refused-dir-changed", other_cluster);
-    with_corrupted_world("other-member-dir", |world, spoilt| {
-        if spoilt {
+    with_corrupted_world("other-member-dir", |world, corrupt| {
+        if corrupt {
             // Make the other member's directory a copy of this member's own.
             world.slots[1].disk = world.slots[0].disk.fork();
         }
         world.continue_act(Act::OtherMemberDir { member: 0, of: 1 })
     });
-    with_corrupted_world("older-store", |world, spoilt| {
+    with_corrupted_world("older-store", |world, corrupt| {
         world.continue_act(Act::OlderStore { member: 0 })?;
         later(world, 500 * MS)?;
-        if spoilt {
+        if corrupt {
             // Zero the older copy, so that it is not a valid store.
             let older = &world.chaos.older[&0];
             let len = older.contents(STORE).expect("the copy has a store").len();
@@ -377,8 +377,8 @@ fn restores() {
         // The draw selects the source: a data directory, a store file or a live copy.
         (0..6).try_for_each(|draw| world.continue_act(Act::Restored { survivor: 0, draw }))
     };
-    with_corrupted_world("restore", |world, spoilt| {
-        if spoilt {
+    with_corrupted_world("restore", |world, corrupt| {
+        if corrupt {
             empty_store(world, 0);
         }
         restored(world)
@@ -386,9 +386,9 @@ fn restores() {
     with_corrupted_observation("restored-content", restored);
     with_corrupted_observation("older-copy", restored);
     with_corrupted_observation("differs-unnoticed", restored);
-    with_corrupted_world("stand-alone", |world, spoilt| {
+    with_corrupted_world("stand-alone", |world, corrupt| {
         world.power_off(0);
-        if spoilt {
+        if corrupt {
             empty_store(world, 0);
         }
         world.convert_directory(0, None)
@@ -405,14 +405,14 @@ fn space_and_idle() {
         Rc::make_mut(&mut world.plan).quota_bytes = 64 << 20;
         world.check_quota(0)
     });
-    with_corrupted_world("defragments-twice", |world, spoilt| {
-        if spoilt {
+    with_corrupted_world("defragments-twice", |world, corrupt| {
+        if corrupt {
             world.live(0).member.state.applier.defragment();
         }
         world.perform(0, vec![Effect::State(StateJob::Defragment)])
     });
-    with_corrupted_world("told-too-early", |world, spoilt| {
-        let index = LogIndex(if spoilt { u64::MAX } else { 1 });
+    with_corrupted_world("told-too-early", |world, corrupt| {
+        let index = LogIndex(if corrupt { u64::MAX } else { 1 });
         let answer = Ok(node::Answer::Root { reply: RootReply::Done, index });
         world.perform(0, vec![Effect::Answer { token: Token(u64::MAX >> 1), answer }])
     });
@@ -436,30 +436,30 @@ fn space_and_idle() {
     }
     let never = [("sleepless", (u32::MAX, 1)), ("overslept", (1, 0))];
     for (rule, never) in never {
-        run_self_test(rule, |spoilt| {
+        run_self_test(rule, |corrupt| {
             let world = &mut small_with(|plan| {
                 plan.groups = 2;
                 plan.watch.watchers = 0;
-                (plan.rest_ticks, plan.woken_per_tick) = if spoilt { never } else { (1, 1) };
+                (plan.rest_ticks, plan.woken_per_tick) = if corrupt { never } else { (1, 1) };
             });
             calm(world)?;
             world.check_idle_cluster()?;
             world.crash_quiescent_leader()
         });
     }
-    with_corrupted_world("alarm-stays", |world, spoilt| {
+    with_corrupted_world("alarm-stays", |world, corrupt| {
         let member = world.slots[0].node;
         let (action, kind) = (AlarmAction::Activate, Some(AlarmKind::NoSpace));
         let alarm = Command::Alarm(AlarmRequest { action, member, kind });
         world.start_call(0, G, Call::Write(alarm));
         later(world, SECOND)?;
         // A member that gets no ticks never checks whether it can clear the alarm.
-        let until_us = if spoilt { u64::MAX } else { 0 };
+        let until_us = if corrupt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.check_alarms_clear(G, SECOND)
     });
-    with_corrupted_world("room-refused", |world, spoilt| {
-        for m in 0..if spoilt { 2 } else { 0 } {
+    with_corrupted_world("room-refused", |world, corrupt| {
+        for m in 0..if corrupt { 2 } else { 0 } {
             world.slots[m].paused_until_us = u64::MAX;
         }
         world.check_accepts_put(G, 3 * SECOND)
@@ -472,22 +472,22 @@ fn service() {
             world.slots[m].paused_until_us = u64::MAX;
         }
     };
-    with_corrupted_world("no-service", |world, spoilt| {
-        still(world, 0..if spoilt { 2 } else { 0 });
+    with_corrupted_world("no-service", |world, corrupt| {
+        still(world, 0..if corrupt { 2 } else { 0 });
         world.check_accepts_writes(world.bound_us())
     });
     with_corrupted_observation("suspended-served", |world| later(world, SECOND));
-    with_corrupted_world("not-converged", |world, spoilt| {
-        still(world, 0..usize::from(spoilt));
+    with_corrupted_world("not-converged", |world, corrupt| {
+        still(world, 0..usize::from(corrupt));
         calm(world)
     });
-    with_corrupted_world("lease-late", |world, spoilt| {
+    with_corrupted_world("lease-late", |world, corrupt| {
         let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };
         world.start_call(0, G, Call::Write(grant));
         later(world, SECOND)?;
         world.calls.are_stopped = true;
         // A member that gets no ticks never expires a lease.
-        let until_us = if spoilt { u64::MAX } else { 0 };
+        let until_us = if corrupt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.wait_for_lease_expiry()
     });

@@ -98,7 +98,8 @@ impl World {
         if self.chaos.is_on
             && let Some(script) = &mut self.decisions.script
         {
-            let Some(scripted) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front()) else {
+            let Some(scripted) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front())
+            else {
                 // The fault phase is lasting longer than planned, so try again later.
                 self.schedule_call(c, MS);
                 return None;

@@ -10,14 +10,14 @@ use crate::effects::Moment;
 use crate::faults::Fault;
 use crate::member::{Live, Work};
 use crate::plan::MS;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, broken, ensure};
 use crate::trace::words;
 use quorate::codec::command::decode_proposal;
 use quorate::multiraft::ApplyJob;
 use quorate::multiraft::turn::Stepped;
 use quorate::node::compactor::Progress;
-use quorate::node::lanes::log::LogJob;
+use quorate::node::lanes::log::WalJob;
 use quorate::node::lanes::state::{StateJob, StateStep};
 use quorate::node::lanes::store::StoreStep;
 use quorate::node::{Action, Answer, BootError, Effect, Engine, StopReason, Token};
@@ -97,7 +97,7 @@ impl World {
         self.note(|| format!("{m} boots as process {process}, {}", clock.words()));
         self.report.trace.word(process);
         let there = self.live(m).applier().store().checkpoint();
-        let there = there + u64::from(is_spoilt("recovered-not-durable"));
+        let there = there + u64::from(is_corrupted("recovered-not-durable"));
         let durable = found.checkpoint;
         ensure!(
             durable == Ok(there) || damaged,
@@ -115,10 +115,12 @@ impl World {
             let Some(raft_state) = self.live(m).raft_state(*group) else { continue };
             // A sole voter campaigns immediately, so its own vote may not be on disk yet.
             let alone = raft_state.conf.voters == [node] && !raft_state.conf.is_joint();
-            let campaigns = alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
+            let campaigns =
+                alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
             ensure!(
                 raft_state.last == log.last()
-                    && (campaigns || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
+                    && (campaigns
+                        || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
                 "recovered-not-durable",
                 "member {m} group {group} starts with {raft_state:?}; a power failure would leave the \
                  log to {} and {:?}",
@@ -134,7 +136,7 @@ impl World {
             let work = Work::Upkeep;
             self.after(UPKEEP_US, Event::Work { m, p: process, work });
         }
-        self.end_turn(m)
+        self.end_iteration(m)
     }
 
     /// Ends the member's process. The caller decides which writes survive on its disk.
@@ -182,7 +184,7 @@ impl World {
         let live = self.live(m);
         live.handle(now_ms, action);
         if turn_us == 0 {
-            return self.end_turn(m);
+            return self.end_iteration(m);
         }
         if !live.is_iteration_end_due {
             live.is_iteration_end_due = true;
@@ -192,9 +194,9 @@ impl World {
         Ok(())
     }
 
-    pub fn end_turn(&mut self, m: usize) -> Checked {
+    pub fn end_iteration(&mut self, m: usize) -> Checked {
         self.step(m, Moment::Turn);
-        let effects = self.live(m).end_turn();
+        let effects = self.live(m).end_iteration();
         let stepped = match effects.first() {
             Some(Effect::Roles { stepped, .. }) => Some(stepped),
             _ => None,
@@ -228,7 +230,13 @@ impl World {
                 filled &= !raft_state.conf.voters.is_empty();
                 self.checkers.safety.on_status(slot.process, slot.node, group, &raft_state)?;
                 if self.report.coverage.has_changed(group, m, sample) {
-                    self.report.coverage.step(group, m, self.slots.len(), sample, self.fault_bits());
+                    self.report.coverage.step(
+                        group,
+                        m,
+                        self.slots.len(),
+                        sample,
+                        self.fault_bits(),
+                    );
                 }
             }
         }
@@ -266,7 +274,7 @@ impl World {
     fn perform_effect(&mut self, m: usize, effect: Effect) -> Checked {
         let node = self.slots[m].node;
         match &effect {
-            Effect::Log(LogJob::Write(batch)) => {
+            Effect::Log(WalJob::Write(batch)) => {
                 for record in &batch.batch.records {
                     if let Record::Append { group, entries } = record {
                         self.checkers.safety.on_append(node, *group, entries)?;
@@ -303,7 +311,7 @@ impl World {
         match outside {
             None | Some(Effect::View { .. } | Effect::Pressure(_)) => {}
             Some(Effect::Send { to, message }) => self.send(m, to, message)?,
-            Some(Effect::SendPiece { to, message }) => {
+            Some(Effect::SendChunk { to, message }) => {
                 let p = self.slots[m].process;
                 self.report.coverage.reached("snapshot-chunk-served");
                 self.after(0, Event::Bulk { m, p, to, message: Box::new(message) });
@@ -344,7 +352,7 @@ impl World {
                 self.note(|| format!("{m} refuses {peer}: {refusal:?}"));
                 self.disconnect(m, peer);
             }
-            Some(Effect::Tell(event)) => self.on_log_event(m, &event)?,
+            Some(Effect::Report(event)) => self.on_log_event(m, &event)?,
             Some(other) => unreachable!("{other:?} is acted on elsewhere"),
         }
         Ok(())
@@ -352,7 +360,12 @@ impl World {
 
     /// Checks that a response is not sent too early. A write must have been published to watchers,
     /// and the core must have acted on an alarm or a change of the root state.
-    fn check_not_too_early(&mut self, m: usize, token: Token, answer: &Result<Answer, ApiError>) -> Checked {
+    fn check_not_too_early(
+        &mut self,
+        m: usize,
+        token: Token,
+        answer: &Result<Answer, ApiError>,
+    ) -> Checked {
         if let Ok(Answer::Applied { revision, .. }) = answer
             && let Some(group) = self.group_of_call(token.0)
             && let Some(watch_hub) = self.live(m).watch_hub(group)
@@ -455,7 +468,9 @@ impl World {
     fn changes_proposed(&mut self, m: usize, group: GroupId, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
             let raft_state = self.slots[m].live.as_ref().and_then(|live| live.raft_state(group));
-            if raft_state.is_some_and(|raft_state| raft_state.is_leader && raft_state.term == entry.term) {
+            if raft_state
+                .is_some_and(|raft_state| raft_state.is_leader && raft_state.term == entry.term)
+            {
                 self.on_change_proposed(m, group, (entry.index, entry.term));
             }
         }
@@ -481,7 +496,8 @@ impl World {
         }
         // A wiped member may also learn from a late heartbeat, instead of a refusal, that it has
         // lost entries that it had acknowledged.
-        let was_refused = matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
+        let was_refused =
+            matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
         ensure!(wiped && was_refused, "unwanted-stop", "member {m} stops by itself: {reason:?}");
         self.report.faults.mattered(Fault::Wipe);
         self.stop_process(m);
@@ -507,8 +523,8 @@ impl World {
         let Some(live) = self.slots[m].live.as_mut() else { return };
         let Engine { log, state, store, .. } = &live.member;
         let log_us = match log.next() {
-            Some(LogJob::Write(_) | LogJob::Read(_) | LogJob::Measure { .. }) => Some(write_us),
-            Some(LogJob::Sync(_)) => Some(sync_us),
+            Some(WalJob::Write(_) | WalJob::Read(_) | WalJob::Measure { .. }) => Some(write_us),
+            Some(WalJob::Sync(_)) => Some(sync_us),
             None => log.needs_upkeep().then_some(sync_us),
         };
         let step = if live.busy[1] { None } else { state.next(now_ms) };

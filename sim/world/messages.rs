@@ -4,7 +4,7 @@ use super::World;
 use super::event::{Event, Process, Way};
 use super::slot::SLOTS_MAX;
 use crate::faults::Fault;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, broken, ensure};
 use crate::trace::Fate;
 use bytes::BytesMut;
@@ -66,7 +66,7 @@ impl World {
         // Check that the message survives encoding and decoding.
         let mut bytes = BytesMut::with_capacity(256);
         what.encode(&mut bytes);
-        if is_spoilt("codec")
+        if is_corrupted("codec")
             && let Some(last) = bytes.last_mut()
         {
             *last ^= 1;
@@ -103,7 +103,11 @@ impl World {
         // Replace a random copy, so that some very old ones remain.
         let at = (copy.after_us % KEPT_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
-        self.report.trace.met(gone.way.trace_id, self.now_us, Fate::Lost(Fault::TurnReplay));
+        self.report.trace.record_fate(
+            gone.way.trace_id,
+            self.now_us,
+            Fate::Lost(Fault::TurnReplay),
+        );
     }
 
     /// Replays the held copies about `group` to member `m`, which has just become its leader.
@@ -123,7 +127,7 @@ impl World {
     /// Records in the trace a frame that was never sent.
     fn trace_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Fate) {
         let trace_id = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
-        self.report.trace.met(trace_id, self.now_us, fate);
+        self.report.trace.record_fate(trace_id, self.now_us, fate);
     }
 
     /// Returns whether a late copy could pass for a sign of life from a leader that is down,
@@ -150,7 +154,7 @@ impl World {
         self.report.trace.word((from * SLOTS_MAX + to) as u64);
         let slot = &self.slots[to];
         if slot.live.is_none() {
-            self.report.trace.met(trace_id, self.now_us, Fate::Down);
+            self.report.trace.record_fate(trace_id, self.now_us, Fate::Down);
             if self.net.vanished(self.now_us, to) {
                 self.report.faults.mattered(Fault::HalfOpen);
             }
@@ -162,13 +166,13 @@ impl World {
             && (!is_late || !self.net.open(from, to))
         {
             self.report.faults.mattered(why);
-            self.report.trace.met(trace_id, self.now_us, Fate::Lost(why));
+            self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why));
             return Ok(());
         }
         // A late copy may reach a new process, but not a wiped member, with which no peer would
         // connect.
         if (!is_late || slot.wiped) && receiver != slot.process {
-            self.report.trace.met(trace_id, self.now_us, Fate::Reset);
+            self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
             return Ok(());
         }
         // Liveness is not promised while stale copies pose as a live leader, so drop them in
@@ -177,7 +181,7 @@ impl World {
             && (self.service.phase.is_some() || !self.chaos.is_on)
             && self.is_from_stale_leader(from, sent_by, what)
         {
-            self.report.trace.met(trace_id, self.now_us, Fate::Reset);
+            self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
             return Ok(());
         }
         if let Some(fault) = copy {
@@ -189,7 +193,7 @@ impl World {
                 format!("member {from} was wiped, {to} takes its message"),
             );
         }
-        self.report.trace.met(trace_id, self.now_us, Fate::Arrived);
+        self.report.trace.record_fate(trace_id, self.now_us, Fate::Arrived);
         if !self.is_understood(to, what)? {
             return Ok(());
         }

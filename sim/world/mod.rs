@@ -39,13 +39,13 @@ use crate::history::History;
 use crate::member::Work;
 use crate::net::Net;
 use crate::plan::Plan;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::run::{self, Job, Outcome};
 use crate::safety::{Checked, Safety, Violation, broken};
 use crate::seed;
 use crate::tape::Script;
 use crate::trace::Trace;
-use crate::workload::{Client, Promises};
+use crate::workload::{Client, ProgramChecker};
 use calendar::EventQueue;
 use clients::Calls;
 use compare::HashKvs;
@@ -84,7 +84,7 @@ pub struct World {
 pub struct Checkers {
     pub history: History,
     pub safety: Safety,
-    pub promises: Promises,
+    pub promises: ProgramChecker,
     pub ages: Ages,
     hash_kvs: HashKvs,
     /// Counts of the checks that the sampled checkers performed.
@@ -107,7 +107,7 @@ pub fn play(plan: Plan, job: &Job) -> Outcome {
 }
 
 /// Runs a seed with one response corrupted, as a canary.
-pub fn play_spoilt(plan: Plan) -> Outcome {
+pub fn run_corrupted(plan: Plan) -> Outcome {
     let mut world = World::new(plan, &Job { verbose: true, ..Job::default() });
     world.calls.corrupts_next_reply = true;
     run_world(world)
@@ -126,7 +126,7 @@ fn run_world(mut world: World) -> Outcome {
     };
     // After a panic, reading the final state may panic again.
     let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();
-    let (lines, told) = world.report.trace.take_story(world.now_us, last);
+    let (lines, renderings) = world.report.trace.take_event_log(world.now_us, last);
     let tape = world.take_tape();
     Outcome {
         tape,
@@ -147,7 +147,7 @@ fn run_world(mut world: World) -> Outcome {
         faults: world.report.faults.clone(),
         violation,
         lines,
-        told,
+        renderings,
     }
 }
 
@@ -181,7 +181,7 @@ impl World {
             checkers: Checkers {
                 history,
                 safety: Safety::new(plan.groups, &founders),
-                promises: Promises::new(plan.drift_ppm()),
+                promises: ProgramChecker::new(plan.drift_ppm()),
                 ages: Ages::default(),
                 hash_kvs: HashKvs::default(),
                 sampled: Sampled::default(),
@@ -259,7 +259,7 @@ impl World {
 
     fn run(&mut self) -> Checked {
         self.begin()?;
-        assert!(!is_spoilt("panic"), "the canary");
+        assert!(!is_corrupted("panic"), "the canary");
         // Let the cluster start undisturbed, so that the members learn each other's incarnations.
         // Seeds whose first fault comes early still disrupt this.
         self.chaos.nemesis.turn();

@@ -6,7 +6,7 @@ use super::World;
 use super::event::Event;
 use crate::history::{Answer, Call, CallId};
 use crate::safety::{Checked, ensure};
-use quorate::mvcc::{KeyspaceView, LateRange, RangeRead, ReadError, TxnRead};
+use quorate::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRead};
 use quorate::types::auth::Caller;
 use quorate::types::reply::{KeyValue, RangeReply};
 use quorate::types::{ApiError, GroupId, LogIndex};
@@ -47,10 +47,10 @@ impl Reading {
     }
 
     /// Reads about `steps` more keys, and returns whether the read is complete.
-    fn turn(&mut self, steps: usize) -> Result<bool, ReadError> {
+    fn advance(&mut self, steps: usize) -> Result<bool, ReadError> {
         if let Some(txn) = &mut self.txn {
             if let (Some((reply, late)), Answer::ReadTxn { reply: found, .. }) =
-                (txn.turn(steps)?, &mut self.answer)
+                (txn.advance(steps)?, &mut self.answer)
             {
                 *found = reply;
                 self.left = late.into();
@@ -60,9 +60,9 @@ impl Reading {
         }
         let Some(read) = self.left.front_mut() else { return Ok(true) };
         let (bytes, kvs, counts) = (&mut self.bytes, &mut self.kvs, self.measured.is_none());
-        let totals = read.turn(&mut { steps }, &mut |found| {
+        let totals = read.advance(&mut { steps }, &mut |found| {
             if counts {
-                *bytes += found.outline()?.1;
+                *bytes += found.without_value()?.1;
             } else {
                 kvs.push(found.key_value()?);
                 *bytes += kvs.last().map_or(0, |kv| kv.value.len());
@@ -150,9 +150,9 @@ impl World {
         m: usize,
         call: CallId,
         answer: Answer,
-        late: Vec<LateRange>,
+        late: Vec<DeferredRange>,
     ) -> Checked {
-        let late: Result<_, _> = late.into_iter().map(LateRange::read).collect();
+        let late: Result<_, _> = late.into_iter().map(DeferredRange::read).collect();
         ensure!(late.is_ok(), "wrong-reply", "member {m}: a range fails after its txn: {late:?}");
         let reading = Reading::new(answer, late.unwrap_or_default());
         self.slots[m].readings.insert(call, reading);
@@ -169,7 +169,7 @@ impl World {
         {
             reading.suspend_and_resume(view);
         }
-        match reading.turn(steps) {
+        match reading.advance(steps) {
             Ok(false) => {
                 self.slots[m].readings.insert(call, reading);
                 let (delay, p) = (self.decisions.noise.between(10, 300), self.slots[m].process);

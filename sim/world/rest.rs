@@ -4,7 +4,7 @@
 
 use super::World;
 use crate::plan::MS;
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, ensure};
 use quorate::types::{GroupId, Term};
 use std::collections::BTreeMap;
@@ -55,7 +55,12 @@ impl World {
             }
         };
         let pending_work = members.iter().find_map(|m| self.pending_work(*m));
-        ensure!(is_done || pending_work.is_none(), "restless", "{}", pending_work.unwrap_or_default());
+        ensure!(
+            is_done || pending_work.is_none(),
+            "restless",
+            "{}",
+            pending_work.unwrap_or_default()
+        );
         for &m in &members {
             // A busy WAL is checked when it finishes its work.
             let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
@@ -69,7 +74,8 @@ impl World {
         // keyspaces.
         let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
         ensure!(
-            (now == terms || is_new || stops(self) != stops_before) && !is_spoilt("calm-election"),
+            (now == terms || is_new || stops(self) != stops_before)
+                && !is_corrupted("calm-election"),
             "calm-election",
             "terms were {terms:?} and are {now:?}, and nothing has happened"
         );
@@ -80,7 +86,7 @@ impl World {
     fn awake(&self, group: GroupId) -> Vec<usize> {
         let is_awake = |m: &usize| {
             let live = self.slots[*m].live.as_ref();
-            live.is_some_and(|live| live.has_state(group) && !live.member.core.is_resting(group))
+            live.is_some_and(|live| live.has_state(group) && !live.member.core.is_quiesced(group))
                 && !self.is_removed(*m)
         };
         (0..self.slots.len()).filter(is_awake).collect()
@@ -94,7 +100,8 @@ impl World {
             // checkpointed.
             let leases = |world: &World| world.checkers.history.model(group).leases_left();
             let mut left = leases(self);
-            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && leases(self) < left {
+            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && leases(self) < left
+            {
                 left = leases(self);
             }
             ensure!(
@@ -159,7 +166,7 @@ impl World {
         // While entries still arrive occasionally, only the WAL's length triggers checkpoints.
         let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
         let unsaved = applier.unsaved_entries();
-        if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_spoilt("restless") {
+        if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
             return Some(format!("member {m} rests and has {unsaved} entries in memory alone"));
         }
         // The file is shrunk at the end of a checkpoint. Changes since then may still use the free

@@ -6,7 +6,7 @@ use crate::callers::Credential;
 use crate::effects::{Effects, Pair};
 use crate::faults::Fault;
 use crate::history::{Call, CallId};
-use crate::member::{MemberSetup, CLUSTER, Live, Origin};
+use crate::member::{CLUSTER, Live, MemberSetup, Origin};
 use crate::plan::Plan;
 use crate::world::clock::Clock;
 use quorate::io::MemDisk;

@@ -8,9 +8,9 @@ use super::slot::{Condition, Gone};
 use crate::chaos::Phase;
 use crate::faults::Fault;
 use crate::member::Work;
-use crate::trace::{Last, Row, Standing, words};
+use crate::trace::{ActiveFault, FinalState, Row, words};
 use quorate::node::Engine;
-use quorate::node::lanes::log::LogJob;
+use quorate::node::lanes::log::WalJob;
 use quorate::node::lanes::state::{StateJob, StateStep};
 use quorate::node::lanes::store::{StoreJob, StoreStep};
 use quorate::types::GroupId;
@@ -21,9 +21,9 @@ const WHOLE_CLUSTER: usize = 255;
 impl World {
     /// Returns every fault that is currently active and observable. Each gets a bar in the
     /// timeline, whichever act started it.
-    fn standing(&self) -> Vec<Standing> {
+    fn standing(&self) -> Vec<ActiveFault> {
         let mut out = Vec::new();
-        let one = |name, m| Standing { name, from: m, to: m };
+        let one = |name, m| ActiveFault { name, from: m, to: m };
         for (m, slot) in self.slots.iter().enumerate() {
             if slot.live.is_none() {
                 out.push(one("down", m));
@@ -56,8 +56,10 @@ impl World {
         for m in self.chaos.foreign.keys() {
             out.push(one(Fault::ForeignPeer.name(), *m));
         }
-        for (from, to, fault) in self.net.active_faults().filter(|t| t.0.max(t.1) < self.slots.len()) {
-            out.push(Standing { name: fault.name(), from, to });
+        for (from, to, fault) in
+            self.net.active_faults().filter(|t| t.0.max(t.1) < self.slots.len())
+        {
+            out.push(ActiveFault { name: fault.name(), from, to });
         }
         if let Some(phase) = self.service.phase {
             let name = match phase {
@@ -110,10 +112,10 @@ impl World {
         let Engine { log, state, store, .. } = &live.member;
         match work {
             Work::Log => match log.next() {
-                Some(LogJob::Write(batch)) => words::records(&batch.batch.records),
-                Some(LogJob::Sync(id)) => format!("sync batch {}", id.0),
-                Some(LogJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
-                Some(LogJob::Measure { .. }) => "measure free space".to_owned(),
+                Some(WalJob::Write(batch)) => words::records(&batch.batch.records),
+                Some(WalJob::Sync(id)) => format!("sync batch {}", id.0),
+                Some(WalJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
+                Some(WalJob::Measure { .. }) => "measure free space".to_owned(),
                 None => "upkeep".to_owned(),
             },
             Work::State => match state.next(self.slots[m].now_ms(self.now_us)) {
@@ -149,14 +151,14 @@ impl World {
     }
 
     /// Returns the state of the cluster at the end of the run.
-    pub(super) fn last(&self) -> Last {
-        let mut last = Last {
+    pub(super) fn last(&self) -> FinalState {
+        let mut last = FinalState {
             nodes: self.slots.iter().map(|s| s.node).collect(),
             clients: self.clients.len() + self.watching.watchers.len(),
             watchers: self.watching.watchers.len(),
             groups: self.groups().last().map_or(1, |group| group.0),
             election_us: self.plan.election_us(),
-            ..Last::default()
+            ..FinalState::default()
         };
         for (m, slot) in self.slots.iter().enumerate() {
             for group in self.groups() {
@@ -169,7 +171,7 @@ impl World {
                     (Condition::Gone(Gone::Removed), _) => "removed",
                     (Condition::Gone(Gone::Damaged), _) => "damaged",
                 };
-                last.replicas.push(crate::trace::LastReplica {
+                last.replicas.push(crate::trace::FinalReplica {
                     m,
                     group,
                     condition,

@@ -10,12 +10,12 @@
 use super::World;
 use super::event::{Event, Process};
 use super::slot::Condition;
-use crate::history::Demand;
+use crate::history::RequiredPermission;
 use crate::plan::{MS, Plan};
-use crate::rules::is_spoilt;
+use crate::rules::is_corrupted;
 use crate::safety::{Checked, Violation, broken, ensure};
 use crate::trace::words;
-use crate::watch::{Ask, Asked, Heard, Next, Watcher, handed_out};
+use crate::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
 use quorate::mvcc::ReadError;
 use quorate::mvcc::watch::{CreateRequest, StreamId, WatchOut};
 use quorate::types::prng::Prng;
@@ -46,7 +46,7 @@ pub enum Watching {
     },
     Asked {
         stream: u64,
-        ask: Ask,
+        ask: WatchRequest,
     },
     Response {
         stream: u64,
@@ -77,7 +77,7 @@ pub struct Watchers {
     streams: BTreeMap<u64, Stream>,
     next: u64,
     travel: Prng,
-    pub heard: Heard,
+    pub heard: WatchCounts,
 }
 
 impl Watchers {
@@ -87,7 +87,7 @@ impl Watchers {
             streams: BTreeMap::new(),
             next: 1,
             travel: plan.stream("watch-travel"),
-            heard: Heard::default(),
+            heard: WatchCounts::default(),
         }
     }
 }
@@ -110,7 +110,7 @@ pub struct Stream {
     /// Whether the client has left the stream.
     left: bool,
     /// Requests that the member has deferred because the stream's send buffer is full.
-    held: VecDeque<Ask>,
+    held: VecDeque<WatchRequest>,
 }
 
 /// Returns whether a task waiting on `waker` would have been woken.
@@ -151,7 +151,7 @@ impl World {
         let now = self.checkers.history.model(self.watching.watchers[w].group).revision();
         match self.watching.watchers[w].next(now) {
             Next::Nothing => {}
-            Next::Ask(ask) => self.send_ask(stream, ask),
+            Next::WatchRequest(ask) => self.send_ask(stream, ask),
             Next::Leave => {
                 self.trace_watcher(w, || format!("leaves stream {stream}"));
                 self.leave(w, stream);
@@ -215,7 +215,7 @@ impl World {
         self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
     }
 
-    fn send_ask(&mut self, stream: u64, ask: Ask) {
+    fn send_ask(&mut self, stream: u64, ask: WatchRequest) {
         let delay = self.watching.travel.between(20, 800);
         let Some(open) = self.watching.streams.get_mut(&stream) else { return };
         open.last_request_us = open.last_request_us.max(self.now_us + delay);
@@ -231,7 +231,7 @@ impl World {
         (slot.process == open.p && slot.live.is_some()).then_some((open.m, open.group))
     }
 
-    fn on_watch_request(&mut self, stream: u64, ask: Ask) -> Checked {
+    fn on_watch_request(&mut self, stream: u64, ask: WatchRequest) -> Checked {
         let Some((m, _)) = self.stream_member(stream) else { return Ok(()) };
         let event = Event::Watching(Watching::Asked { stream, ask });
         let Some(Event::Watching(Watching::Asked { ask, .. })) = self.park(m, event) else {
@@ -257,23 +257,29 @@ impl World {
         Ok(())
     }
 
-    fn handle_watch_request(&mut self, stream: u64, m: usize, group: GroupId, ask: Ask) -> Checked {
-        if let Ask::Create(request, asked) = &ask
+    fn handle_watch_request(
+        &mut self,
+        stream: u64,
+        m: usize,
+        group: GroupId,
+        ask: WatchRequest,
+    ) -> Checked {
+        if let WatchRequest::Create(request, asked) = &ask
             && !self.may_watch(m, group, stream, request)?
         {
             return self.deny(stream, *asked);
         }
         let Some(watch_hub) = self.live(m).watch_hub(group) else { return Ok(()) };
         match ask {
-            Ask::Create(request, _) => {
+            WatchRequest::Create(request, _) => {
                 let past = request.start_revision > 0;
                 watch_hub.create(StreamId(stream), request);
                 if past {
                     self.catch_up(m, group)?;
                 }
             }
-            Ask::Cancel(id) => watch_hub.cancel(StreamId(stream), id),
-            Ask::Progress => watch_hub.progress(StreamId(stream)),
+            WatchRequest::Cancel(id) => watch_hub.cancel(StreamId(stream), id),
+            WatchRequest::Progress => watch_hub.progress(StreamId(stream)),
         }
         self.pump_group(m, group)
     }
@@ -293,8 +299,12 @@ impl World {
         }
         let by = self.watching.watchers[self.watching.streams[&stream].w].by.clone();
         let caller = self.certificate_caller(m, group, &by);
-        let verdict =
-            self.permits(m, group, caller.as_ref(), &Demand::Read(request.range.clone()))?;
+        let verdict = self.permits(
+            m,
+            group,
+            caller.as_ref(),
+            &RequiredPermission::Read(request.range.clone()),
+        )?;
         Ok(verdict.is_ok())
     }
 
@@ -324,7 +334,7 @@ impl World {
         let Some(view) = live.view(group) else { return Ok(()) };
         for _ in 0..PASSES_MAX {
             let Some(watch_hub) = live.watch_hub(group) else { return Ok(()) };
-            let fed = match is_spoilt("watch-feed") {
+            let fed = match is_corrupted("watch-feed") {
                 true => Err(ReadError::Api(ApiError::Stopped)),
                 false => watch_hub.upkeep(&view, now_ms),
             };
@@ -392,7 +402,9 @@ impl World {
                 }
                 stream.asleep = false;
             }
-            let Some(watch_hub) = self.slots[m].live.as_mut().and_then(|live| live.watch_hub(group)) else {
+            let Some(watch_hub) =
+                self.slots[m].live.as_mut().and_then(|live| live.watch_hub(group))
+            else {
                 return Ok(());
             };
             let outs = watch_hub.take(StreamId(id), take);
@@ -400,7 +412,7 @@ impl World {
                 stream.asleep = true;
                 continue;
             }
-            handed_out(self.checkers.history.model(group), &outs)?;
+            check_committed(self.checkers.history.model(group), &outs)?;
             stream.in_flight += 1;
             let delay = self.watching.travel.between(20, 800);
             stream.last_response_us = stream.last_response_us.max(self.now_us + delay);
@@ -422,7 +434,7 @@ impl World {
         let mut again = Vec::new();
         let model = self.checkers.history.model(group);
         for out in outs {
-            let heard = self.watching.watchers[w].hear(model, out, &mut again)?;
+            let heard = self.watching.watchers[w].receive(model, out, &mut again)?;
             self.watching.heard.add(heard);
         }
         for ask in again {
@@ -491,18 +503,18 @@ impl World {
             // Watchers of a destroyed group receive nothing more.
             let mut living =
                 world.watching.watchers.iter_mut().filter(|w| groups.contains(&w.group));
-            living.all(|w| w.is_current(history.model(w.group))) && !is_spoilt("watch-stalled")
+            living.all(|w| w.is_current(history.model(w.group))) && !is_corrupted("watch-stalled")
         };
         while !all(self) {
             if self.now_us >= end_us {
                 let history = &self.checkers.history;
-                let owed: Vec<String> = self
+                let undelivered: Vec<String> = self
                     .watching
                     .watchers
                     .iter_mut()
-                    .map(|w| w.owed(history.model(w.group)))
+                    .map(|w| w.undelivered(history.model(w.group)))
                     .collect();
-                return broken!("watch-stalled", owed.join("\n  "));
+                return broken!("watch-stalled", undelivered.join("\n  "));
             }
             self.run_until((self.now_us + 20 * MS).min(end_us))?;
             if last_heard.events != self.watching.heard.events

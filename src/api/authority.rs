@@ -101,7 +101,9 @@ impl ScanState {
                     let end = FRAME_HEADER_BYTES + length;
                     if frame[3] == HEADERS && length <= FRAME_MAX {
                         let flags = frame[4];
-                        let Some(payload) = frame.get_mut(FRAME_HEADER_BYTES..end) else { return at };
+                        let Some(payload) = frame.get_mut(FRAME_HEADER_BYTES..end) else {
+                            return at;
+                        };
                         // Malformed headers are left for h2 to reject.
                         let _ = rewrite_headers(flags, payload, originals);
                     }
@@ -164,7 +166,11 @@ fn number(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     None
 }
 
-fn rewrite_value(is_huffman: bool, value: &mut [u8], originals: &OriginalAuthorities) -> Option<()> {
+fn rewrite_value(
+    is_huffman: bool,
+    value: &mut [u8],
+    originals: &OriginalAuthorities,
+) -> Option<()> {
     let (text, bits) = if is_huffman { huffman::decode(value)? } else { (value.to_vec(), 0) };
     if Authority::try_from(text.as_slice()).is_ok() {
         return Some(());
@@ -263,7 +269,13 @@ pub struct AuthorityRewriter<S> {
 
 impl<S> AuthorityRewriter<S> {
     pub fn new(inner: S, originals: Arc<OriginalAuthorities>) -> AuthorityRewriter<S> {
-        AuthorityRewriter { inner, scan: ScanState::default(), pending: Vec::new(), checked_bytes: 0, originals }
+        AuthorityRewriter {
+            inner,
+            scan: ScanState::default(),
+            pending: Vec::new(),
+            checked_bytes: 0,
+            originals,
+        }
     }
 }
 

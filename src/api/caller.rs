@@ -18,7 +18,7 @@ pub struct CertificateName(pub String);
 /// The authenticated user, stored in a request's extensions before the service is called. It is
 /// absent while auth is disabled.
 #[derive(Clone, Debug)]
-pub struct Asker(pub Caller);
+pub struct AuthenticatedUser(pub Caller);
 
 /// The token and the certificate name that a request carries.
 #[derive(Clone, Debug, Default)]
@@ -54,7 +54,9 @@ impl Credentials {
             Ok(Some(Caller { user, auth_revision }))
         };
         match (&self.token, &self.certificate, &options.tokens) {
-            (Some(token), _, TokenKind::Simple) => at_current_revision(node.token_user(token).await?),
+            (Some(token), _, TokenKind::Simple) => {
+                at_current_revision(node.token_user(token).await?)
+            }
             (Some(token), _, TokenKind::Signed(jwt)) => {
                 let caller = jwt.check(token, node.keyspace(), node.wall_ms());
                 caller.map(Some).ok_or(ApiError::InvalidAuthToken)
@@ -72,7 +74,7 @@ pub async fn admit(
     options: &AuthOptions,
     access: Access,
     credentials: &Credentials,
-) -> Result<Option<Asker>, Status> {
+) -> Result<Option<AuthenticatedUser>, Status> {
     let caller = credentials.caller(node, options).await?;
     if access == Access::AdminNow {
         node.read_barrier().await?;
@@ -80,13 +82,13 @@ pub async fn admit(
     let auth = node.auth();
     match access {
         Access::Open | Access::ByRequest => {}
-        Access::Known => auth.check_known(caller.as_ref())?,
+        Access::Known => auth.check_authenticated(caller.as_ref())?,
         Access::Admin | Access::AdminNow => auth.check_admin(caller.as_ref())?,
     }
-    Ok(caller.map(Asker))
+    Ok(caller.map(AuthenticatedUser))
 }
 
 /// Returns the user that `admit` authenticated for this request, if any.
 pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<Caller> {
-    request.extensions().get::<Asker>().map(|asker| asker.0.clone())
+    request.extensions().get::<AuthenticatedUser>().map(|asker| asker.0.clone())
 }

@@ -11,14 +11,14 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 /// An HTTP status code and the response body.
-pub type Verdict = (u16, String);
+pub type CheckResponse = (u16, String);
 
 /// Health check counters, shared by all client threads.
 #[derive(Debug, Default)]
-pub struct Checks(Mutex<Found>);
+pub struct Checks(Mutex<HealthCounts>);
 
 #[derive(Clone, Debug, Default)]
-pub struct Found {
+pub struct HealthCounts {
     /// Number of successful `/health` responses.
     pub healthy: u64,
     pub unhealthy: u64,
@@ -35,10 +35,10 @@ pub struct CheckCounts {
 }
 
 impl Checks {
-    fn change(&self, change: impl FnOnce(&mut Found)) {
+    fn change(&self, change: impl FnOnce(&mut HealthCounts)) {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
-    pub fn found(&self) -> Found {
+    pub fn found(&self) -> HealthCounts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
     fn check(&self, page: &'static str, name: &'static str, is_good: bool) {
@@ -88,7 +88,7 @@ fn alarms(node: &NodeHandle) -> Vec<(NodeId, AlarmKind)> {
 }
 
 /// Serves `/health`, which reports one overall result as JSON.
-pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Verdict {
+pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> CheckResponse {
     let serializable = query.values("serializable").next() == Some("true");
     let alarm = alarms(node)
         .into_iter()
@@ -111,7 +111,7 @@ pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> Ver
 
 /// The checks that a path selects: all checks of an endpoint, or a single one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Asked {
+pub struct SelectedChecks {
     page: &'static str,
     checks: &'static [&'static str],
 }
@@ -121,24 +121,29 @@ const READY: &[&str] =
 const LIVE: &[&str] = &["serializable_read"];
 
 /// Returns the checks that a path under `/livez` or `/readyz` selects.
-pub fn asked(path: &str) -> Option<Asked> {
+pub fn asked(path: &str) -> Option<SelectedChecks> {
     for (page, checks) in [("readyz", READY), ("livez", LIVE)] {
         let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(page)) else {
             continue;
         };
         if rest.is_empty() {
-            return Some(Asked { page, checks });
+            return Some(SelectedChecks { page, checks });
         }
         let one = rest.strip_prefix('/')?;
         let at = checks.iter().position(|name| *name == one)?;
-        return Some(Asked { page, checks: &checks[at..=at] });
+        return Some(SelectedChecks { page, checks: &checks[at..=at] });
     }
     None
 }
 
 /// Runs the selected checks in order. The response lists the individual results if a check fails or
 /// the query has `verbose`.
-pub async fn run(node: &NodeHandle, asked: Asked, query: Query<'_>, counts: &Checks) -> Verdict {
+pub async fn run(
+    node: &NodeHandle,
+    asked: SelectedChecks,
+    query: Query<'_>,
+    counts: &Checks,
+) -> CheckResponse {
     let mut lines = String::new();
     let mut is_good = true;
     for &name in asked.checks {
@@ -210,9 +215,9 @@ mod tests {
 
     #[test]
     fn checks_by_path() {
-        assert_eq!(asked("/livez"), Some(Asked { page: "livez", checks: LIVE }));
-        assert_eq!(asked("/readyz"), Some(Asked { page: "readyz", checks: READY }));
-        let one = Asked { page: "readyz", checks: &["non_learner"] };
+        assert_eq!(asked("/livez"), Some(SelectedChecks { page: "livez", checks: LIVE }));
+        assert_eq!(asked("/readyz"), Some(SelectedChecks { page: "readyz", checks: READY }));
+        let one = SelectedChecks { page: "readyz", checks: &["non_learner"] };
         assert_eq!(asked("/readyz/non_learner"), Some(one));
         for path in ["/livez/non_learner", "/livezz", "/", "", "/readyz/", "livez"] {
             assert_eq!(asked(path), None, "{path}");

@@ -4,7 +4,9 @@ use super::caller::caller_of;
 use super::convert::key_value_to_proto;
 use super::proto::v3electionpb as pb;
 use super::proto::v3electionpb::election_server::Election;
-use super::recipe::{LeaseTxn, Recipe, Undo, RangeWatch, prefix_range, created_at, get, key_of, put};
+use super::recipe::{
+    LeaseTxn, RangeWatch, Recipe, Undo, created_at, get, key_of, prefix_range, put,
+};
 use super::unfold::unfold;
 use crate::node::NodeHandle;
 use crate::types::KeyRange;
@@ -72,7 +74,8 @@ impl Election for ElectionService {
                 failure: vec![get(key)],
             }
         };
-        let LeaseTxn { lease, reply, revision, new_lease } = recipe.txn_with_lease(request.lease, txn).await?;
+        let LeaseTxn { lease, reply, revision, new_lease } =
+            recipe.txn_with_lease(request.lease, txn).await?;
         new_lease.into_iter().for_each(Undo::keep);
         let key = key_of(&prefix, lease);
         let mut own_revision = revision;

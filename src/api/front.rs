@@ -26,16 +26,18 @@ use super::naming::Naming;
 use super::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
 use super::relay::{self, Relay};
 use super::rpcs::{self, Counters, RPCS, Rpc};
-use super::server::{Answer, OpenPort, Server, ServerOptions, Via, others_first};
+use super::server::{
+    ConnectionInfo, OpenPort, RequestHandler, Server, ServerOptions, yield_to_other_connections,
+};
 use super::tokens::AuthOptions;
 use super::traces::{Open, Tracer};
 use super::upgrade::UpgradeService;
 use super::users::AuthService;
 use super::watch::WatchService;
 use crate::io::{BoxFuture, Mono, biased_select};
-use crate::multiraft::RootState;
+use crate::multiraft::ClusterState;
 use crate::node::NodeHandle;
-use crate::tls::Guest;
+use crate::tls::AcceptedConnection;
 use crate::transport::Tunnel;
 use crate::types::keyspace::DEFAULT_KEYSPACE;
 use crate::types::limits::GRPC_OVERHEAD_BYTES;
@@ -99,7 +101,7 @@ impl Setup {
 /// A cache for routing requests to keyspaces, valid for one version of the root group's state.
 #[derive(Default)]
 struct RouteCache {
-    root: Arc<RootState>,
+    root: Arc<ClusterState>,
     /// Host names in the members' client URLs.
     members: BTreeSet<String>,
     /// The named keyspaces that were requested recently on this thread, by name.
@@ -151,7 +153,7 @@ impl Front {
     /// package, so this wrapper keeps the server in the library, which every build optimises.
     pub fn serve(
         ports: Vec<OpenPort>,
-        peer_port_http: mpsc::Receiver<Guest>,
+        peer_port_http: mpsc::Receiver<AcceptedConnection>,
         options: &ServerOptions,
         shards: &Arc<[Arc<Counters>]>,
         make: &dyn Fn(Arc<Counters>) -> Front,
@@ -186,31 +188,36 @@ impl Front {
 
     /// Looks up where the keyspace `name` is served. A forwarded request is never forwarded again,
     /// because members may disagree about a keyspace's location.
-    fn find(&self, name: &str, via: &Via) -> Result<Location, ApiError> {
+    fn find(&self, name: &str, via: &ConnectionInfo) -> Result<Location, ApiError> {
         let mut routes = self.0.routes();
         let RouteCache { root, cached, .. } = &mut *routes;
         if !cached.contains_key(name) {
             match root.catalogue.find(name).ok_or(ApiError::KeyspaceNotFound)? {
                 GroupId::ROOT => return Ok(Location::Local(self.clone())),
-                group => {
-                    cached.insert(name.to_string(), CachedKeyspace { group, front: None, is_used: true })
-                }
+                group => cached
+                    .insert(name.to_string(), CachedKeyspace { group, front: None, is_used: true }),
             };
         }
-        let CachedKeyspace { group, front, is_used } = cached.get_mut(name).expect("the entry exists or was just inserted");
+        let CachedKeyspace { group, front, is_used } =
+            cached.get_mut(name).expect("the entry exists or was just inserted");
         *is_used = true;
-        if let Some(host_id) = self.0.node.home_of(*group).filter(|_| !via.is_relayed) {
+        if let Some(host_id) = self.0.node.host_of(*group).filter(|_| !via.is_relayed) {
             return Ok(Location::Remote(host_id));
         }
         if front.is_none() {
             let of = |node| Front::of(node, Some(name.to_string()), self.0.setup.clone());
             *front = self.0.node.of_group(*group).map(of);
         }
-        let evicted = || self.0.node.figures(*group).map(|_| Location::Evicted(*group));
+        let evicted = || self.0.node.stats(*group).map(|_| Location::Evicted(*group));
         front.clone().map(Location::Local).or_else(evicted).ok_or(ApiError::KeyspaceElsewhere)
     }
 
-    fn route<B>(&self, name: String, request: http::Request<B>, via: &Via) -> Answering
+    fn route<B>(
+        &self,
+        name: String,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
@@ -222,12 +229,17 @@ impl Front {
 
     /// Routes a request once the root group has caught up. Until then, the catalogue may be stale
     /// about which keyspace has the name and where that keyspace is.
-    fn route_when_current<B>(&self, name: String, request: http::Request<B>, via: Via) -> Answering
+    fn route_when_current<B>(
+        &self,
+        name: String,
+        request: http::Request<B>,
+        via: ConnectionInfo,
+    ) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
-        Answering::of(async move {
+        ResponseFuture::of(async move {
             if in_flight.is_over_limit() {
                 return refusal(is_grpc(&request), &intake::too_many_requests());
             }
@@ -247,16 +259,16 @@ impl Front {
         name: String,
         evicted: Option<GroupId>,
         request: http::Request<B>,
-        via: Via,
-    ) -> Answering
+        via: ConnectionInfo,
+    ) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let front = self.clone();
-        Answering::of(async move {
+        ResponseFuture::of(async move {
             let node = &front.0.node;
             let waited = match evicted {
-                Some(group) => Ok(node.unfold(group).await),
+                Some(group) => Ok(node.load(group).await),
                 None => node.read_barrier().await.map(|()| None),
             };
             match front.find(&name, &via) {
@@ -274,8 +286,8 @@ impl Front {
         found: Location,
         name: &str,
         request: http::Request<B>,
-        via: &Via,
-    ) -> Answering
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
@@ -294,15 +306,27 @@ impl Front {
         }
         let in_flight = InFlight::new(&via.load, counters);
         if in_flight.is_over_limit() {
-            return Answering::of(std::future::ready(refusal(is_rpc, &intake::too_many_requests())));
+            return ResponseFuture::of(std::future::ready(refusal(
+                is_rpc,
+                &intake::too_many_requests(),
+            )));
         }
         let mut request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
-        relay::tell_way(request.headers_mut(), name, via);
-        Answering::of(relay::pass(relay.to(&self.0.node, host_id), request, is_rpc, in_flight))
+        relay::write_origin_headers(request.headers_mut(), name, via);
+        ResponseFuture::of(relay::forward(
+            relay.to(&self.0.node, host_id),
+            request,
+            is_rpc,
+            in_flight,
+        ))
     }
 
-    fn handle_locally<B>(&self, mut request: http::Request<B>, via: &Via) -> Answering
+    fn handle_locally<B>(
+        &self,
+        mut request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
@@ -312,13 +336,13 @@ impl Front {
                 request.extensions_mut().insert(name);
             }
             let in_flight = InFlight::new(&via.load, counters);
-            let request =
-                request.map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
+            let request = request
+                .map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
             return self.rpc(request, Some(in_flight));
         }
         let request =
             request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
-        Answering::of(pages::answer(self.clone(), request, via.serves, via.is_secure))
+        ResponseFuture::of(pages::answer(self.clone(), request, via.serves, via.is_secure))
     }
 }
 
@@ -353,14 +377,14 @@ impl Services {
     /// can be evicted.
     async fn prune_routes(&self) {
         loop {
-            self.node.sleep_until(self.node.now() + self.node.fold_time()).await;
+            self.node.sleep_until(self.node.now() + self.node.eviction_delay()).await;
             self.routes().cached.retain(|_, cached| std::mem::take(&mut cached.is_used));
         }
     }
 
     /// Returns the user that the client certificate identifies. One CA may sign the certificates of
     /// all keyspaces, so a named keyspace accepts only a common name of the form `user@keyspace`.
-    fn certificate(&self, via: &Via) -> Option<CertificateName> {
+    fn certificate(&self, via: &ConnectionInfo) -> Option<CertificateName> {
         let common_name = via.certificate.as_ref()?;
         let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };
         let user = common_name.0.strip_suffix(keyspace.as_str())?.strip_suffix('@')?;
@@ -488,16 +512,16 @@ pub fn leader_lost(node: &NodeHandle, headers: &http::HeaderMap) -> LeaderLost {
     Box::pin(async move { node.leader_lost().await })
 }
 
-impl Answer for Front {
+impl RequestHandler for Front {
     type Body = CountedBody;
-    type Future = Answering;
+    type Future = ResponseFuture;
 
-    fn answer<B>(&self, request: http::Request<B>, via: &Via) -> Answering
+    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> ResponseFuture
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
     {
         let is_member = |host: &str| self.0.routes().members.contains(host);
-        let relayed = via.is_relayed.then(|| relay::told_way(request.headers(), via));
+        let relayed = via.is_relayed.then(|| relay::read_origin_headers(request.headers(), via));
         let (named, via) = match &relayed {
             Some(via) => (Ok(via.keyspace.clone()), via),
             None => (self.0.setup.naming.named(&request, via, is_member), via),
@@ -508,7 +532,9 @@ impl Answer for Front {
                 self.route(name, request, via)
             }
             Ok(Some(name)) => self.route_when_current(name, request, via.clone()),
-            Err(status) => Answering::of(std::future::ready(refusal(is_grpc(&request), &status))),
+            Err(status) => {
+                ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)))
+            }
         }
     }
 
@@ -530,7 +556,11 @@ impl Answer for Front {
 impl Front {
     /// Handles one gRPC request: admits it, calls the service and updates the counters. `in_flight`
     /// counts the request against its connection, and is `None` for requests from the JSON gateway.
-    pub fn rpc(&self, request: http::Request<TonicBody>, in_flight: Option<InFlight>) -> Answering {
+    pub fn rpc(
+        &self,
+        request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
+    ) -> ResponseFuture {
         let services = &self.0;
         let path = request.uri().path();
         let found = rpcs::find(path);
@@ -556,7 +586,7 @@ impl Front {
                 Err(status) => refuse(status),
             },
         };
-        Answering { inner, call, deadline, limit: services.message_bytes_max }
+        ResponseFuture { inner, call, deadline, limit: services.message_bytes_max }
     }
 
     pub fn node(&self) -> &NodeHandle {
@@ -567,8 +597,9 @@ impl Front {
     }
     /// Waits until the caller may render `/metrics`. Each thread renders one page at a time.
     pub async fn metrics_turn(&self) -> SemaphorePermit<'_> {
-        let turn = self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");
-        others_first().await;
+        let turn =
+            self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");
+        yield_to_other_connections().await;
         turn
     }
     /// Returns the counters of all client threads.
@@ -609,7 +640,7 @@ impl Call {
             let rpc = &RPCS[self.rpc];
             // Lock and Campaign are meant to block, so they are not logged as slow requests.
             if rpc.kind == rpcs::Kind::Unary && rpc.path.starts_with("/etcdserverpb.") {
-                node.telling().request(rpc.path, took);
+                node.logger().request(rpc.path, took);
             }
             if let Some(span) = self.span.take() {
                 span.end(code);
@@ -634,7 +665,7 @@ fn code_in(headers: &http::HeaderMap) -> Option<Code> {
 
 /// The future response to a request. Dropping the future, or the response's body, cancels the work
 /// on the request.
-pub struct Answering {
+pub struct ResponseFuture {
     inner: BoxFuture<http::Response<TonicBody>>,
     call: Option<Call>,
     deadline: Option<Deadline>,
@@ -642,15 +673,17 @@ pub struct Answering {
     limit: usize,
 }
 
-impl Answering {
+impl ResponseFuture {
     /// Wraps a response that is not tracked as an RPC: plain HTTP, or a request that is still being
     /// routed.
-    fn of(page: impl Future<Output = http::Response<TonicBody>> + Send + 'static) -> Answering {
-        Answering { inner: Box::pin(page), call: None, deadline: None, limit: 0 }
+    fn of(
+        page: impl Future<Output = http::Response<TonicBody>> + Send + 'static,
+    ) -> ResponseFuture {
+        ResponseFuture { inner: Box::pin(page), call: None, deadline: None, limit: 0 }
     }
 }
 
-impl Future for Answering {
+impl Future for ResponseFuture {
     type Output = http::Response<CountedBody>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
@@ -663,7 +696,9 @@ impl Future for Answering {
                 deadline::exceeded().into_http()
             }
         };
-        if let Some(body) = response.extensions_mut().remove::<LargeBodySlot>().and_then(LargeBodySlot::into_body) {
+        if let Some(body) =
+            response.extensions_mut().remove::<LargeBodySlot>().and_then(LargeBodySlot::into_body)
+        {
             *response.body_mut() = TonicBody::new(body);
         }
         let (mut call, deadline) = (self.call.take(), self.deadline.take());

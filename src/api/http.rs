@@ -154,7 +154,7 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
     let path = uri.path();
     let asked = checks::asked(path);
     let is_known = asked.is_some() || ["/version", "/health", "/debug/vars"].contains(&path);
-    let plain = |(status, text): checks::Verdict| (status, PLAIN, text);
+    let plain = |(status, text): checks::CheckResponse| (status, PLAIN, text);
     let (status, kind, text) = match (path, asked) {
         _ if is_known && method != Method::GET => (405, PLAIN, "Method Not Allowed\n".to_string()),
         ("/version", _) => (200, "application/json", version()),

@@ -70,7 +70,12 @@ pub struct MeteredBody<B> {
 impl<B> MeteredBody<B> {
     /// Wraps a request body. A gRPC body is a sequence of length-prefixed messages; any other body
     /// counts as one message.
-    pub fn new(inner: B, is_grpc: bool, load: &Arc<ConnectionLoad>, counters: &Arc<Counters>) -> MeteredBody<B> {
+    pub fn new(
+        inner: B,
+        is_grpc: bool,
+        load: &Arc<ConnectionLoad>,
+        counters: &Arc<Counters>,
+    ) -> MeteredBody<B> {
         let message = if is_grpc {
             PartialMessage::default()
         } else {
@@ -178,7 +183,8 @@ mod tests {
     fn only_connections_over_their_allowance_are_refused() {
         let counters = &Counters::shards(1)[0];
         let [greedy, modest] = [(), ()].map(|()| Arc::<ConnectionLoad>::default());
-        let in_flight: Vec<InFlight> = (0..=REQUESTS_MAX).map(|_| InFlight::new(&greedy, counters)).collect();
+        let in_flight: Vec<InFlight> =
+            (0..=REQUESTS_MAX).map(|_| InFlight::new(&greedy, counters)).collect();
         assert!(in_flight[0].is_over_limit() && !InFlight::new(&modest, counters).is_over_limit());
         drop(in_flight);
         assert!(!InFlight::new(&greedy, counters).is_over_limit());
@@ -205,7 +211,11 @@ mod tests {
                 seen.feed(part);
                 most = most.max(seen.received);
             }
-            assert_eq!((seen.received, seen.remaining, seen.prefix_bytes), (0, 0, 0), "steps of {step}");
+            assert_eq!(
+                (seen.received, seen.remaining, seen.prefix_bytes),
+                (0, 0, 0),
+                "steps of {step}"
+            );
             assert!(most < 1000, "{most} held in steps of {step}");
         }
         let mut cut = PartialMessage::default();

@@ -10,7 +10,7 @@ use super::proto::etcdserverpb::kv_server::Kv;
 use super::range_stream;
 use super::reading::{self, Ranges};
 use crate::io::Mono;
-use crate::mvcc::{self, LateRange, RangeRead};
+use crate::mvcc::{self, DeferredRange, RangeRead};
 use crate::node::NodeHandle;
 use crate::node::lanes::TURN_STEPS;
 use crate::types::auth::Caller;
@@ -34,7 +34,7 @@ impl KvService {
     ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
         let done = self.node.propose_as(caller, command).await;
         let done = done.map_err(|error| in_keyspace(&self.node, error))?;
-        let late = done.late.into_iter().map(LateRange::read).collect::<Result<_, _>>()?;
+        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;
         Ok((header(&self.node, done.revision), done.reply, late))
     }
 }
@@ -56,7 +56,7 @@ struct Timed<'a> {
 impl Drop for Timed<'_> {
     fn drop(&mut self) {
         let took = self.node.now() - self.began;
-        self.node.telling().read("read-only range ", took, || summary::read(&self.request));
+        self.node.logger().read("read-only range ", took, || summary::read(&self.request));
     }
 }
 

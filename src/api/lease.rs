@@ -199,7 +199,7 @@ fn permits(
     need: Need,
     keys: &[Bytes],
 ) -> Result<(), ApiError> {
-    view.auth().check_known(caller)?;
+    view.auth().check_authenticated(caller)?;
     let permitted = view.auth().check_lease(caller, need, || Ok(keys.to_vec()));
     permitted.expect("the keys are here")
 }
@@ -212,9 +212,9 @@ async fn keys_of(
 ) -> Result<Vec<Bytes>, ApiError> {
     let failed = |error: StorageError| node.read_failed(error.into());
     let mut read = view.read_lease_keys(lease).map_err(failed)?;
-    if let Some(keys) = read.turn(TURN_STEPS).map_err(failed)? {
+    if let Some(keys) = read.advance(TURN_STEPS).map_err(failed)? {
         return Ok(keys);
     }
     let _place = node.place().await?;
-    node.in_turns(move || read.turn(TURN_STEPS).transpose()).await?.map_err(failed)
+    node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?.map_err(failed)
 }

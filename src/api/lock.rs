@@ -3,7 +3,9 @@
 use super::caller::caller_of;
 use super::proto::v3lockpb as pb;
 use super::proto::v3lockpb::lock_server::Lock;
-use super::recipe::{LeaseTxn, Recipe, Undo, prefix_range, created_at, first_created, get, key_of, put};
+use super::recipe::{
+    LeaseTxn, Recipe, Undo, created_at, first_created, get, key_of, prefix_range, put,
+};
 use crate::node::NodeHandle;
 use crate::types::KeyRange;
 use crate::types::command::{RangeRequest, RequestOp, TxnRequest};
@@ -35,7 +37,8 @@ impl Lock for LockService {
                 failure: vec![get(key), read_owner.clone()],
             }
         };
-        let LeaseTxn { lease, reply, revision, new_lease } = recipe.txn_with_lease(request.lease, txn).await?;
+        let LeaseTxn { lease, reply, revision, new_lease } =
+            recipe.txn_with_lease(request.lease, txn).await?;
         new_lease.into_iter().for_each(Undo::keep);
         let key = key_of(&prefix, lease);
         let created = |op: &ReplyOp| match op {

@@ -59,7 +59,11 @@ impl ResponsePlan {
         plan
     }
 
-    pub fn delete(header: Option<pb::ResponseHeader>, deleted: i64, range: Measured) -> ResponsePlan {
+    pub fn delete(
+        header: Option<pb::ResponseHeader>,
+        deleted: i64,
+        range: Measured,
+    ) -> ResponsePlan {
         let mut plan = ResponsePlan::default();
         plan.put(&pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
         plan.entries(DELETED_TAG, range.read, range.bytes);
@@ -139,7 +143,13 @@ impl ResponsePlan {
         prefix.put_u32(len);
         self.parts.push_front(Part::Bytes(prefix.freeze()));
         let remaining = Remaining { parts: self.parts, place: Some(place) };
-        let chunks = suspendable_chunk_stream(node, remaining, Patience::ANSWER, Remaining::suspend, next_chunk);
+        let chunks = suspendable_chunk_stream(
+            node,
+            remaining,
+            Patience::ANSWER,
+            Remaining::suspend,
+            next_chunk,
+        );
         let body = LargeBody { chunks, is_finished: false };
         let mut response = Response::new(T::default());
         response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
@@ -192,7 +202,7 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
         let read = read.resume(&node)?;
         let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
         let encoded = node.in_turns(move || {
-            let totals = read.as_mut()?.turn(&mut { TURN_STEPS }, &mut |found| {
+            let totals = read.as_mut()?.advance(&mut { TURN_STEPS }, &mut |found| {
                 put_entry(tag, &found.key_value()?, &mut out);
                 Ok(if out.len() < CHUNK_BYTES { 1 } else { usize::MAX })
             });

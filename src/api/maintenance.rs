@@ -28,7 +28,7 @@ impl MaintenanceService {
         let view = self.node.view();
         let mut read = view.read_hash(revision)?;
         let _place = self.node.place().await?;
-        let hash = self.node.in_turns(move || read.turn(TURN_STEPS).transpose()).await?;
+        let hash = self.node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?;
         let hash = hash.map_err(|error| self.node.read_failed(error.into()))?;
         Ok((view.revision(), hash))
     }
@@ -57,7 +57,8 @@ impl Maintenance for MaintenanceService {
         // A permission error takes precedence over an invalid request.
         let auth = view.auth();
         let caller = caller.as_ref();
-        let permitted = if is_get { auth.check_known(caller) } else { auth.check_admin(caller) };
+        let permitted =
+            if is_get { auth.check_authenticated(caller) } else { auth.check_admin(caller) };
         permitted?;
         let Some(alarm) = convert::alarm_from_proto(&message) else {
             return Err(Status::invalid_argument("quorate: unknown alarm or alarm action"));

@@ -34,8 +34,9 @@ impl ClusterService {
             let mut proto = member_to_proto(member);
             if let Some(listed) = listed {
                 proto.peer_ur_ls.clear();
-                let within = |url: &String| self.naming.within(&listed.keyspace.name, url);
-                proto.client_ur_ls = member.client_urls.iter().filter_map(within).collect();
+                let keyspace_url =
+                    |url: &String| self.naming.keyspace_url(&listed.keyspace.name, url);
+                proto.client_ur_ls = member.client_urls.iter().filter_map(keyspace_url).collect();
             }
             proto
         };

@@ -4,14 +4,14 @@
 //! gauges), because dashboards and alerts depend on them. A metric that this server does not
 //! measure is omitted instead of being reported as zero, unless its absence would fire an alert.
 
-use super::checks::Found;
+use super::checks::HealthCounts;
 use super::rpcs::{self, CODE_NAMES, Counters, RPCS, Rpc, RpcCounts};
 use super::timing;
 use crate::node::NodeHandle;
 use crate::node::handle::MemberStatus;
 pub use crate::node::metrics::{Page, Type};
 use crate::node::readiness::Cause;
-use crate::node::slots::Figures;
+use crate::node::slots::GroupStats;
 use crate::types::command::AlarmKind;
 use crate::types::version::{API_VERSION, ETCD_VERSION};
 use crate::types::{KeyspaceInfo, NodeId, Phase};
@@ -75,7 +75,13 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
         watches.events_sent,
     );
     let name = "quorate_replicas_catching_up";
-    page.family(name, Type::Gauge, "Number of keyspace replicas on this member that refuse requests until they have caught up with their leader, by cause: unclean_shutdown or new_replica.");
+    page.family(
+        name,
+        Type::Gauge,
+        "Number of keyspace replicas on this member that refuse \
+         requests until they have caught up with their leader. The cause label is unclean_shutdown or \
+         new_replica.",
+    );
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
     }
@@ -108,7 +114,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         for member in root.members.values() {
             page.value(name, &[("Remote", &member.id.to_string())], u64::from(member.is_learner));
         }
-        let (in_memory, evictions) = node.folding();
+        let (in_memory, evictions) = node.eviction_counts();
         page.renamed(
             "quorate_keyspaces_unfolded",
             "quorate_keyspaces_in_memory",
@@ -130,11 +136,11 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         false => root.catalogue.groups.range(node.group()..=node.group()),
     };
     let mut rows: Vec<_> = visible
-        .filter_map(|(group, listed)| Some((&listed.keyspace, node.figures(*group)?)))
+        .filter_map(|(group, listed)| Some((&listed.keyspace, node.stats(*group)?)))
         .collect();
     rows.sort_by_key(|(_, stats)| Reverse(stats.bytes));
     rows.truncate(REPORTED_KEYSPACES_MAX);
-    type Getter = fn(&KeyspaceInfo, &Figures) -> u64;
+    type Getter = fn(&KeyspaceInfo, &GroupStats) -> u64;
     let families: [(&str, &str, Getter); 9] = [
         ("bytes", "Bytes that the keyspace uses in this member's store.", |_, stats| stats.bytes),
         ("quota_bytes", "Storage quota of the keyspace in bytes; 0 if it has none.", |info, _| {
@@ -144,7 +150,9 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
         ("revision", "Current revision of the keyspace on this member.", |_, stats| {
             stats.revision.unsigned_abs()
         }),
-        ("watchers", "Number of the keyspace's watchers on this member.", |_, stats| stats.watchers),
+        ("watchers", "Number of the keyspace's watchers on this member.", |_, stats| {
+            stats.watchers
+        }),
         ("alarms", "Number of active alarms in the keyspace.", |_, stats| stats.alarms),
         (
             "refused_total",
@@ -376,7 +384,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
     page.one(
         "quorate_request_bytes_unfinished",
         Type::Gauge,
-        "Bytes buffered for requests that have been received only in part.",
+        "Bytes of memory held by client requests that are still being received.",
         bytes(|c| &c.bytes_unfinished),
     );
 }
@@ -418,7 +426,7 @@ fn clients(page: &mut Page, shards: &[Arc<Counters>]) {
 }
 
 /// Writes the result counters of `/health`, `/livez` and `/readyz`.
-pub fn checks(page: &mut Page, found: &Found) {
+pub fn checks(page: &mut Page, found: &HealthCounts) {
     page.one(
         "etcd_server_health_success",
         Type::Counter,

@@ -10,7 +10,7 @@
 //! selects a keyspace in several ways, they must all agree. A keyspace name is an address, not a
 //! credential: each keyspace enforces its own permissions.
 
-use super::server::Via;
+use super::server::ConnectionInfo;
 use crate::types::keyspace::is_keyspace_name;
 use crate::types::url::Url;
 use tonic::Status;
@@ -42,12 +42,13 @@ impl Naming {
     pub fn named<B>(
         &self,
         request: &Request<B>,
-        via: &Via,
+        via: &ConnectionInfo,
         is_member: impl Fn(&str) -> bool,
     ) -> Result<Option<String>, Status> {
         let headers = request.headers();
         let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-        let sent = headers.get_all(KEYSPACE_HEADER).iter().chain(headers.get_all(GATEWAY_KEYSPACE_HEADER));
+        let sent =
+            headers.get_all(KEYSPACE_HEADER).iter().chain(headers.get_all(GATEWAY_KEYSPACE_HEADER));
         let mut names: Vec<String> = via.keyspace.iter().cloned().chain(sent.map(text)).collect();
         if self.domain.is_some() {
             names.extend(via.server_name.iter().filter_map(|host| self.label(host, &is_member)));
@@ -77,16 +78,16 @@ impl Naming {
         match names.find(|other| *other != name) {
             None => Ok(Some(name)),
             Some(other) => Err(Status::permission_denied(format!(
-                "quorate: the request names two keyspaces, {name:?} and {other:?}; the port, \
-                 quorate-keyspace header, host name and client certificate can each select a \
-                 keyspace, and must not select different ones"
+                "quorate: the request names two keyspaces, {name:?} and {other:?}; make sure that \
+                 the port, the quorate-keyspace header, the host name and the client certificate \
+                 do not select different keyspaces"
             ))),
         }
     }
 
     /// Returns the keyspace in a certificate name of the form `user@keyspace`. Such a certificate
     /// is confined to that keyspace, even if another keyspace has auth disabled.
-    fn of_certificate(&self, via: &Via) -> Option<String> {
+    fn of_certificate(&self, via: &ConnectionInfo) -> Option<String> {
         let (_, name) = via.certificate.as_ref()?.0.rsplit_once('@')?;
         (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())
     }
@@ -109,7 +110,7 @@ impl Naming {
 
     /// Rewrites a member's client URL, which leads to the default keyspace, so that it leads to
     /// `keyspace`. Returns `None` if there is no such URL.
-    pub fn within(&self, keyspace: &str, url: &str) -> Option<String> {
+    pub fn keyspace_url(&self, keyspace: &str, url: &str) -> Option<String> {
         let (domain, url) = (self.domain.as_ref()?, Url::parse(url).ok()?);
         let scheme = match url.scheme() {
             scheme if scheme.is_unix() => return None,
@@ -141,7 +142,11 @@ mod tests {
         Naming { domain: Some("kv.example".into()) }
     }
 
-    fn named(host: &str, via: Via, sent: Option<&str>) -> Result<Option<String>, tonic::Code> {
+    fn named(
+        host: &str,
+        via: ConnectionInfo,
+        sent: Option<&str>,
+    ) -> Result<Option<String>, tonic::Code> {
         let mut request = Request::builder().uri("/x").header(header::HOST, host);
         if let Some(sent) = sent {
             request = request.header(KEYSPACE_HEADER, sent);
@@ -153,7 +158,7 @@ mod tests {
 
     #[test]
     fn a_host_name_begins_with_the_keyspace() {
-        let plain = |host| named(host, Via::default(), None).expect("one sign");
+        let plain = |host| named(host, ConnectionInfo::default(), None).expect("one sign");
         assert_eq!(plain("team-7.kv.example:2379").as_deref(), Some("team-7"));
         assert_eq!(plain("Team-7.node1.KV.example.").as_deref(), Some("team-7"));
         for host in
@@ -163,14 +168,17 @@ mod tests {
         }
         let off = Naming::default();
         let request = Request::builder().uri("http://a.kv.example/x").body(()).expect("a request");
-        assert_eq!(off.named(&request, &Via::default(), |_| false).expect("no sign"), None);
+        assert_eq!(
+            off.named(&request, &ConnectionInfo::default(), |_| false).expect("no sign"),
+            None
+        );
     }
 
     #[test]
     fn a_certificate_leads_into_its_keyspace_and_no_other() {
         let of = |host, name: &str| {
             let certificate = Some(crate::api::caller::CertificateName(name.into()));
-            named(host, Via { certificate, ..Via::default() }, None)
+            named(host, ConnectionInfo { certificate, ..ConnectionInfo::default() }, None)
         };
         assert_eq!(of("10.0.0.1:1", "root@a"), Ok(Some("a".into())));
         for other in ["b.kv.example", "default.kv.example"] {
@@ -185,7 +193,7 @@ mod tests {
     #[test]
     fn an_old_client_names_its_keyspace_among_its_endpoints() {
         let of = |sent: &str| {
-            let via = Via::default();
+            let via = ConnectionInfo::default();
             via.originals.keep("x.kv.example".into(), sent.into()).expect("the first");
             named("x.kv.example", via, None)
         };
@@ -202,21 +210,27 @@ mod tests {
 
     #[test]
     fn keyspace_selectors_must_agree() {
-        let tls = |name: &str| Via { server_name: Some(name.into()), ..Via::default() };
-        let port = |name: &str| Via { keyspace: Some(name.into()), ..Via::default() };
+        let tls = |name: &str| ConnectionInfo {
+            server_name: Some(name.into()),
+            ..ConnectionInfo::default()
+        };
+        let port = |name: &str| ConnectionInfo {
+            keyspace: Some(name.into()),
+            ..ConnectionInfo::default()
+        };
         assert_eq!(named("a.kv.example", tls("a.kv.example"), Some("a")), Ok(Some("a".into())));
         assert_eq!(named("10.0.0.1:1", tls("a.kv.example"), None), Ok(Some("a".into())));
         assert_eq!(named("10.0.0.1:1", port("a"), None), Ok(Some("a".into())));
         for (host, via, sent) in [
             ("a.kv.example", tls("b.kv.example"), None),
             ("a.kv.example", port("b"), None),
-            ("a.kv.example", Via::default(), Some("b")),
+            ("a.kv.example", ConnectionInfo::default(), Some("b")),
         ] {
             assert_eq!(named(host, via, sent), Err(tonic::Code::PermissionDenied));
         }
         for host in ["a b.kv.example", "a.kv.example#", "a.kv.example/x", "a.kv.example:80:80"] {
             assert_eq!(
-                named(host, Via::default(), None),
+                named(host, ConnectionInfo::default(), None),
                 Err(tonic::Code::InvalidArgument),
                 "{host}"
             );
@@ -224,20 +238,20 @@ mod tests {
         let two =
             Request::builder().uri("http://a.kv.example/x").header(header::HOST, "b.kv.example");
         let two = two.body(()).expect("a request");
-        assert!(naming().named(&two, &Via::default(), |_| false).is_err());
+        assert!(naming().named(&two, &ConnectionInfo::default(), |_| false).is_err());
     }
 
     #[test]
     fn member_urls_keep_clients_in_their_keyspace() {
-        let within = |url| naming().within("a", url);
+        let keyspace_url = |url| naming().keyspace_url("a", url);
         for (url, expected) in [
             ("https://node1.kv.example:2379", Some("https://a.node1.kv.example:2379")),
             ("http://10.0.0.1:2379", Some("http://a.kv.example:2379")),
             ("unix://a.sock:0", None),
         ] {
-            assert_eq!(within(url).as_deref(), expected, "{url}");
+            assert_eq!(keyspace_url(url).as_deref(), expected, "{url}");
         }
-        assert_eq!(Naming::default().within("a", "http://b:1"), None);
+        assert_eq!(Naming::default().keyspace_url("a", "http://b:1"), None);
         let is_taken = |name| naming().is_taken(name, "https://node1.kv.example:2379");
         assert!(is_taken("node1") && !is_taken("a"));
         assert_eq!(domain(".KV.example."), Ok("kv.example".into()));

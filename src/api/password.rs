@@ -25,7 +25,7 @@ pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Byte
 
 /// Returns whether `password` matches `hash`. Without a hash it returns false, but still runs
 /// bcrypt at `cost`, so that timing does not reveal whether a user exists.
-pub async fn is_right(
+pub async fn verify_password(
     node: &NodeHandle,
     password: String,
     hash: Option<Bytes>,

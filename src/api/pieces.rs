@@ -14,7 +14,12 @@ use tonic::codegen::BoxStream;
 pub type NextChunk<P, R> = Result<Option<(P, R)>, Status>;
 
 /// Returns a stream that calls `make` repeatedly, starting with the state `state`.
-pub fn chunk_stream<P, R, F, Fut>(node: &NodeHandle, state: R, timeouts: Patience, make: F) -> BoxStream<P>
+pub fn chunk_stream<P, R, F, Fut>(
+    node: &NodeHandle,
+    state: R,
+    timeouts: Patience,
+    make: F,
+) -> BoxStream<P>
 where
     P: Send + 'static,
     R: Send + 'static,

@@ -2,8 +2,8 @@
 //! from non-members, which matches etcd.
 
 use super::server::Serves;
-use crate::io::Lines;
-use crate::io::descriptors::{CLIENTS, PEERS, Room};
+use crate::io::LogLimiter;
+use crate::io::descriptors::{CLIENTS, ConnectionLimit, PEERS};
 use crate::node::NodeHandle;
 use crate::node::metrics::{Page, Type};
 use crate::types::Member;
@@ -67,7 +67,7 @@ pub fn peer_port_response(node: &NodeHandle, request: &Request<Body>) -> Option<
 /// Logs a warning that an etcd member tried to connect as a peer. The warning is rate-limited,
 /// because etcd retries forever.
 fn warn_of_etcd_peer(headers: &HeaderMap) {
-    static LINES: Lines = Lines::new();
+    static LINES: LogLimiter = LogLimiter::new();
     let Some(suppressed) = LINES.due("") else { return };
     let header_text = |name: &str| {
         let value = headers.get(name).and_then(|value| value.to_str().ok());
@@ -136,7 +136,7 @@ impl tonic::codegen::Body for PermitBody {
 /// Writes the metrics of accepted connections, by kind of port.
 pub fn metrics(page: &mut Page) {
     let budgets = [("client", &CLIENTS), ("peer", &PEERS)];
-    let mut family = |name: &str, kind, help: &str, value: fn(&Room) -> u64| {
+    let mut family = |name: &str, kind, help: &str, value: fn(&ConnectionLimit) -> u64| {
         page.family(name, kind, help);
         for (port, budget) in budgets {
             page.value(name, &[("port", port)], value(budget));
@@ -153,7 +153,7 @@ pub fn metrics(page: &mut Page) {
         Type::Counter,
         "Number of incoming connections closed immediately because this member was short of file \
          descriptors.",
-        Room::refused,
+        ConnectionLimit::refused,
     );
 }
 

@@ -60,9 +60,9 @@ impl Chunker {
     /// Reads for one time slice. Returns `None` if the chunk is incomplete, `Some(Some(totals))`
     /// for the last chunk, and `Some(None)` for any other complete chunk. In that last case `kvs`
     /// has one extra entry, which proves that another chunk follows.
-    fn turn(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
+    fn advance(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
         let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
-        let totals = read.turn(&mut { TURN_STEPS }, &mut |found| {
+        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
             *bytes += kv.key.len() + kv.value.len();
@@ -102,11 +102,15 @@ fn suspend((read, chunker): State) -> Option<State> {
     Some((read, Chunker { place: None, ..chunker }))
 }
 
-async fn next(node: NodeHandle, (read, mut chunker): State) -> NextChunk<pb::RangeStreamResponse, State> {
+async fn next(
+    node: NodeHandle,
+    (read, mut chunker): State,
+) -> NextChunk<pb::RangeStreamResponse, State> {
     let Some(read) = read else { return Ok(None) };
     let mut read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
-    let inline = if chunker.place.is_none() { chunker.turn(&mut read).map_err(failed)? } else { None };
+    let inline =
+        if chunker.place.is_none() { chunker.advance(&mut read).map_err(failed)? } else { None };
     let totals = match inline {
         Some(totals) => totals,
         None => {
@@ -116,7 +120,7 @@ async fn next(node: NodeHandle, (read, mut chunker): State) -> NextChunk<pb::Ran
             let mut slot = Some((read, chunker));
             let outcome = node.in_turns(move || {
                 let (read, chunker) = slot.as_mut()?;
-                let outcome = chunker.turn(read).transpose()?;
+                let outcome = chunker.advance(read).transpose()?;
                 Some(outcome.map(|totals| (totals, slot.take())))
             });
             let outcome = outcome.await?.map_err(failed)?;

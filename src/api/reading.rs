@@ -63,7 +63,7 @@ fn collect(
     steps: &mut usize,
     kvs: &mut Vec<KeyValue>,
 ) -> Result<Option<Totals>, StorageError> {
-    read.turn(steps, &mut |found| {
+    read.advance(steps, &mut |found| {
         let kv = found.key_value()?;
         let cost = 1 + kv.value.len() / STEP_BYTES;
         kvs.push(kv);
@@ -106,13 +106,14 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
     drop(replies);
     let place = node.place().await?;
     let mut measuring = Some(Measuring::new(reads, place));
-    let measured = node.in_turns(move || Measuring::turn(&mut measuring).transpose()).await?;
+    let measured = node.in_turns(move || Measuring::advance(&mut measuring).transpose()).await?;
     let (measured, place) = measured.map_err(failed)?;
     if measured.iter().map(|range| range.bytes).sum::<usize>() > BUFFERED_BYTES_MAX {
         return Ok(Ranges::Streamed(measured, place));
     }
-    let mut collecting = Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
-    let replies = node.in_turns(move || collecting.turn().transpose()).await?;
+    let mut collecting =
+        Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
+    let replies = node.in_turns(move || collecting.advance().transpose()).await?;
     replies.map(Ranges::Buffered).map_err(|error| failed(error.into()))
 }
 
@@ -123,15 +124,18 @@ pub async fn txn(
     mut txn: TxnRead,
 ) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
     let failed = |error| node.read_failed(error);
-    if let Some(read) = txn.turn(TURN_STEPS).map_err(failed)? {
+    if let Some(read) = txn.advance(TURN_STEPS).map_err(failed)? {
         return Ok(read);
     }
     let _place = node.place().await?;
-    node.in_turns(move || txn.turn(TURN_STEPS).transpose()).await?.map_err(failed)
+    node.in_turns(move || txn.advance(TURN_STEPS).transpose()).await?.map_err(failed)
 }
 
 /// Like `ranges`, for callers whose results are known to be small.
-pub async fn small_ranges(node: &NodeHandle, reads: Vec<RangeRead>) -> Result<Vec<RangeReply>, ApiError> {
+pub async fn small_ranges(
+    node: &NodeHandle,
+    reads: Vec<RangeRead>,
+) -> Result<Vec<RangeReply>, ApiError> {
     match ranges(node, reads).await? {
         Ranges::Buffered(replies) => Ok(replies),
         Ranges::Streamed(..) => Err(ApiError::TooManyRequests),
@@ -152,17 +156,23 @@ struct Measuring {
 impl Measuring {
     fn new(mut reads: Vec<RangeRead>, place: Place) -> Measuring {
         reads.iter_mut().for_each(RangeRead::rewind);
-        Measuring { place, remaining: reads.into_iter(), current: None, sorted_bytes: 0, done: Vec::new() }
+        Measuring {
+            place,
+            remaining: reads.into_iter(),
+            current: None,
+            sorted_bytes: 0,
+            done: Vec::new(),
+        }
     }
 
-    fn turn(slot: &mut Option<Measuring>) -> Result<Option<(Vec<Measured>, Place)>, ReadError> {
+    fn advance(slot: &mut Option<Measuring>) -> Result<Option<(Vec<Measured>, Place)>, ReadError> {
         let Some(this) = slot else { return Ok(None) };
         let next = || this.remaining.next().map(|read| (read, 0));
         let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
             return Ok(slot.take().map(|this| (this.done, this.place)));
         };
-        let totals = read.turn(&mut { TURN_STEPS }, &mut |found| {
-            let (kv, value_len) = found.outline()?;
+        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
+            let (kv, value_len) = found.without_value()?;
             bytes += entry_len(&kv, value_len);
             Ok(1)
         })?;
@@ -187,7 +197,7 @@ struct Collecting {
 }
 
 impl Collecting {
-    fn turn(&mut self) -> Result<Option<Vec<RangeReply>>, StorageError> {
+    fn advance(&mut self) -> Result<Option<Vec<RangeReply>>, StorageError> {
         let next = || self.remaining.next().map(|range| (range.read, Vec::new()));
         let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
             return Ok(Some(std::mem::take(&mut self.replies)));

@@ -16,7 +16,7 @@ use super::proto::etcdserverpb::ResponseHeader;
 use super::reading;
 use crate::auth::Need;
 use crate::mvcc::watch::{CreateRequest, WatchOut};
-use crate::mvcc::{self, KeyspaceView, LateRange};
+use crate::mvcc::{self, DeferredRange, KeyspaceView};
 use crate::node::handle::Committed;
 use crate::node::{NodeHandle, WatchStream};
 use crate::types::auth::Caller;
@@ -88,7 +88,7 @@ impl Recipe {
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
         let done = self.propose(Command::Txn(txn)).await?;
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
-        let late = done.late.into_iter().map(LateRange::read).collect::<Result<_, _>>();
+        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();
         let late = late.map_err(unknown)?;
         reply.fill(&mut reading::small_ranges(&self.node, late).await?.into_iter());
         Ok((reply, done.revision))

@@ -9,7 +9,7 @@
 use super::caller::CertificateName;
 use super::front::refusal;
 use super::intake::InFlight;
-use super::server::{Serves, Via};
+use super::server::{ConnectionInfo, Serves};
 use crate::node::NodeHandle;
 use crate::transport::Tunnel;
 use crate::types::{ApiError, NodeId};
@@ -44,11 +44,11 @@ const PORTS: [Serves; 5] =
 
 /// A channel that sends requests to one member and returns its responses.
 #[derive(Clone)]
-pub struct Way(Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>);
+pub struct RelayChannel(Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>);
 type ResponseFuture = BoxFuture<Response<Body>, Status>;
 
-impl Way {
-    pub fn by<S, B>(service: S) -> Way
+impl RelayChannel {
+    pub fn by<S, B>(service: S) -> RelayChannel
     where
         S: Service<Request<Body>, Response = Response<B>, Future: Send>
             + Clone
@@ -57,7 +57,7 @@ impl Way {
             + 'static,
         B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
     {
-        Way(Arc::new(move |request| {
+        RelayChannel(Arc::new(move |request| {
             let mut service = service.clone();
             Box::pin(async move {
                 poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreachable_status())?;
@@ -68,7 +68,7 @@ impl Way {
 
     /// Creates a channel through a tunnel to `member`. The tunnel is opened on first use, and
     /// reopened after it closes.
-    fn by_tunnel(node: &NodeHandle, member: NodeId) -> Way {
+    fn by_tunnel(node: &NodeHandle, member: NodeId) -> RelayChannel {
         let endpoint = Endpoint::from_static("http://member")
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
@@ -79,11 +79,13 @@ impl Way {
             // the tunnel, which all clients share.
             .http2_max_header_list_size(u32::MAX / 8)
             .http2_max_local_error_reset_streams(None);
-        Way::by(endpoint.connect_with_connector_lazy(TunnelConnector { node: node.clone(), member }))
+        RelayChannel::by(
+            endpoint.connect_with_connector_lazy(TunnelConnector { node: node.clone(), member }),
+        )
     }
 }
 
-impl Service<Request<Body>> for Way {
+impl Service<Request<Body>> for RelayChannel {
     type Response = Response<Body>;
     type Error = Status;
     type Future = ResponseFuture;
@@ -96,17 +98,17 @@ impl Service<Request<Body>> for Way {
     }
 }
 
-type OpenChannel = dyn Fn(&NodeHandle, NodeId) -> Way + Send + Sync;
+type OpenChannel = dyn Fn(&NodeHandle, NodeId) -> RelayChannel + Send + Sync;
 
 /// One client thread's channels to the other members.
 pub struct Relay {
-    channels: Mutex<BTreeMap<NodeId, Way>>,
+    channels: Mutex<BTreeMap<NodeId, RelayChannel>>,
     open: Box<OpenChannel>,
 }
 
 impl Default for Relay {
     fn default() -> Relay {
-        Relay::new(Box::new(Way::by_tunnel))
+        Relay::new(Box::new(RelayChannel::by_tunnel))
     }
 }
 
@@ -117,7 +119,7 @@ impl Relay {
         Relay { channels: Mutex::default(), open }
     }
 
-    pub fn to(&self, node: &NodeHandle, member: NodeId) -> Way {
+    pub fn to(&self, node: &NodeHandle, member: NodeId) -> RelayChannel {
         let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
         channels.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
     }
@@ -146,7 +148,7 @@ fn unreachable_status() -> Status {
 }
 
 /// Writes the headers that describe the client's original connection to the receiving member.
-pub fn tell_way(headers: &mut HeaderMap, keyspace: &str, via: &Via) {
+pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &ConnectionInfo) {
     let text =
         |text: &str| HeaderValue::try_from(BASE64_STANDARD.encode(text)).expect("it is ASCII");
     headers.insert(KEYSPACE, text(keyspace));
@@ -163,10 +165,10 @@ pub fn tell_way(headers: &mut HeaderMap, keyspace: &str, via: &Via) {
 
 /// Reconstructs the client's original connection from the headers of a request that arrived through
 /// `tunnel`.
-pub fn told_way(headers: &HeaderMap, tunnel: &Via) -> Via {
+pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> ConnectionInfo {
     let text = |name| String::from_utf8(BASE64_STANDARD.decode(headers.get(name)?).ok()?).ok();
     let port = text(PORT).and_then(|port| PORTS.get(port.parse::<usize>().ok()?));
-    Via {
+    ConnectionInfo {
         serves: port.copied().unwrap_or(Serves::Strangers),
         // The forwarding member has already checked the host whitelist.
         is_secure: true,
@@ -182,12 +184,12 @@ pub fn told_way(headers: &HeaderMap, tunnel: &Via) -> Via {
 
 /// Returns whether a request has the headers of a forwarded request. A client that forges them only
 /// gets less: its request is answered from this member alone.
-pub fn is_told(headers: &HeaderMap) -> bool {
+pub fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(KEYSPACE)
 }
 
-pub async fn pass(
-    mut to: Way,
+pub async fn forward(
+    mut to: RelayChannel,
     request: Request<Body>,
     is_grpc: bool,
     in_flight: InFlight,
@@ -196,7 +198,8 @@ pub async fn pass(
     let has_path =
         request.method() != http::Method::CONNECT && request.uri().path().starts_with('/');
     if has_path && let Ok(response) = to.call(request).await {
-        return response.map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }));
+        return response
+            .map(|body| Body::new(ForwardedBody { body, is_grpc, _in_flight: in_flight }));
     }
     refusal(is_grpc, &unreachable_status())
 }
@@ -221,7 +224,11 @@ impl http_body::Body for ForwardedBody {
             Some(Err(_)) if self.is_grpc => {
                 self.body = Body::empty();
                 let mut trailers = HeaderMap::new();
-                Some(unreachable_status().add_header(&mut trailers).map(|()| Frame::trailers(trailers)))
+                Some(
+                    unreachable_status()
+                        .add_header(&mut trailers)
+                        .map(|()| Frame::trailers(trailers)),
+                )
             }
             frame => frame,
         })

@@ -7,7 +7,7 @@
 //! change threads or wake another thread. Compared with one work-stealing runtime, this was
 //! measured at 1.5 to 1.9 times the requests per second for half the CPU.
 //!
-//! The server does not interpret requests. It passes them to an implementation of `Answer`.
+//! The server does not interpret requests. It passes them to an implementation of `RequestHandler`.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,9 +22,9 @@ use super::relay;
 use super::rpcs::{Counters, add};
 use crate::io::biased_select;
 use crate::io::descriptors::CLIENTS;
-use crate::io::sockets::{self, Acceptor, Bound, Loose, Place, SocketOptions};
-use crate::tls::stream::{Ahead, Stream};
-use crate::tls::{Door, Guest, Port, Side};
+use crate::io::sockets::{self, AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
+use crate::tls::stream::{Peekable, Stream};
+use crate::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
 use crate::transport::Tunnel;
 use crate::types::url::Url;
 use bytes::Bytes;
@@ -47,12 +47,12 @@ use tonic::codegen::{Body, Service, StdError, http};
 
 /// Handles the requests of one client thread. The server clones the handler for each request, so
 /// cloning must be cheap.
-pub trait Answer: Clone + Send + Sync + 'static {
+pub trait RequestHandler: Clone + Send + Sync + 'static {
     type Body: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static;
     type Future: Future<Output = http::Response<Self::Body>> + Send + Unpin + 'static;
 
     /// Handles one request. `via` describes the connection that the request arrived on.
-    fn answer<B>(&self, request: http::Request<B>, via: &Via) -> Self::Future
+    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> Self::Future
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
 
@@ -94,7 +94,7 @@ pub struct Endpoint {
 
 /// The properties of a connection that can affect how its requests are handled.
 #[derive(Clone, Debug, Default)]
-pub struct Via {
+pub struct ConnectionInfo {
     pub serves: Serves,
     pub is_secure: bool,
     /// Common name of the verified client certificate.
@@ -115,7 +115,7 @@ pub struct Via {
 #[derive(Clone, Debug)]
 pub struct ServerOptions {
     /// TLS configuration for `https://` and `unixs://` URLs.
-    pub secure: Option<Arc<Side>>,
+    pub secure: Option<Arc<TlsContext>>,
     pub socket: SocketOptions,
     /// Maximum number of concurrent HTTP/2 streams per connection.
     pub streams_max: u32,
@@ -189,9 +189,9 @@ pub struct Server {
 impl Server {
     /// Starts one client thread per entry of `shards` and serves `ports`. `make` builds each
     /// thread's handler. `peer_port_http` delivers the HTTP connections that arrive on peer ports.
-    pub fn start<A: Answer>(
+    pub fn start<A: RequestHandler>(
         ports: Vec<OpenPort>,
-        peer_port_http: Option<mpsc::Receiver<Guest>>,
+        peer_port_http: Option<mpsc::Receiver<AcceptedConnection>>,
         options: &ServerOptions,
         shards: &Arc<[Arc<Counters>]>,
         make: impl Fn(Arc<Counters>) -> A,
@@ -274,7 +274,7 @@ pub struct OpenPort {
 /// A port's TLS handling, and what the port serves.
 #[derive(Debug)]
 struct PortConfig {
-    tls_acceptor: Door,
+    tls_acceptor: PortAcceptor,
     serves: Serves,
     keyspace: Option<String>,
 }
@@ -308,11 +308,12 @@ pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<O
             )));
         }
         let place = match endpoint.url.scheme().is_unix() {
-            true => Place::Unix(endpoint.url.host().to_string()),
-            false => Place::Tcp(address),
+            true => SocketAddress::Unix(endpoint.url.host().to_string()),
+            false => SocketAddress::Tcp(address),
         };
         let bound = sockets::bind(&place, options.socket).map_err(fail)?;
-        let tls_acceptor = Door::new(Port::Clients, !plain.is_empty(), tls_config, HANDSHAKE_TIMEOUT);
+        let tls_acceptor =
+            PortAcceptor::new(Port::Clients, !plain.is_empty(), tls_config, HANDSHAKE_TIMEOUT);
         let port_config = Arc::new(PortConfig {
             tls_acceptor,
             serves: endpoint.serves,
@@ -333,10 +334,10 @@ struct Worker {
 /// A connection that is being handed to a client thread.
 enum Inbound {
     /// A newly accepted connection, from which nothing has been read.
-    New(Loose, Arc<PortConfig>),
+    New(AcceptedSocket, Arc<PortConfig>),
     /// An HTTP connection to a peer port. Its socket stays registered with the peer listener's
     /// runtime.
-    PeerPort(Guest),
+    PeerPort(AcceptedConnection),
     Member(Tunnel),
 }
 
@@ -350,13 +351,13 @@ struct ClientThread<A> {
     options: ServerOptions,
 }
 
-type Accepting = (Vec<OpenPort>, Option<mpsc::Receiver<Guest>>, Vec<Worker>);
+type Accepting = (Vec<OpenPort>, Option<mpsc::Receiver<AcceptedConnection>>, Vec<Worker>);
 
-impl<A: Answer> ClientThread<A> {
+impl<A: RequestHandler> ClientThread<A> {
     fn run(self, inbox: mpsc::Receiver<Inbound>, accept: Option<Accepting>) {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
-            .on_thread_park(crate::io::memory::tidy)
+            .on_thread_park(crate::io::memory::release_freed)
             .build()
             .expect("cannot create the client thread's runtime");
         runtime.block_on(async {
@@ -366,8 +367,9 @@ impl<A: Answer> ClientThread<A> {
             let mut accepting = JoinSet::new();
             if let Some((ports, peer_port_http, workers)) = accept {
                 for OpenPort { bound, port_config } in ports {
-                    let acceptor =
-                        bound.watch(&CLIENTS).expect("cannot register the listener with the runtime");
+                    let acceptor = bound
+                        .watch(&CLIENTS)
+                        .expect("cannot register the listener with the runtime");
                     accepting.spawn(accept_all(acceptor, port_config, workers.clone()));
                 }
                 if let Some(tunnels) = self.answer.tunnels() {
@@ -422,8 +424,8 @@ impl<A: Answer> ClientThread<A> {
             let builder = if is_relayed { Arc::new(tunnel_builder()) } else { builder };
             let (accepted, serves, keyspace) = match inbound {
                 Inbound::Member(tunnel) => {
-                    let accepted = Guest {
-                        stream: Stream::Inside(Ahead::new(tunnel)),
+                    let accepted = AcceptedConnection {
+                        stream: Stream::Inside(Peekable::new(tunnel)),
                         common_name: None,
                         server_name: None,
                     };
@@ -437,11 +439,13 @@ impl<A: Answer> ClientThread<A> {
                     },
                 },
             };
-            let Some(Guest { stream, common_name, server_name }) = accepted else { return };
+            let Some(AcceptedConnection { stream, common_name, server_name }) = accepted else {
+                return;
+            };
             let is_secure = matches!(stream, Stream::Secure(_));
             let certificate = common_name.map(CertificateName);
             let (load, originals) = Default::default();
-            let via = Via {
+            let via = ConnectionInfo {
                 serves,
                 is_secure,
                 certificate,
@@ -451,7 +455,8 @@ impl<A: Answer> ClientThread<A> {
                 is_relayed,
                 load,
             };
-            let io = AuthorityRewriter::new(CountedStream::new(stream, counters), via.originals.clone());
+            let io =
+                AuthorityRewriter::new(CountedStream::new(stream, counters), via.originals.clone());
             let service = TowerToHyperService::new(HyperService { answer, via: Arc::new(via) });
             let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
             biased_select! {
@@ -536,7 +541,7 @@ async fn hand_over(inbound: Inbound, workers: &[Worker]) -> bool {
 }
 
 /// Yields, so that the thread can poll its sockets and serve other connections first.
-pub async fn others_first() {
+pub async fn yield_to_other_connections() {
     tokio::task::yield_now().await;
 }
 
@@ -573,16 +578,16 @@ impl Stop {
     }
 }
 
-/// Adapts an `Answer` to the service trait that hyper calls.
+/// Adapts an `RequestHandler` to the service trait that hyper calls.
 #[derive(Clone)]
 struct HyperService<A> {
     answer: A,
-    via: Arc<Via>,
+    via: Arc<ConnectionInfo>,
 }
 
 impl<A, B> Service<http::Request<B>> for HyperService<A>
 where
-    A: Answer,
+    A: RequestHandler,
     B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
 {
     type Response = http::Response<A::Body>;
@@ -629,7 +634,8 @@ impl AsyncRead for CountedStream {
         let outcome = Pin::new(&mut self.stream).poll_read(cx, buf);
         let read = buf.filled().len() - before;
         add(&self.counters.bytes_received, read as u64);
-        self.bytes_since_yield = if outcome.is_pending() { 0 } else { self.bytes_since_yield + read };
+        self.bytes_since_yield =
+            if outcome.is_pending() { 0 } else { self.bytes_since_yield + read };
         outcome
     }
 }

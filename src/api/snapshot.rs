@@ -14,7 +14,7 @@ use super::naming::{LEFT_OUT_HEADER, MISSING_HEADER};
 use super::pieces::{NextChunk, chunk_stream};
 use super::proto::etcdserverpb as pb;
 use super::relay::Relay;
-use crate::backup::{Contents, Image, MissingKeyspace, PieceSum, Progress, SnapshotWriter};
+use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter};
 use crate::io::biased_select;
 use crate::node::NodeHandle;
 use crate::node::lanes::{InTurns, Patience, Place, TURN_STEPS};
@@ -38,7 +38,7 @@ struct Download {
     /// checksum has been sent.
     next: Option<InTurns<WriterStep>>,
     sent_bytes: u64,
-    sum: PieceSum,
+    sum: SnapshotHasher,
     /// Bytes of the store file that held no live data when the snapshot began.
     spare_bytes: u64,
     _place: Place,
@@ -49,7 +49,7 @@ type WriterStep = Result<(Progress, SnapshotWriter), StorageError>;
 
 fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<WriterStep> {
     let mut writer = Some(writer);
-    node.in_turns(move || match writer.as_mut()?.turn(TURN_STEPS) {
+    node.in_turns(move || match writer.as_mut()?.advance(TURN_STEPS) {
         Ok(Progress::Working) => None,
         Ok(progress) => Some(Ok((progress, writer.take()?))),
         Err(error) => Some(Err(error)),
@@ -120,14 +120,17 @@ fn send(
     let download = Download {
         next: Some(start_next_chunk(node, SnapshotWriter::of_image(image))),
         sent_bytes: 0,
-        sum: PieceSum::default(),
+        sum: SnapshotHasher::default(),
         spare_bytes: node.spare_bytes(),
         _place: place,
     };
     Response::new(chunk_stream(node, download, Patience::BACKUP, next))
 }
 
-async fn next(node: NodeHandle, mut download: Download) -> NextChunk<pb::SnapshotResponse, Download> {
+async fn next(
+    node: NodeHandle,
+    mut download: Download,
+) -> NextChunk<pb::SnapshotResponse, Download> {
     let Some(pending) = download.next.take() else { return Ok(None) };
     node.check_served()?;
     let growth_bytes = node.spare_bytes().saturating_sub(download.spare_bytes);
@@ -139,10 +142,11 @@ async fn next(node: NodeHandle, mut download: Download) -> NextChunk<pb::Snapsho
             growth_bytes >> 20
         )));
     }
-    let (progress, writer) = pending.await?.map_err(|error| match spool::is_spool_error(&error) {
-        true => Status::unavailable(format!("quorate: the snapshot failed: {error}")),
-        false => node.read_failed(error.into()).into(),
-    })?;
+    let (progress, writer) =
+        pending.await?.map_err(|error| match spool::is_spool_error(&error) {
+            true => Status::unavailable(format!("quorate: the snapshot failed: {error}")),
+            false => node.read_failed(error.into()).into(),
+        })?;
     let all_bytes = writer.file_bytes().expect("the size is known before the first chunk");
     let blob = match progress {
         Progress::Piece(bytes) => {

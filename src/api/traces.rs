@@ -171,7 +171,8 @@ impl Exporter {
             }
             let count = batch.len() as u64;
             let request = self.request(std::mem::take(&mut batch));
-            let sent = until(&*clock, clock.now() + EXPORT_TIMEOUT, send(channel.clone(), request)).await;
+            let sent =
+                until(&*clock, clock.now() + EXPORT_TIMEOUT, send(channel.clone(), request)).await;
             let error = match sent {
                 Some(Ok(())) => continue,
                 Some(Err(status)) => status.to_string(),

@@ -73,8 +73,9 @@ impl AuthService {
             }
             let user = auth.user(name);
             let hash = user.and_then(|user| user.password_hash.clone());
-            let (has_no_password, cost) = (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
-            if !password::is_right(&self.node, password.to_owned(), hash, cost).await? {
+            let (has_no_password, cost) =
+                (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
+            if !password::verify_password(&self.node, password.to_owned(), hash, cost).await? {
                 tracing::warn!(user = name, "authentication failed: invalid user name or password");
                 let error =
                     if has_no_password { ApiError::NoPasswordUser } else { ApiError::AuthFailed };

@@ -309,7 +309,8 @@ mod tests {
         let header = |revision| pb::ResponseHeader { member_id: 7, revision, ..Default::default() };
         let mut responses = VecDeque::new();
         messages(out, header, &mut Encodings::default(), fragment_bytes_max, &mut responses);
-        let decode = |response: WatchFrame| pb::WatchResponse::decode(&response.encode_to_vec()[..]);
+        let decode =
+            |response: WatchFrame| pb::WatchResponse::decode(&response.encode_to_vec()[..]);
         responses.into_iter().map(|response| decode(response).expect("our own")).collect()
     }
 

@@ -74,7 +74,7 @@ impl AuthState {
     }
 
     /// Checks that the caller is authenticated, if auth is enabled.
-    pub fn check_known(&self, caller: Option<&Caller>) -> Result<(), ApiError> {
+    pub fn check_authenticated(&self, caller: Option<&Caller>) -> Result<(), ApiError> {
         if self.is_enabled() && caller.is_none() { Err(ApiError::UserEmpty) } else { Ok(()) }
     }
 

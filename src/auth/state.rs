@@ -290,7 +290,7 @@ impl AuthState {
 
     /// Builds the state from imported users (name, password hash, roles) and roles. Permissions
     /// with an invalid range are dropped.
-    pub fn assembled(
+    pub fn from_parts(
         enabled: bool,
         revision: u64,
         users: Vec<(String, Option<Bytes>, BTreeSet<String>)>,

@@ -68,7 +68,7 @@ impl Changes {
         out.freeze()
     }
 
-    /// Decodes a complete batch. Fails if the input is corrupt or truncated.
+    /// Decodes a complete batch. Fails if the input is corrupt, truncated or too long.
     pub fn decode(bytes: &Bytes) -> Result<Changes, DecodeError> {
         let mut rest = BytesMut::from(&bytes[..]);
         let cut = DecodeError { what: "the end marker of the change list", offset: bytes.len() };
@@ -93,7 +93,11 @@ impl Changes {
                 found.alive = r.list(1, "leases", |r| r.zigzag("lease").map(LeaseId))?;
                 r.finish()?;
                 let is_whole = count == found.changes.len() as u64;
-                return if is_whole && next().is_err() { Ok(found) } else { Err(cut) };
+                if !rest.is_empty() {
+                    let offset = bytes.len() - rest.len();
+                    return Err(DecodeError { what: "no data after the change list", offset });
+                }
+                return if is_whole { Ok(found) } else { Err(cut) };
             }
             let revision = i64::try_from(revision).map_err(|_| unordered)?;
             if found.changes.last().is_some_and(|last| last.revision >= revision) {
@@ -141,7 +145,7 @@ mod tests {
             prop_assert!(Changes::decode(&flipped.into()).is_err());
             let mut longer = bytes.to_vec();
             longer.push(0);
-            let _ = Changes::decode(&longer.into());
+            prop_assert!(Changes::decode(&longer.into()).is_err());
         }
     }
 }

@@ -291,7 +291,7 @@ impl Contents {
         if node.is_default() {
             listed = root.catalogue.listed();
             listed.retain(|group, keyspace| {
-                keyspace.phase != Phase::Loading && node.home_of(*group).is_none()
+                keyspace.phase != Phase::Loading && node.host_of(*group).is_none()
             });
             members = root.members.values().cloned().collect();
             removed = root.removed.iter().copied().collect();

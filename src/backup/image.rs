@@ -6,7 +6,7 @@ use super::manifest::{Coverage, Entry, Manifest};
 use super::reader::open_snapshot;
 use crate::bbolt;
 use crate::io::File;
-use crate::multiraft::catalogue::Listed;
+use crate::multiraft::catalogue::CatalogueEntry;
 use crate::mvcc::KeyspaceView;
 use crate::node::restore::{MissingKeyspace, RestoreError, RestoreSource, StoreSource};
 use crate::types::keyspace::DEFAULT_KEYSPACE;
@@ -32,7 +32,7 @@ impl From<Contents> for Image {
 }
 
 impl Image {
-    fn record(&mut self, group: GroupId, listed: &Listed, coverage: Coverage) {
+    fn record(&mut self, group: GroupId, listed: &CatalogueEntry, coverage: Coverage) {
         let replicas = listed.placement.as_ref().map(|placement| placement.copies);
         if group == GroupId::ROOT || replicas.is_some() || coverage != Coverage::Complete {
             let info = listed.keyspace.clone();
@@ -47,7 +47,7 @@ impl Image {
     }
 
     /// Records the settings of the keyspace that this image is an export of.
-    pub fn describe_export(&mut self, listed: &Listed) {
+    pub fn describe_export(&mut self, listed: &CatalogueEntry) {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
 
@@ -64,7 +64,11 @@ impl Image {
 
     fn record_default(&mut self, coverage: Coverage) {
         let keyspace = KeyspaceInfo { name: DEFAULT_KEYSPACE.into(), ..KeyspaceInfo::default() };
-        self.record(GroupId::ROOT, &Listed { keyspace, ..Listed::default() }, coverage);
+        self.record(
+            GroupId::ROOT,
+            &CatalogueEntry { keyspace, ..CatalogueEntry::default() },
+            coverage,
+        );
     }
 
     /// Adds a named keyspace from a local replica. `confirmed` says whether a quorum confirmed that
@@ -72,7 +76,7 @@ impl Image {
     pub fn add_view(
         &mut self,
         group: GroupId,
-        listed: &Listed,
+        listed: &CatalogueEntry,
         view: KeyspaceView,
         confirmed: bool,
     ) {
@@ -87,7 +91,7 @@ impl Image {
     pub fn add_export(
         &mut self,
         group: GroupId,
-        listed: &Listed,
+        listed: &CatalogueEntry,
         export: Arc<dyn File>,
     ) -> Result<(), RestoreError> {
         self.exports.insert(group, open_snapshot(export)?.reader);
@@ -97,7 +101,7 @@ impl Image {
     }
 
     /// Records that the file lacks a keyspace.
-    pub fn add_missing(&mut self, group: GroupId, listed: &Listed, reason: String) {
+    pub fn add_missing(&mut self, group: GroupId, listed: &CatalogueEntry, reason: String) {
         self.record(group, listed, Coverage::Missing(reason));
     }
 

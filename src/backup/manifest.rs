@@ -14,7 +14,7 @@ use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
 use crate::codec::reader::Reader;
 use crate::io::File;
 use crate::node::restore::{MissingKeyspace, RestoreError, Timestamp};
-use crate::types::placement::COPIES_MAX;
+use crate::types::placement::REPLICAS_MAX;
 use crate::types::{GroupId, KeyspaceInfo};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
@@ -29,7 +29,7 @@ struct Row {
     /// The keyspace's name and settings, encoded by `codec::keyspace`.
     #[prost(bytes = "bytes", tag = "1")]
     keyspace: Bytes,
-    /// The replication factor, or 0 for a keyspace that is on every member.
+    /// The replica count, or 0 for a keyspace that is on every member.
     #[prost(uint64, tag = "2")]
     replicas: u64,
     #[prost(bool, tag = "3")]
@@ -81,7 +81,7 @@ impl Manifest {
         self.0.iter().map(row).collect()
     }
 
-    /// Returns the replication factors of the placed keyspaces. An export's own keyspace is
+    /// Returns the replica counts of the placed keyspaces. An export's own keyspace is
     /// omitted, because a restore makes it the default keyspace.
     pub fn replicas(&self) -> BTreeMap<GroupId, u64> {
         let named = self.0.iter().filter(|(group, _)| **group != GroupId::ROOT);
@@ -113,7 +113,7 @@ impl Manifest {
 
 fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
     let group = GroupId(u64::from_be_bytes(key.try_into().ok()?));
-    let row = Row::decode(value).ok().filter(|row| row.replicas <= COPIES_MAX)?;
+    let row = Row::decode(value).ok().filter(|row| row.replicas <= REPLICAS_MAX)?;
     let info = decode_keyspace(&mut Reader::new(&row.keyspace)).ok()?;
     let coverage = match row.missing_because {
         Some(reason) => Coverage::Missing(reason),

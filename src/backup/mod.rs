@@ -21,7 +21,7 @@
 //!
 //! Each named keyspace has its own set of these buckets, called `group-<id>/key` and so on. etcd's
 //! tools include them in their counts, and its servers ignore them. The bucket `quorate_keyspaces`
-//! (`manifest`) holds the replication factors and lists the keyspaces that the file lacks.
+//! (`manifest`) holds the replica counts and lists the keyspaces that the file lacks.
 //!
 //! `storageVersion` and `clusterVersion` are omitted, so that any etcd server from 3.4 on accepts
 //! the file and records its own version in it.
@@ -48,11 +48,11 @@ pub use changes::{Change, Changes};
 pub use contents::Contents;
 pub use directory::EtcdDirectory;
 pub use image::Image;
-pub use pieces::Pieces;
-pub use reader::{Series, Snapshot, Source, Sum, open, open_with};
+pub use pieces::LoadChunks;
+pub use reader::{Checksum, Series, Snapshot, Source, open, open_with};
 pub use replay::{KeyspaceMeta, Replay, Versions};
 pub use restore::{BackgroundHash, RestoreOptions, RestoreReport, restore_file, restore_source};
 pub use rows::revision_key;
 pub use status::Status;
 pub use summary::KeyspaceSummary;
-pub use writer::{PieceSum, Progress, SnapshotWriter};
+pub use writer::{Progress, SnapshotHasher, SnapshotWriter};

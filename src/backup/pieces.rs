@@ -5,7 +5,7 @@ use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
 use crate::bbolt;
 use crate::node::restore::RestoreError;
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::{GroupId, LeaseId};
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ const CHUNK_LEASES: usize = 2_000;
 /// therefore does not record its TTL.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
-pub struct Pieces<'a> {
+pub struct LoadChunks<'a> {
     snapshot: &'a Snapshot,
     bucket: String,
     cursor: bbolt::Cursor,
@@ -39,7 +39,7 @@ impl Snapshot {
         group: GroupId,
         until: Option<i64>,
         skip_revisions: i64,
-    ) -> Result<Pieces<'_>, RestoreError> {
+    ) -> Result<LoadChunks<'_>, RestoreError> {
         let (compact_revision, _) = self.compaction(group)?;
         if let Some(until) = until.filter(|until| *until < compact_revision) {
             let why = format!(
@@ -49,7 +49,7 @@ impl Snapshot {
             return Err(RestoreError::NoSource(why));
         }
         let bucket = bucket_of(group, "key");
-        let mut pieces = Pieces {
+        let mut pieces = LoadChunks {
             snapshot: self,
             cursor: self.reader.bucket(bucket.as_bytes()).map_err(damaged)?,
             bucket,
@@ -66,13 +66,13 @@ impl Snapshot {
     }
 }
 
-impl Pieces<'_> {
+impl LoadChunks<'_> {
     /// Returns the next chunk, or `None` after the final chunk.
-    pub fn next_piece(&mut self) -> Result<Option<Piece>, RestoreError> {
+    pub fn next_chunk(&mut self) -> Result<Option<LoadChunk>, RestoreError> {
         if self.end.is_none() {
             return Ok(None);
         }
-        let (mut chunk, mut bytes) = (Piece { number: self.number, ..Piece::default() }, 0);
+        let (mut chunk, mut bytes) = (LoadChunk { number: self.number, ..LoadChunk::default() }, 0);
         self.number += 1;
         while let Some(version) =
             self.version.take_if(|next| bytes == 0 || bytes + next.cost_bytes() <= CHUNK_BYTES)

@@ -34,14 +34,14 @@ const READ_BYTES: usize = 1 << 20;
 pub struct Snapshot {
     pub(super) reader: bbolt::Reader,
     pub(super) file: Arc<dyn File>,
-    sum: Sum,
+    sum: Checksum,
     /// The directory of etcd's WAL, if one is next to the database file. It is not replayed.
     etcd_wal: Option<PathBuf>,
 }
 
 /// A handle for verifying a snapshot's trailing SHA-256, which can be sent to another thread.
 #[derive(Clone, Debug)]
-pub struct Sum {
+pub struct Checksum {
     file: Arc<dyn File>,
     /// Length of the file without the checksum.
     bytes: u64,
@@ -107,7 +107,7 @@ pub(super) fn open_snapshot(file: Arc<dyn File>) -> Result<Snapshot, RestoreErro
         StorageError::Corrupt { offset: 0, .. } => RestoreError::NoSnapshot { path: path.into() },
         error => damaged(error),
     })?;
-    let sum = Sum { file: file.clone(), bytes, is_present: has_sum };
+    let sum = Checksum { file: file.clone(), bytes, is_present: has_sum };
     let snapshot = Snapshot { reader, file, sum, etcd_wal: None };
     if !snapshot.reader.buckets().map_err(damaged)?.iter().any(|name| name == "key") {
         return Err(RestoreError::NoSnapshot { path: path.into() });
@@ -136,7 +136,7 @@ impl Source {
 
     /// Returns a snapshot's checksum, or `None` for a store file, whose page checksums `open` has
     /// already verified.
-    pub fn sum(&self) -> Option<Sum> {
+    pub fn sum(&self) -> Option<Checksum> {
         match self {
             Source::Snapshot(snapshot) => Some(snapshot.sum.clone()),
             Source::Store(_) => None,
@@ -144,7 +144,7 @@ impl Source {
     }
 
     /// Verifies a snapshot's checksum. Always succeeds for a store file.
-    pub fn check_sum(&self) -> Result<(), RestoreError> {
+    pub fn verify_checksum(&self) -> Result<(), RestoreError> {
         self.sum().map_or(Ok(()), |sum| sum.check())
     }
 
@@ -185,7 +185,7 @@ impl RestoreSource for Source {
     }
 }
 
-impl Sum {
+impl Checksum {
     /// Returns the checksum stored at the end of the file, without verifying it.
     pub fn stated(&self) -> Result<[u8; SHA256_OUTPUT_LEN], RestoreError> {
         if !self.is_present {
@@ -217,7 +217,7 @@ impl Sum {
 }
 
 impl Snapshot {
-    pub fn sum(&self) -> &Sum {
+    pub fn sum(&self) -> &Checksum {
         &self.sum
     }
 
@@ -254,7 +254,8 @@ impl Snapshot {
     /// Returns the revision stored under `name` in the `meta` bucket, or −1 if there is none.
     fn compacted(&self, meta: &BTreeMap<Bytes, Bytes>, name: &[u8]) -> Result<i64, RestoreError> {
         let Some(value) = meta.get(name) else { return Ok(-1) };
-        let revision = rows::to_revision(value).ok_or_else(|| self.invalid_data("meta", "a revision"))?;
+        let revision =
+            rows::to_revision(value).ok_or_else(|| self.invalid_data("meta", "a revision"))?;
         Ok(revision.0)
     }
 
@@ -306,7 +307,9 @@ impl Snapshot {
                     continue;
                 }
                 if change.revision != revision + 1 {
-                    return Err(self.invalid_data("key", "consecutive revisions after the snapshot"));
+                    return Err(
+                        self.invalid_data("key", "consecutive revisions after the snapshot")
+                    );
                 }
                 for (key, value) in change.versions {
                     import.push(&(&self.version("key", &key, value)?).into())?;
@@ -422,7 +425,10 @@ impl RestoreSource for Snapshot {
         // Detect an earlier release's snapshot: etcd records its cluster version, and this release
         // records the time or, in an export, a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
-        if self.sum.is_present && !has_time && manifest.is_empty() && self.rows("cluster")?.is_empty()
+        if self.sum.is_present
+            && !has_time
+            && manifest.is_empty()
+            && self.rows("cluster")?.is_empty()
         {
             warnings.push(
                 "this snapshot is from an earlier release of Quorate, whose snapshots left out \

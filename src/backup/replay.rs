@@ -1,6 +1,6 @@
 //! One keyspace of a snapshot, with later revisions appended: the input of a continuous backup's restore.
 //!
-//! A `Replay` is consumed in one of two ways: `import` builds a keyspace in a new store, and `next_piece`
+//! A `Replay` is consumed in one of two ways: `import` builds a keyspace in a new store, and `next_chunk`
 //! cuts it into the chunks that load a keyspace of a running cluster.
 
 use super::contents::bucket_of;
@@ -10,7 +10,7 @@ use crate::bbolt;
 use crate::btree::Store;
 use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
 use crate::node::restore::RestoreError;
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::{GroupId, LeaseId};
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -82,9 +82,11 @@ impl Replay {
         let base = snapshot.keyspace_meta(group)?;
         target.compact_revision = target.compact_revision.max(base.compact_revision);
         if target.compact_revision > target.revision || base.revision > target.revision {
-            return Err(
-                snapshot.invalid_data("meta", "a snapshot revision no later than the revision to restore")
-            );
+            return Err(snapshot.invalid_data(
+                "meta",
+                "a base snapshot taken at or before the revision \
+                 that is being restored",
+            ));
         }
         let bucket = bucket_of(group, "key");
         Ok(Replay {
@@ -159,11 +161,11 @@ impl Replay {
     }
 
     /// Returns the next chunk for `Keyspaces.Load`, or `None` after the final chunk.
-    pub fn next_piece(&mut self, skip_revisions: i64) -> Result<Option<Piece>, RestoreError> {
+    pub fn next_chunk(&mut self, skip_revisions: i64) -> Result<Option<LoadChunk>, RestoreError> {
         if self.is_finished {
             return Ok(None);
         }
-        let (mut chunk, mut bytes) = (Piece { number: self.chunks, ..Piece::default() }, 0);
+        let (mut chunk, mut bytes) = (LoadChunk { number: self.chunks, ..LoadChunk::default() }, 0);
         self.chunks += 1;
         while bytes < CHUNK_BYTES
             && let Some(version) = self.next_version()?

@@ -2,7 +2,7 @@
 //!
 //! A restore that fails removes the files and directories that it created, and nothing else.
 
-use super::reader::{Source, Sum, open_with};
+use super::reader::{Checksum, Source, open_with};
 use super::summary::{KeyspaceSummary, summarize};
 use crate::btree::Store;
 use crate::io::Disk;
@@ -15,8 +15,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Starts `Sum::check` on another thread and returns a function that waits for its result.
-pub type BackgroundHash = fn(Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>>;
+/// Starts `Checksum::check` on another thread and returns a function that waits for its result.
+pub type BackgroundHash = fn(Checksum) -> Box<dyn FnOnce() -> Result<(), RestoreError>>;
 
 /// Options for `restore_file`.
 #[derive(Clone, Debug, Default)]

@@ -214,7 +214,7 @@ pub(super) fn to_auth(
     };
     let users = users.into_iter().map(user).collect::<Option<_>>()?;
     let roles = roles.into_iter().map(role).collect::<Option<_>>()?;
-    Some(AuthState::assembled(enabled, revision, users, roles))
+    Some(AuthState::from_parts(enabled, revision, users, roles))
 }
 
 pub(super) fn of_members(members: &[Member]) -> Rows {

@@ -16,7 +16,7 @@ pub struct KeyspaceSummary {
     /// Name, quota, limits and phase.
     pub info: KeyspaceInfo,
     pub revision: i64,
-    /// The replication factor, or `None` for a keyspace that is on every member.
+    /// The replica count, or `None` for a keyspace that is on every member.
     pub replicas: Option<u64>,
 }
 

@@ -3,15 +3,16 @@
 mod stores;
 
 use super::{
-    Contents, PieceSum, Progress, SnapshotWriter, Source, Status, WalSource, open, open_with, rows,
+    Contents, Progress, SnapshotHasher, SnapshotWriter, Source, Status, WalSource, open, open_with,
+    rows,
 };
 use crate::io::{Disk, MemDisk, OpenMode};
 use crate::node::action::Action;
-use crate::node::boot::{BootConfig, BootError, Founding, boot};
+use crate::node::boot::{BootConfig, BootError, Bootstrap, boot};
 use crate::node::config::CoreConfig;
 use crate::node::restore::{RestoreError, RestoreSource as _, Restored, restore};
 use crate::node::survivor::{self, Tail};
-use crate::node::tests::cluster::{Cluster, founders, group_ids, lived};
+use crate::node::tests::cluster::{Cluster, group_ids, initial_members, with_history};
 use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
 use crate::types::command::{CompactRequest, RangeRequest};
 use crate::types::{ClusterId, Command, GroupId, Incarnation, KeyRange, Member as Row, NodeId};
@@ -23,9 +24,9 @@ const FILE: &str = "/backup/snapshot";
 /// Takes a snapshot of a running member.
 fn snapshot(cluster: &Cluster, id: NodeId) -> Vec<u8> {
     let mut writer = SnapshotWriter::new(Contents::of_applier(&cluster.member(id).state.applier));
-    let (mut all, mut sum) = (Vec::new(), PieceSum::default());
+    let (mut all, mut sum) = (Vec::new(), SnapshotHasher::default());
     loop {
-        match writer.turn(7).unwrap() {
+        match writer.advance(7).unwrap() {
             Progress::Working => {}
             Progress::Piece(bytes) => {
                 sum.add(&bytes);
@@ -67,14 +68,14 @@ fn visible_state(
 fn start_restored_cluster(rows: &[Row], disks: Vec<MemDisk>, cluster_id: ClusterId) -> Cluster {
     let mut cluster = Cluster::empty(|config| config.checkpoint.tail_entries = 40);
     for (at, disk) in disks.into_iter().enumerate() {
-        cluster.add_on(disk, rows[at].id, cluster_id, Founding::Never, at as u64 + 21);
+        cluster.add_on(disk, rows[at].id, cluster_id, Bootstrap::Never, at as u64 + 21);
     }
     cluster
 }
 
 #[test]
 fn what_a_file_cannot_vouch_for_is_a_warning() {
-    let old = lived();
+    let old = with_history();
     // This snapshot records no time, like one from an earlier release.
     let bytes = snapshot(&old, old.ids()[0]);
     let warnings = opened(&bytes).unwrap().warnings().unwrap();
@@ -97,7 +98,7 @@ fn what_a_file_cannot_vouch_for_is_a_warning() {
 
 #[test]
 fn a_restored_cluster_goes_on_where_the_state_ends() {
-    let old = lived();
+    let old = with_history();
     let id = old.ids()[0];
     let bytes = snapshot(&old, id);
     let rows = new_rows(3);
@@ -113,7 +114,7 @@ fn a_restored_cluster_goes_on_where_the_state_ends() {
     }
     let Restored { cluster, revisions } = restored[0].clone();
     assert!(restored.iter().all(|other| *other == restored[0]));
-    assert_ne!(cluster, founders(3).0, "another id");
+    assert_ne!(cluster, initial_members(3).0, "another id");
     assert_eq!(revisions[0], (GroupId::ROOT, old.view(id, GroupId::ROOT).revision()));
     let mut new = start_restored_cluster(&rows, disks, cluster);
     new.settle(2);
@@ -136,7 +137,7 @@ fn a_restored_cluster_goes_on_where_the_state_ends() {
 
 #[test]
 fn a_restore_that_is_cut_short_leaves_nothing_that_counts() {
-    let old = lived();
+    let old = with_history();
     let bytes = snapshot(&old, old.ids()[0]);
     let rows = new_rows(3);
     let mut seen = [0; 3];
@@ -149,7 +150,7 @@ fn a_restore_that_is_cut_short_leaves_nothing_that_counts() {
         disk.crash();
         let mut core = CoreConfig::new(config.cluster, config.node, Incarnation(9), 9);
         core.name = "restored".into();
-        let boot_config = BootConfig::new("/data", core, Founding::Never);
+        let boot_config = BootConfig::new("/data", core, Bootstrap::Never);
         let whole = match boot(dyn_disk(&disk), boot_config) {
             Ok(member) => {
                 let revision = member.state.applier.view(GroupId::ROOT).unwrap().revision();
@@ -186,9 +187,9 @@ fn a_restore_that_is_cut_short_leaves_nothing_that_counts() {
 
 #[test]
 fn a_snapshot_that_was_damaged_or_cut_is_refused() {
-    let old = lived();
+    let old = with_history();
     let whole = snapshot(&old, old.ids()[0]);
-    let checked = |bytes: &[u8]| opened(bytes).and_then(|source| source.check_sum());
+    let checked = |bytes: &[u8]| opened(bytes).and_then(|source| source.verify_checksum());
     checked(&whole).unwrap();
     for step in 1..60 {
         let at = whole.len() * step / 60;
@@ -218,7 +219,7 @@ fn a_snapshot_that_was_damaged_or_cut_is_refused() {
 
 #[test]
 fn the_status_of_a_file_is_that_of_what_it_was_made_of() {
-    let old = lived();
+    let old = with_history();
     let id = old.ids()[0];
     let file = opened(&snapshot(&old, id)).unwrap().status().unwrap();
     let state = Status::of_contents(Contents::of_applier(&old.member(id).state.applier)).unwrap();
@@ -248,7 +249,7 @@ fn a_compaction_after_the_newest_version_gives_the_revision() {
 
 #[test]
 fn skipped_revisions_count_as_compacted() {
-    let old = lived();
+    let old = with_history();
     let id = old.ids()[0];
     let rows = new_rows(1);
     let mut config = restore_config(&rows, 0, 1);
@@ -275,7 +276,7 @@ fn skipped_revisions_count_as_compacted() {
 
 #[test]
 fn a_survivor_gives_everything_that_it_has() {
-    let mut old = lived();
+    let mut old = with_history();
     let id = old.leader(GroupId::ROOT).unwrap();
     let token = old.put(id, GroupId::ROOT, "last", "words");
     old.wait(token).unwrap();
@@ -296,7 +297,7 @@ fn a_survivor_gives_everything_that_it_has() {
     let rows = new_rows(1);
     let target = MemDisk::new(9);
     let mut source = open(&dyn_disk(&to), Path::new(FILE)).unwrap();
-    source.check_sum().unwrap();
+    source.verify_checksum().unwrap();
     let done = restore(&dyn_disk(&target), &mut source, &restore_config(&rows, 0, 1)).unwrap();
     assert_eq!(done.revisions[0], (GroupId::ROOT, revision));
     let mut new = start_restored_cluster(&rows, vec![target], done.cluster);

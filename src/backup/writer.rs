@@ -27,15 +27,15 @@ pub enum Progress {
 
 /// The running SHA-256 of a snapshot's chunks. The consumer computes it while the writer produces
 /// the next chunk. It takes about 0.1 ms per chunk, about as long as sending the chunk.
-pub struct PieceSum(Context);
+pub struct SnapshotHasher(Context);
 
-impl Default for PieceSum {
-    fn default() -> PieceSum {
-        PieceSum(Context::new(&SHA256))
+impl Default for SnapshotHasher {
+    fn default() -> SnapshotHasher {
+        SnapshotHasher(Context::new(&SHA256))
     }
 }
 
-impl PieceSum {
+impl SnapshotHasher {
     pub fn add(&mut self, chunk: &Bytes) {
         self.0.update(chunk);
     }
@@ -84,7 +84,7 @@ impl SnapshotWriter {
     }
 
     /// Processes at most `steps` entries, and returns early when a chunk is ready.
-    pub fn turn(&mut self, steps: usize) -> Result<Progress, StorageError> {
+    pub fn advance(&mut self, steps: usize) -> Result<Progress, StorageError> {
         for _ in 0..steps {
             if self.is_finished && self.writer.ready_bytes() == 0 {
                 return Ok(Progress::End);
@@ -122,9 +122,9 @@ impl SnapshotWriter {
     /// file's length.
     pub fn write_file(mut self, disk: &dyn Disk, path: &Path) -> Result<u64, StorageError> {
         let file = disk.open(path, OpenMode::CreateNew)?;
-        let (mut at, mut sum) = (0, PieceSum::default());
+        let (mut at, mut sum) = (0, SnapshotHasher::default());
         loop {
-            match self.turn(usize::MAX)? {
+            match self.advance(usize::MAX)? {
                 Progress::Working => {}
                 Progress::Piece(bytes) => {
                     sum.add(&bytes);

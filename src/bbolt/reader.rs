@@ -280,7 +280,7 @@ impl Cursor {
             return Err(self.reader.corrupt(
                 id,
                 "a child page",
-                "a page that overlaps one of the pages above it in the tree",
+                "a B-tree page that overlaps one of its ancestor pages",
             ));
         }
         if page.count == 0 {

@@ -198,7 +198,8 @@ impl Writer {
             let header = PageHeader {
                 id,
                 flags: if level == 0 { LEAF } else { BRANCH },
-                count: u16::try_from(full.elements.len()).expect("a page's element count fits in a u16"),
+                count: u16::try_from(full.elements.len())
+                    .expect("a page's element count fits in a u16"),
                 overflow: u32::try_from(pages - 1).expect("a page's overflow count fits in a u32"),
             };
             self.out.put_slice(&header.encode());

@@ -552,7 +552,7 @@ impl StoredMap {
             INDEX_MAGIC,
             meta.chunks as u32,
             &index,
-            "a free-space map index whose chunk count is",
+            "an index page of the free-space map with a chunk count of",
         )?;
         for chunk in 0..meta.chunks as usize {
             let at = PageRef::decode(&image[HEADER_BYTES + PageRef::BYTES * chunk..]);

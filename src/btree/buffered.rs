@@ -121,7 +121,8 @@ impl Buffered {
     /// Checks that every buffered value is live and replaces a live entry of the main tree. Reads
     /// the whole buffer.
     pub fn verify(&self) -> Result<(), StorageError> {
-        let (mut cursor, mut main_finder) = (self.buffer.view().cursor_once(), self.tree.view().finder());
+        let (mut cursor, mut main_finder) =
+            (self.buffer.view().cursor_once(), self.tree.view().finder());
         cursor.seek_first()?;
         while let Some((key, _, live)) = cursor.next()? {
             self.expect_live(main_finder.get(&key)?.filter(|_| live))?;
@@ -135,7 +136,7 @@ impl Buffered {
 
     fn damaged(&self) -> StorageError {
         let expected = format!(
-            "an existing key in Raft group {} to apply a buffered update to",
+            "the key that a buffered update modifies, in the key index of Raft group {}",
             self.tree.group()
         );
         self.tree.view().pager().corrupt(0, expected, "none".into())

@@ -267,7 +267,11 @@ impl CheckpointJob {
 
     /// Performs the smallest unit of work in `phase`. Returns the next phase, and whether the step
     /// should end because slow work was done outside `self.writer`.
-    fn run_phase(&mut self, store: &StoreInner, phase: Phase) -> Result<(Phase, bool), StorageError> {
+    fn run_phase(
+        &mut self,
+        store: &StoreInner,
+        phase: Phase,
+    ) -> Result<(Phase, bool), StorageError> {
         match phase {
             Phase::Compare => Ok((self.compare(store), true)),
             Phase::NextTree => Ok((self.next_tree(store)?, false)),

@@ -158,7 +158,7 @@ impl Meta {
         }
         if meta.page() != page {
             return Err(format!(
-                "checkpoint {} in the wrong one of the two meta pages",
+                "checkpoint {}, which belongs in the store file's other meta page",
                 meta.checkpoint
             ));
         }

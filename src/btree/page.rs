@@ -549,11 +549,11 @@ impl Slotted {
         let (count, heap) = (u32_at(&buf, 4) as usize, u32_at(&buf, 24) as usize);
         let capacity = buf.len() - HEADER_BYTES;
         if count == 0 || count > capacity / SLOT_BYTES || heap > capacity - SLOT_BYTES * count {
-            return wrong(
-                "a node size in bytes of at most",
-                capacity as u64,
-                (SLOT_BYTES * count + heap) as u64,
-            );
+            let bytes = SLOT_BYTES * count + heap;
+            return Err((
+                format!("a B-tree node with at least one entry and at most {capacity} bytes"),
+                format!("a node with {count} entries and {bytes} bytes"),
+            ));
         }
         let (mut live, mut bytes) = (0, 0);
         for i in 0..count {

@@ -30,7 +30,7 @@ impl Pager {
     }
 
     /// Evicts clean nodes to make up for the growth of dirty nodes.
-    pub fn settle(&self) {
+    pub fn enforce_cache_limit(&self) {
         self.cache.shrink(self.clean_limit());
     }
 

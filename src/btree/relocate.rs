@@ -59,7 +59,11 @@ impl Search<'_> {
 
     /// Collects the descendants of `node` that must move. Returns the key at which to continue if
     /// the budget runs out. Leaves are not read, because their parents hold their locations.
-    fn collect_victims(&mut self, node: &Node, lower: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+    fn collect_victims(
+        &mut self,
+        node: &Node,
+        lower: &[u8],
+    ) -> Result<Option<Vec<u8>>, StorageError> {
         if node.is_leaf() {
             return Ok(None);
         }

@@ -10,7 +10,7 @@
 use super::allocator::CHUNK_PAGES;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
-use super::store::{Store, StoreInner, unsynced_marker_path, read_metas};
+use super::store::{Store, StoreInner, read_metas, unsynced_marker_path};
 use super::tree::{TreeKind, View};
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{GroupId, StorageError};

@@ -410,8 +410,8 @@ impl Store {
 
     /// Evicts clean nodes until memory use is within the budget. Call this after changes, because
     /// dirty nodes grow without evicting anything.
-    pub fn settle(&self) {
-        self.0.pager.settle();
+    pub fn enforce_cache_limit(&self) {
+        self.0.pager.enforce_cache_limit();
     }
 
     /// Returns the store's current disk and memory usage.
@@ -470,7 +470,7 @@ pub(super) fn read_metas(
     };
     if newest.high > pages {
         let expected = format!(
-            "a file of at least {} pages, as recorded by checkpoint {}",
+            "a store file of at least {} pages, the size that checkpoint {} recorded",
             newest.high, newest.checkpoint
         );
         let end = pages * PAGE_BYTES as u64;

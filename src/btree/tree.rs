@@ -160,7 +160,7 @@ impl Tree {
 
     /// Evicts the root node, which for a small tree is the whole tree, from the cache. Call this
     /// when the tree will not be read for a while.
-    pub fn leave_cache(&self) {
+    pub fn evict_from_cache(&self) {
         if let Some(at) = self.root.page() {
             self.store.pager().cache.remove(&at);
         }

@@ -61,7 +61,10 @@ impl VerifyReport {
 
     /// Adds a corruption error to the report and returns `None`. Any other error is passed on and
     /// ends the check.
-    fn report_corruption<T>(&mut self, result: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    fn report_corruption<T>(
+        &mut self,
+        result: Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
         match result {
             Ok(value) => Ok(Some(value)),
             Err(StorageError::Corrupt { offset, expected, found, .. }) => {
@@ -99,9 +102,12 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
     let listed = catalogue::read(&store.pager, &meta);
     if let Some(listed) = verifier.report.report_corruption(listed)? {
         if listed.trees.keys().ne(stored.keys()) {
-            verifier
-                .report
-                .problem(0, "the catalogue on disk differs from the one in memory".into());
+            verifier.report.problem(
+                0,
+                "the catalogue (the store file's list of B-trees) on disk differs \
+                 from the one in memory"
+                    .into(),
+            );
         }
         for root in listed.trees.values() {
             let Some(at) = root.page() else { continue };
@@ -120,8 +126,9 @@ pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
 impl Verifier<'_> {
     fn compare(&mut self, at: &PageRef, what: &str, recorded: u64, found: u64) {
         if recorded != found {
-            let line =
-                format!("found {found} {what}, but the count recorded for that subtree is {recorded}");
+            let line = format!(
+                "found {found} {what}, but the count recorded for that subtree is {recorded}"
+            );
             self.report.problem(at.offset(), line);
         }
     }

@@ -10,7 +10,7 @@ use crate::types::command::{
     RangeRequest, RequestOp, RootCommand, SortOrder, SortTarget, TxnRequest,
 };
 use crate::types::keyspace::{Limit, LoadId};
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::message::{Message, MessageBody, RejectHint, SnapshotMeta};
 use crate::types::placement::{PlaceCommand, Reason, Stage};
 use crate::types::{
@@ -295,7 +295,7 @@ pub fn command() -> impl Strategy<Value = Command> {
     ]
 }
 
-fn piece() -> impl Strategy<Value = Piece> {
+fn piece() -> impl Strategy<Value = LoadChunk> {
     let version = (any::<[i64; 4]>(), lease(), bytes(), option::of(bytes())).prop_map(
         |([main, sub, create, version], lease, key, value)| Version {
             revision: Revision { main, sub },
@@ -310,7 +310,7 @@ fn piece() -> impl Strategy<Value = Piece> {
         |(compact_revision, skip_revisions, users)| End { compact_revision, skip_revisions, users },
     );
     (any::<u64>(), vec(version, 0..3), vec((lease(), signed()), 0..3), option::of(end))
-        .prop_map(|(number, versions, leases, end)| Piece { number, versions, leases, end })
+        .prop_map(|(number, versions, leases, end)| LoadChunk { number, versions, leases, end })
 }
 
 fn phase() -> impl Strategy<Value = Phase> {

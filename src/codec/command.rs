@@ -10,7 +10,7 @@
 
 use super::auth::{decode_auth, encode_auth};
 use super::keyspace::decode_load_id;
-use super::load::{decode_piece, encode_piece};
+use super::load::{decode_chunk, encode_chunk};
 use super::placement::{decode_place, encode_place};
 use super::reader::{DecodeError, Reader};
 use super::variants::{Numbered, numbered};
@@ -177,7 +177,7 @@ pub fn encode_command(command: &Command, out: &mut BytesMut) {
         Command::Alarm(alarm) => encode_alarm(alarm, out),
         Command::Load(piece) => {
             out.put_u8(LOAD);
-            encode_piece(piece, out);
+            encode_chunk(piece, out);
         }
         Command::Auth(auth) => {
             out.put_u8(AUTH);
@@ -239,7 +239,7 @@ fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, Decode
             })?,
         },
         ALARM => Command::Alarm(decode_alarm(r)?),
-        LOAD => Command::Load(Box::new(decode_piece(r)?)),
+        LOAD => Command::Load(Box::new(decode_chunk(r)?)),
         AUTH => Command::Auth(decode_auth(r)?),
         _ => return Ok(None),
     }))

@@ -3,12 +3,12 @@
 
 use super::reader::{DecodeError, Reader};
 use super::varint::{put_bool, put_bytes, put_varint, put_zigzag};
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::{LeaseId, Revision};
 use bytes::BytesMut;
 
 /// Appends a backup chunk.
-pub fn encode_piece(Piece { number, versions, leases, end }: &Piece, out: &mut BytesMut) {
+pub fn encode_chunk(LoadChunk { number, versions, leases, end }: &LoadChunk, out: &mut BytesMut) {
     put_varint(out, *number);
     put_varint(out, versions.len() as u64);
     for Version { revision, create, version, lease, key, value } in versions {
@@ -36,9 +36,9 @@ pub fn encode_piece(Piece { number, versions, leases, end }: &Piece, out: &mut B
     }
 }
 
-/// Decodes what `encode_piece` wrote.
-pub fn decode_piece(r: &mut Reader<'_>) -> Result<Piece, DecodeError> {
-    Ok(Piece {
+/// Decodes what `encode_chunk` wrote.
+pub fn decode_chunk(r: &mut Reader<'_>) -> Result<LoadChunk, DecodeError> {
+    Ok(LoadChunk {
         number: r.varint("chunk number")?,
         versions: r.list(7, "versions", |r| {
             Ok(Version {

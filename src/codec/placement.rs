@@ -44,12 +44,17 @@ fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
 /// Appends a placement. It must be the last item in its buffer, because a weight of 0 is omitted.
 pub fn encode_placement(placement: &Placement, out: &mut BytesMut) {
     put_varint(out, placement.copies);
-    [&placement.pins, &placement.homes, &placement.target].into_iter().for_each(|set| encode_members(set, out));
+    [&placement.pins, &placement.homes, &placement.target]
+        .into_iter()
+        .for_each(|set| encode_members(set, out));
     out.put_u8(placement.reason.number());
     [&placement.holders, &placement.natives].into_iter().for_each(|set| encode_members(set, out));
     put_varint(out, placement.left.len() as u64);
     placement.left.iter().for_each(|(id, at)| put_numbers(out, &[id.0, at.0]));
-    put_numbers(out, &[placement.moves, placement.mover.0, placement.cleared.0.0, placement.cleared.1.0]);
+    put_numbers(
+        out,
+        &[placement.moves, placement.mover.0, placement.cleared.0.0, placement.cleared.1.0],
+    );
     if placement.weight > 0 {
         put_varint(out, placement.weight.into());
     }

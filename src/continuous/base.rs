@@ -129,7 +129,7 @@ impl Location {
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {
             return Err(Error::damaged(
                 name,
-                "the snapshot's revision does not match the object name",
+                "the snapshot's revision differs from the revision in its file name",
             ));
         }
         Ok(scratch)

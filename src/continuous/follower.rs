@@ -117,7 +117,8 @@ async fn attempt(
     if head.revision < stored.revision {
         return Err(follower.diverged(
             &format!(
-                "the cluster is behind the backup: the keyspace is only at revision {}",
+                "the cluster is behind the backup: in the cluster, the keyspace has only reached \
+                 revision {}",
                 head.revision
             ),
             &stored,
@@ -315,7 +316,8 @@ impl Follower<'_> {
                 }
                 self.update(|progress| progress.users_version = Some(poller.version));
             }
-            if self.source.protocol == Protocol::Frozen && probe.revision != self.get(|it| it.server_revision)
+            if self.source.protocol == Protocol::Frozen
+                && probe.revision != self.get(|it| it.server_revision)
             {
                 return Err(Stop::Compacted);
             }
@@ -351,7 +353,13 @@ impl Follower<'_> {
     }
 
     /// Records all results of a probe in the journal, with a single timestamp.
-    fn commit(&self, results: ProbeResults, progress: &mut Progress, journal: &mut Journal, now: Now) {
+    fn commit(
+        &self,
+        results: ProbeResults,
+        progress: &mut Progress,
+        journal: &mut Journal,
+        now: Now,
+    ) {
         let ProbeResults { began, is_last, mut probe, catalogue, uploaded } = results;
         let id = self.id;
         let Some(stored) = journal.state.keyspaces.get(&id) else { return };
@@ -474,7 +482,9 @@ impl Follower<'_> {
         let base = Base { sequence, revision: meta.revision, time_ms, chain };
         let name = Name::Base { keyspace: self.id, base }.object_name(&history);
         shared.location.upload_base(&name, &file).await?;
-        self.update(|progress| progress.server_revision = progress.server_revision.max(base.revision));
+        self.update(|progress| {
+            progress.server_revision = progress.server_revision.max(base.revision)
+        });
         Ok(Uploaded { base, meta, witness, users_version: users_version.unwrap_or(0) })
     }
 }

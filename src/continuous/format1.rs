@@ -57,7 +57,7 @@ impl Object {
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
             return Err(Error::damaged(
                 &name,
-                "the revisions in the object do not match the object name",
+                "the revisions in this backup file differ from the revisions in its name",
             ));
         }
         Ok(changes)
@@ -184,7 +184,8 @@ pub async fn state_to_continue(location: &Location, history: &History) -> Result
         }
     }
     if put.is_none() {
-        let file = location.download_base(&chain.base.object_name(history), chain.base.last).await?;
+        let file =
+            location.download_base(&chain.base.object_name(history), chain.base.last).await?;
         put = base::newest_put(&base::open(&file)?)?;
     }
     let default = KeyspaceState { revision: chain.last().last, witness: put, ..Default::default() };

@@ -201,7 +201,11 @@ impl History {
         if segment.name != Name::Segment(name).file()
             || segment.checkpoint.is_some() != name.has_checkpoint
         {
-            return Err(Error::damaged(&object, "the object's content does not match its name"));
+            return Err(Error::damaged(
+                &object,
+                "the name stored inside this backup file differs \
+                 from its file name",
+            ));
         }
         Ok(segment)
     }

@@ -227,7 +227,8 @@ async fn check_segments(
                 segment => segment?,
             };
             count += 1;
-            let damaged = |what| Error::damaged(&Name::Segment(*name).object_name(&history.name), what);
+            let damaged =
+                |what| Error::damaged(&Name::Segment(*name).object_name(&history.name), what);
             if let Some(checkpoint) = segment.checkpoint.filter(|_| is_retained) {
                 state = checkpoint;
                 state.keyspaces.keys().for_each(|id| note(&state, *id));
@@ -236,7 +237,7 @@ async fn check_segments(
                 match &record.entry {
                     Some(Entry::Change(change)) => {
                         change.versions().ok_or_else(|| {
-                            damaged("the object contains an invalid change record")
+                            damaged("this backup file contains an invalid change record")
                         })?;
                         let ranges = stored.entry((record.keyspace, change.chain)).or_default();
                         match ranges.last_mut() {

@@ -102,10 +102,11 @@ pub(super) async fn choose_history(
     for history in &mut all {
         // Ignore errors: the heartbeats affect only the end time in the message.
         let _ = history.read_heartbeats(location).await;
-        let (from, until) = (format_time(history.start_secs() * 1000), format_time(history.until_ms()));
+        let (from, until) =
+            (format_time(history.start_secs() * 1000), format_time(history.until_ms()));
         let _ = write!(
             message,
-            "\n  {}: cluster {:x}, from {from} to {until}",
+            "\n  {}: backup of cluster {:x}, covering the time from {from} to {until}",
             history.name,
             history.cluster_id()
         );
@@ -147,9 +148,9 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "the backup also holds a later state of the default keyspace, at revision \
-             {in_format1}, that was written by an earlier release of Quorate. To restore that \
-             state, use --to-revision {in_format1}"
+            "an earlier release of Quorate backed up the default keyspace up to revision \
+             {in_format1}, which is newer than the state being restored. To restore that \
+             revision, use --to-revision {in_format1}"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
@@ -495,7 +496,7 @@ pub(super) async fn download_format1(
                 let new = new.ok_or_else(|| {
                     Error::damaged(
                         &object.object_name(history),
-                        "the object contains an invalid key-value record",
+                        "this backup file contains an invalid key-value record",
                     )
                 })?;
                 part.extents.push(spool.append(new)?);

@@ -7,7 +7,7 @@ use super::connection::{Client, Connector};
 use super::follower::{RETRY_INTERVAL, Stop, follow};
 use super::format::{DEFAULT, Settings, State};
 use super::history::{History, histories};
-use super::journal::{SealedSegment, Journal, Now, Status};
+use super::journal::{Journal, Now, SealedSegment, Status};
 use super::source::Source;
 use super::store::Location;
 use super::{Error, format1, lock};

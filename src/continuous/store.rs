@@ -112,7 +112,7 @@ impl Location {
                 let limit = DECOMPRESSED_BYTES_MAX >> 20;
                 return Err(Error::damaged(
                     name,
-                    format!("the object decompresses to more than {limit} MB"),
+                    format!("this backup file decompresses to more than {limit} MB"),
                 ));
             }
             all.extend_from_slice(bytes);

@@ -279,8 +279,11 @@ impl TimelineBuilder<'_> {
         if let Some(default) = state.keyspaces.get(&DEFAULT)
             && let Some(base) = default.base
         {
-            let reach =
-                RestorableRange { first_revision: default.revision, from_ms: time_ms, last_revision: None };
+            let reach = RestorableRange {
+                first_revision: default.revision,
+                from_ms: time_ms,
+                last_revision: None,
+            };
             self.timeline.bases.entry(base).or_insert(reach);
         }
         // Report outages only while the default keyspace is covered. Otherwise the whole cluster

@@ -4,7 +4,7 @@
 //! their files. Peers have their own share, so that clients cannot keep members from reaching each
 //! other.
 
-use super::Lines;
+use super::LogLimiter;
 use super::sockets::Origin;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
@@ -18,13 +18,13 @@ const PEERS_MAX: usize = 2048;
 
 /// The limit on accepted client connections. It is global because descriptors belong to the
 /// process.
-pub static CLIENTS: Room = Room::new("client");
+pub static CLIENTS: ConnectionLimit = ConnectionLimit::new("client");
 /// The limit on accepted peer connections.
-pub static PEERS: Room = Room::new("peer");
+pub static PEERS: ConnectionLimit = ConnectionLimit::new("peer");
 
 /// Raises the soft descriptor limit to the hard limit and divides it between `CLIENTS` and `PEERS`.
 /// Returns the descriptor limit.
-pub fn claim() -> usize {
+pub fn raise_limit() -> usize {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
     if current != maximum {
         // If raising the limit is not permitted, keep the old one.
@@ -56,29 +56,29 @@ fn shares(limit: usize) -> (usize, usize) {
 
 /// A limit on the number of open inbound connections.
 #[derive(Debug)]
-pub struct Room {
+pub struct ConnectionLimit {
     of: &'static str,
     max: AtomicUsize,
     open: AtomicUsize,
     refused: AtomicU64,
-    lines: Lines,
+    lines: LogLimiter,
 }
 
-impl Room {
-    const fn new(of: &'static str) -> Room {
-        Room {
+impl ConnectionLimit {
+    const fn new(of: &'static str) -> ConnectionLimit {
+        ConnectionLimit {
             of,
             max: AtomicUsize::new(usize::MAX),
             open: AtomicUsize::new(0),
             refused: AtomicU64::new(0),
-            lines: Lines::new(),
+            lines: LogLimiter::new(),
         }
     }
 
     /// Admits one more connection. Returns `None` if the limit is reached, and the caller must then
     /// close the connection. Refusals are logged with a rate limit.
-    pub fn enter(&'static self, from: Origin) -> Option<Stay> {
-        let permit = Stay(self);
+    pub fn try_acquire(&'static self, from: Origin) -> Option<ConnectionPermit> {
+        let permit = ConnectionPermit(self);
         let max = self.max.load(Relaxed);
         if self.open.fetch_add(1, Relaxed) < max {
             return Some(permit);
@@ -106,9 +106,9 @@ impl Room {
 
 /// A permit for one connection, which counts as open until the permit is dropped.
 #[derive(Debug)]
-pub struct Stay(&'static Room);
+pub struct ConnectionPermit(&'static ConnectionLimit);
 
-impl Drop for Stay {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
         self.0.open.fetch_sub(1, Relaxed);
     }
@@ -130,13 +130,13 @@ mod tests {
 
     #[test]
     fn dropping_a_permit_frees_its_slot() {
-        static ROOM: Room = Room::new("test");
+        static ROOM: ConnectionLimit = ConnectionLimit::new("test");
         ROOM.max.store(2, Relaxed);
-        let (first, second) = (ROOM.enter(Origin::Unix), ROOM.enter(Origin::Unix));
-        assert!(first.is_some() && second.is_some() && ROOM.enter(Origin::Unix).is_none());
+        let (first, second) = (ROOM.try_acquire(Origin::Unix), ROOM.try_acquire(Origin::Unix));
+        assert!(first.is_some() && second.is_some() && ROOM.try_acquire(Origin::Unix).is_none());
         assert_eq!((ROOM.open(), ROOM.refused()), (2, 1));
         drop(first);
-        assert!(ROOM.enter(Origin::Unix).is_some());
+        assert!(ROOM.try_acquire(Origin::Unix).is_some());
         assert_eq!(ROOM.open(), 1);
     }
 }

@@ -12,7 +12,7 @@ const KINDS_MAX: usize = 64;
 
 /// A rate limiter for log lines, keyed by the kind of line.
 #[derive(Debug, Default)]
-pub struct Lines {
+pub struct LogLimiter {
     kinds: Mutex<BTreeMap<String, Kind>>,
 }
 
@@ -22,10 +22,10 @@ struct Kind {
     left_out: u64,
 }
 
-impl Lines {
+impl LogLimiter {
     /// Creates a rate limiter that has not seen any lines.
-    pub const fn new() -> Lines {
-        Lines { kinds: Mutex::new(BTreeMap::new()) }
+    pub const fn new() -> LogLimiter {
+        LogLimiter { kinds: Mutex::new(BTreeMap::new()) }
     }
 
     /// Returns `None` if a line of this kind must be suppressed. Otherwise returns the number of
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn repeated_lines_are_suppressed_and_counted() {
-        let lines = Lines::default();
+        let lines = LogLimiter::default();
         let start = Instant::now();
         assert_eq!(lines.due_at("a", start), Some(0));
         assert_eq!(lines.due_at("a", start), None);
@@ -77,7 +77,7 @@ mod tests {
 
     #[test]
     fn the_number_of_kinds_is_bounded() {
-        let lines = Lines::default();
+        let lines = LogLimiter::default();
         let start = Instant::now();
         let logged = (0..10_000).filter(|n| lines.due_at(&n.to_string(), start).is_some()).count();
         assert_eq!(logged, KINDS_MAX + 1);

@@ -20,7 +20,7 @@ thread_local! {
 }
 
 /// Releases this thread's freed memory, at most once per second. Call it before the thread sleeps.
-pub fn tidy() {
+pub fn release_freed() {
     if TIDIED.get().elapsed() >= TIDY_EVERY {
         TIDIED.set(Instant::now());
         #[cfg(not(fuzzing))]

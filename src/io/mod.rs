@@ -36,13 +36,13 @@ pub use clock::{Clock, Mono, until};
 pub use disk::SECTOR_BYTES;
 pub use disk::{Disk, DiskLock, File, OpenMode};
 pub use entropy::Entropy;
-pub use lines::Lines;
+pub use lines::LogLimiter;
 #[cfg(any(test, feature = "inside"))]
 pub use mem_disk::MemDisk;
 pub use net::{Connection, Listener, Net, ReadHalf, WriteHalf};
 pub use os_disk::OsDisk;
 pub use overlay::OverlayDisk;
-pub use seldom::{Seldom, Told};
+pub use seldom::{LogPermit, LogThrottle};
 pub use select::biased_select;
 pub use tasks::{TaskHandle, TaskKind, Tasks, yield_now};
 pub use unsynced::UnsyncedDisk;

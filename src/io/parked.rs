@@ -58,7 +58,7 @@ pub fn run(mut task: BoxFuture<()>) {
                 return;
             }
         } else if let Some(at) = ALARM.get().flatten() {
-            super::memory::tidy();
+            super::memory::release_freed();
             std::thread::park_timeout(at.saturating_duration_since(Instant::now()));
         } else {
             std::thread::park();

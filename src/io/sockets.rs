@@ -13,7 +13,7 @@
     reason = "sockets are what this file is for"
 )]
 
-use super::descriptors::{Room, Stay};
+use super::descriptors::{ConnectionLimit, ConnectionPermit};
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
@@ -39,7 +39,7 @@ const USER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An address to listen on or dial, without its scheme.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Place {
+pub enum SocketAddress {
     /// `host:port`.
     Tcp(String),
     /// The path of a Unix socket.
@@ -64,10 +64,10 @@ pub enum Bound {
 }
 
 /// Creates a listening socket. Fails with `AddrInUse` if the address is taken.
-pub fn bind(place: &Place, options: SocketOptions) -> io::Result<Bound> {
+pub fn bind(place: &SocketAddress, options: SocketOptions) -> io::Result<Bound> {
     match place {
-        Place::Tcp(address) => bind_tcp(address, options).map(Bound::Tcp),
-        Place::Unix(path) => {
+        SocketAddress::Tcp(address) => bind_tcp(address, options).map(Bound::Tcp),
+        SocketAddress::Unix(path) => {
             match std::fs::remove_file(path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
                 _ => {}
@@ -128,7 +128,7 @@ impl Bound {
     }
 
     /// Registers the listener with the current Tokio runtime. `limit` limits its open connections.
-    pub fn watch(self, limit: &'static Room) -> io::Result<Acceptor> {
+    pub fn watch(self, limit: &'static ConnectionLimit) -> io::Result<Acceptor> {
         let listener = match self {
             Bound::Tcp(listener) => Listening::Tcp(TcpListener::from_std(listener)?),
             Bound::Unix(listener, path) => {
@@ -143,7 +143,7 @@ impl Bound {
 #[derive(Debug)]
 pub struct Acceptor {
     listener: Listening,
-    limit: &'static Room,
+    limit: &'static ConnectionLimit,
 }
 
 #[derive(Debug)]
@@ -176,7 +176,7 @@ impl Acceptor {
 
     /// Returns the next connection within the connection limit, and closes those beyond it
     /// immediately. An error affects only one connection, or means that no descriptor is free.
-    pub async fn accept(&self) -> io::Result<Loose> {
+    pub async fn accept(&self) -> io::Result<AcceptedSocket> {
         loop {
             let (socket, from): (OwnedFd, Origin) = match &self.listener {
                 Listening::Tcp(listener) => {
@@ -189,8 +189,8 @@ impl Acceptor {
                     (listener.accept().await?.0.into_std()?.into(), Origin::Unix)
                 }
             };
-            if let Some(permit) = self.limit.enter(from) {
-                return Ok(Loose { socket, from, permit });
+            if let Some(permit) = self.limit.try_acquire(from) {
+                return Ok(AcceptedSocket { socket, from, permit });
             }
         }
     }
@@ -239,14 +239,14 @@ impl std::fmt::Display for Origin {
 /// An accepted connection that is not registered with a Tokio runtime, so it can move to another
 /// thread.
 #[derive(Debug)]
-pub struct Loose {
+pub struct AcceptedSocket {
     socket: OwnedFd,
     /// The remote end.
     pub from: Origin,
-    permit: Stay,
+    permit: ConnectionPermit,
 }
 
-impl Loose {
+impl AcceptedSocket {
     /// Registers the connection with the current Tokio runtime.
     pub fn watch(self) -> io::Result<Socket> {
         let stream = match self.from {
@@ -258,14 +258,14 @@ impl Loose {
 }
 
 /// Connects to a TCP address or a Unix socket.
-pub async fn dial(place: &Place) -> io::Result<Socket> {
+pub async fn dial(place: &SocketAddress) -> io::Result<Socket> {
     let stream = match place {
-        Place::Tcp(address) => {
+        SocketAddress::Tcp(address) => {
             let stream = TcpStream::connect(address.as_str()).await?;
             prepare(&stream);
             Either::Tcp(stream)
         }
-        Place::Unix(path) => Either::Unix(UnixStream::connect(path).await?),
+        SocketAddress::Unix(path) => Either::Unix(UnixStream::connect(path).await?),
     };
     Ok(Socket { stream, _permit: None })
 }
@@ -275,7 +275,7 @@ pub async fn dial(place: &Place) -> io::Result<Socket> {
 pub struct Socket {
     stream: Either,
     /// The connection limit's permit. Only accepted connections have one.
-    _permit: Option<Stay>,
+    _permit: Option<ConnectionPermit>,
 }
 
 #[derive(Debug)]

@@ -10,7 +10,7 @@
 )]
 
 use super::descriptors::PEERS;
-use super::sockets::{self, Acceptor, Place, SocketOptions};
+use super::sockets::{self, Acceptor, SocketAddress, SocketOptions};
 use super::{
     BoxFuture, BoxFutureRef, Clock, Connection, Entropy, Io, Listener, Mono, Net, OsDisk, ReadHalf,
     TaskHandle, TaskKind, Tasks, WriteHalf, parked, tasks,
@@ -131,14 +131,14 @@ pub struct TokioNet;
 impl Net for TokioNet {
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>> {
         Box::pin(async move {
-            let bound = sockets::bind(&Place::Tcp(addr), SocketOptions::default())?;
+            let bound = sockets::bind(&SocketAddress::Tcp(addr), SocketOptions::default())?;
             Ok(Box::new(TokioListener(bound.watch(&PEERS)?)) as Box<dyn Listener>)
         })
     }
 
     fn dial(&self, addr: String) -> BoxFuture<io::Result<Connection>> {
         Box::pin(async move {
-            let socket = sockets::dial(&Place::Tcp(addr.clone())).await?;
+            let socket = sockets::dial(&SocketAddress::Tcp(addr.clone())).await?;
             Ok(connection(socket, addr))
         })
     }

@@ -13,14 +13,14 @@ use super::change::{RootChange, decode_context};
 use super::checkpoint::{Causes, CheckpointPolicy, Running};
 use super::defragment::Defragmentation;
 use super::meta::GroupMeta;
-use super::root::{ROOT_TREE, RootState};
+use super::root::{ClusterState, ROOT_TREE};
 use super::snapshots::{InstallReady, Pin};
 use super::space::Space;
-use super::unused::Unused;
+use super::unused::Eviction;
 use crate::btree::{Store, Tree, TreeKind};
 use crate::codec::command::decode_proposal;
 use crate::codec::raft::decode_conf_change;
-use crate::mvcc::{ApplyContext, Keyspace, KeyspaceView, LateRange, LeaseChange};
+use crate::mvcc::{ApplyContext, DeferredRange, Keyspace, KeyspaceView, LeaseChange};
 use crate::raft::conf_change;
 use crate::types::auth::TokenChange;
 use crate::types::command::{AlarmKind, CompactRequest, Proposal};
@@ -53,7 +53,7 @@ pub struct AppliedEntry {
     /// The command's outcome, or the reason why it was refused.
     pub result: Result<Outcome, ApiError>,
     /// The txn's deferred range reads, which the waiting client's thread performs.
-    pub late: Vec<LateRange>,
+    pub late: Vec<DeferredRange>,
 }
 
 /// The outcome of a successful entry. The variant also determines which component replies to the
@@ -135,7 +135,7 @@ pub struct AppliedBatch {
     /// All active alarms, if they changed.
     pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
     /// The root state, if it changed.
-    pub root: Option<Arc<RootState>>,
+    pub root: Option<Arc<ClusterState>>,
     /// The keyspace after the last entry.
     pub view: KeyspaceView,
     /// The keyspace's revision after the last entry.
@@ -171,8 +171,8 @@ pub struct Applier {
     pub(super) origin: u64,
     /// The groups that are loaded in memory, as opposed to evicted.
     pub(super) groups: BTreeMap<GroupId, Box<GroupState>>,
-    pub(super) unused: Unused,
-    pub(super) root: Arc<RootState>,
+    pub(super) eviction: Eviction,
+    pub(super) root: Arc<ClusterState>,
     pub(super) root_tree: Tree,
     pub(super) policy: CheckpointPolicy,
     /// The store's limit on tree nodes in memory, including dirty ones.
@@ -228,14 +228,14 @@ impl Applier {
             groups.insert(group, GroupState::new(keyspace, meta));
         }
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
-        let root = Arc::new(RootState::load(&root_tree)?);
+        let root = Arc::new(ClusterState::load(&root_tree)?);
         let mut applier = Applier {
             store,
             path,
             origin,
             compacting: groups.keys().copied().collect(),
             groups,
-            unused: Unused::default(),
+            eviction: Eviction::default(),
             root,
             root_tree,
             policy,
@@ -258,7 +258,7 @@ impl Applier {
             next_pin: origin | 1,
             checkpoints: 0,
         };
-        applier.look_at_disk();
+        applier.measure_disk();
         applier.checkpoint_if_replica_left();
         Ok(applier)
     }
@@ -268,7 +268,7 @@ impl Applier {
         &self.store
     }
     /// Returns the root state as of the root group's applied index.
-    pub fn root(&self) -> Arc<RootState> {
+    pub fn root(&self) -> Arc<ClusterState> {
         self.root.clone()
     }
     /// Returns the groups that are not evicted. `view`, `meta` and `state_hash` know only these
@@ -312,7 +312,7 @@ impl Applier {
         entries: &[Entry],
     ) -> Result<Option<AppliedBatch>, StorageError> {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
-        self.unfold(group)?;
+        self.load(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             // The group was destroyed while the job was queued.
             return Ok(None);
@@ -363,9 +363,9 @@ impl Applier {
             self.prepare_version(self.root.version);
             self.follow_catalogue()?;
         }
-        self.store.settle();
+        self.store.enforce_cache_limit();
         if self.applied_bytes - self.free_checked_at_bytes >= FREE_SPACE_CHECK_BYTES {
-            self.look_at_disk();
+            self.measure_disk();
         }
         let applied = self.batch(group, batch, before);
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
@@ -453,7 +453,7 @@ impl Applier {
         cause: fn(&mut Causes) -> &mut u64,
     ) {
         self.pending_background_steps += background_steps;
-        self.store.settle();
+        self.store.enforce_cache_limit();
         *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
         self.checkpoint_wanted |= self.is_background_work_ahead();
     }
@@ -481,7 +481,7 @@ impl Applier {
 }
 
 struct Membership<'a> {
-    root: &'a mut Arc<RootState>,
+    root: &'a mut Arc<ClusterState>,
     tree: &'a mut Tree,
 }
 
@@ -667,7 +667,12 @@ fn root_change(
     let (reconfigures, conf) = match verdict {
         Ok(verdict) => verdict,
         Err(error) => {
-            if membership.root.departing.as_ref().is_some_and(|(_, departing)| *departing == member_change) {
+            if membership
+                .root
+                .departing
+                .as_ref()
+                .is_some_and(|(_, departing)| *departing == member_change)
+            {
                 // The refused change is the one that members were departing for, so they stay.
                 Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
             }
@@ -694,22 +699,22 @@ impl Applier {
         let gone: Vec<GroupId> = self
             .groups
             .keys()
-            .chain(&self.unused.folded)
+            .chain(&self.eviction.evicted)
             .copied()
             .filter(|group| !root.catalogue.is_on(*group, node))
             .collect();
         for group in gone {
             self.groups.remove(&group);
-            self.unused.folded.remove(&group);
+            self.eviction.evicted.remove(&group);
             self.space.set_expiry_cost(group, 0);
-            self.unused.left.insert(group);
+            self.eviction.left.insert(group);
             self.compacting.remove(&group);
             self.forget_pending_snapshot(group);
             // The next checkpoint omits the group, which frees its pages.
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
-            if self.groups.contains_key(&group) || self.is_folded(group) || !listed.is_on(node) {
+            if self.groups.contains_key(&group) || self.is_evicted(group) || !listed.is_on(node) {
                 continue;
             }
             self.open_group(group, GroupMeta::born(listed, node))?;
@@ -721,7 +726,7 @@ impl Applier {
 
     /// Takes the groups that were created or loaded since the last call, each with its applied
     /// index and view at that time.
-    pub fn take_begun(&mut self) -> Vec<(GroupId, LogIndex, KeyspaceView)> {
+    pub fn take_opened(&mut self) -> Vec<(GroupId, LogIndex, KeyspaceView)> {
         std::mem::take(&mut self.begun)
     }
 
@@ -730,7 +735,7 @@ impl Applier {
         let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
             StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
         })?;
-        self.root = Arc::new(RootState::load(&tree)?);
+        self.root = Arc::new(ClusterState::load(&tree)?);
         self.root_tree = tree;
         self.follow_catalogue()
     }
@@ -739,7 +744,7 @@ impl Applier {
     /// checkpoint, which must be durable before the Raft log may restart at the snapshot's index.
     pub fn install(&mut self, ready: InstallReady) -> Result<Option<AppliedBatch>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
-        self.unfold(group)?;
+        self.load(group)?;
         // The group may have been destroyed during the fetch.
         if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
             return Ok(None);
@@ -781,14 +786,14 @@ impl Applier {
             if info.granted > state.meta.applied {
                 // No leader could ever expire this lease (see `LeaseLeader`).
                 let found = format!(
-                    "lease {}, granted by log entry {}, which has not been applied",
+                    "lease {}, granted by log entry {}, which this replica has not applied yet",
                     info.id, info.granted
                 );
                 let path = self.store.path();
                 return Err(StorageError::corrupt(
                     path,
                     0,
-                    "only leases granted by applied log entries",
+                    "only leases granted by applied log entries of this replica",
                     found,
                 ));
             }
@@ -811,7 +816,7 @@ impl Applier {
 
     /// Pins the group's current state as a Raft snapshot for another node to fetch.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
-        self.unfold(group)?;
+        self.load(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(None);
         };

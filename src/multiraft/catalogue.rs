@@ -10,7 +10,7 @@
 //! voted in the group before. Any other member starts with an empty replica, which the group's
 //! leader fills. So does a member that gets a replica back after it had moved away (`placement`).
 
-use super::root::{RootState, row};
+use super::root::{ClusterState, row};
 use crate::btree::Tree;
 use crate::codec::keyspace::{decode_keyspace, decode_load, encode_keyspace, encode_load};
 use crate::codec::placement::{
@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 /// The catalogue's record of one non-root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Listed {
+pub struct CatalogueEntry {
     /// The group's initial voters. Groups with the same voters share the set, because there may be
     /// thousands.
     pub born: Arc<BTreeSet<NodeId>>,
@@ -40,7 +40,7 @@ pub struct Listed {
     pub placement: Option<Box<Placement>>,
 }
 
-impl Listed {
+impl CatalogueEntry {
     /// Returns whether `member` should have a replica of this group.
     pub fn is_on(&self, member: NodeId) -> bool {
         self.placement.as_ref().is_none_or(|it| it.holders.contains(&member))
@@ -51,7 +51,7 @@ impl Listed {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Catalogue {
     /// The groups by ID. The records are shared, because every change clones the catalogue.
-    pub groups: BTreeMap<GroupId, Arc<Listed>>,
+    pub groups: BTreeMap<GroupId, Arc<CatalogueEntry>>,
     /// The highest group ID ever assigned, or 0 if there is none.
     pub newest: GroupId,
     /// Whether any of the groups has a placement.
@@ -73,7 +73,14 @@ impl Catalogue {
         let born: Arc<BTreeSet<NodeId>> = Arc::new(voters.iter().copied().collect());
         let non_root = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
         let listed = |(group, keyspace)| {
-            (group, Arc::new(Listed { born: born.clone(), keyspace, ..Listed::default() }))
+            (
+                group,
+                Arc::new(CatalogueEntry {
+                    born: born.clone(),
+                    keyspace,
+                    ..CatalogueEntry::default()
+                }),
+            )
         };
         let groups: BTreeMap<_, _> = non_root.map(listed).collect();
         let newest = groups.keys().next_back().copied().unwrap_or(GroupId::ROOT);
@@ -82,7 +89,7 @@ impl Catalogue {
 
     /// Makes a group of a new catalogue a placed one with this replica count. It starts on all of
     /// its initial voters. The planner then removes replicas, or adds some when members join.
-    pub fn place_on_founders(&mut self, group: GroupId, copies: u64) {
+    pub fn place_on_initial_voters(&mut self, group: GroupId, copies: u64) {
         let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
         let voters = &*listed.born;
         listed.placement = Some(Box::new(Placement {
@@ -155,7 +162,7 @@ impl Catalogue {
                     _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
                 };
                 self.has_placed |= placement.is_some();
-                let listed = Listed { born: self.shared(born), keyspace, load, placement };
+                let listed = CatalogueEntry { born: self.shared(born), keyspace, load, placement };
                 self.groups.insert(GroupId(id), Arc::new(listed));
             }
             SITE => {
@@ -183,7 +190,7 @@ impl Catalogue {
 
     pub(super) fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
         match self.groups.get(&group).map(Arc::as_ref) {
-            Some(Listed { born, keyspace, load, placement }) => {
+            Some(CatalogueEntry { born, keyspace, load, placement }) => {
                 let mut out = BytesMut::new();
                 encode_members(born, &mut out);
                 encode_keyspace(keyspace, &mut out);
@@ -210,7 +217,7 @@ pub fn unnamed(group: GroupId) -> KeyspaceInfo {
 
 pub(super) type Verdict<T> = Result<Result<T, ApiError>, StorageError>;
 
-impl RootState {
+impl ClusterState {
     /// Creates a non-root group on the members of `placement`, or else on all voters that are not
     /// departing. Returns the existing group if it has the same name and settings.
     pub(super) fn create_keyspace(
@@ -229,7 +236,8 @@ impl RootState {
         if let Some(group) = self.catalogue.find(&keyspace.name) {
             // Creation is idempotent, so that a client can retry after a lost reply. A restore must
             // have the same load ID, or the chunks of two backups would be mixed.
-            let Listed { keyspace: existing, load: loaded, .. } = &*self.catalogue.groups[&group];
+            let CatalogueEntry { keyspace: existing, load: loaded, .. } =
+                &*self.catalogue.groups[&group];
             let copies = |it: Option<&Placement>| it.map(|it| it.copies);
             let is_same = copies(self.catalogue.placement(group)) == copies(placement.as_ref())
                 && existing.quota_bytes == quota_bytes
@@ -248,7 +256,7 @@ impl RootState {
         let before = self.catalogue.newest;
         let group = GroupId(before.0.max(GroupId::ROOT.0) + 1);
         self.catalogue.newest = group;
-        let listed = Listed {
+        let listed = CatalogueEntry {
             born: self.catalogue.shared(born),
             keyspace,
             load,
@@ -296,10 +304,10 @@ mod tests {
     use crate::types::keyspace::{Limit, Limits};
     use crate::types::{LogIndex, Member, RootCommand};
 
-    fn root() -> (RootState, Tree) {
+    fn root() -> (ClusterState, Tree) {
         let member = Member { id: NodeId(1), ..Member::default() };
         let tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(super::super::root::ROOT_TREE));
-        (RootState::founded([member]), tree)
+        (ClusterState::founded([member]), tree)
     }
 
     #[test]
@@ -330,7 +338,7 @@ mod tests {
             .expect("it is there");
         assert_eq!(run(create("a", 7)), exists);
         assert_eq!(
-            RootState::load(&tree).expect("no disk").catalogue.groups,
+            ClusterState::load(&tree).expect("no disk").catalogue.groups,
             root.catalogue.groups
         );
     }
@@ -361,7 +369,7 @@ mod tests {
         run(RootCommand::LimitKeyspace { group, limits: vec![(Limit::Leases, 9)] })
             .expect("changed");
         run(RootCommand::KeyspaceLoaded { group }).expect("it comes late, and changes nothing");
-        let loaded = RootState::load(&tree).expect("no disk").catalogue;
+        let loaded = ClusterState::load(&tree).expect("no disk").catalogue;
         assert_eq!(loaded, root.catalogue);
         let expected = KeyspaceInfo {
             name: "a".to_string(),

@@ -5,7 +5,7 @@
 //! must reach a quorum. Additions and promotions take effect with the first entry. A removed member
 //! stays until the second, because its vote is still needed.
 
-use super::root::RootState;
+use super::root::ClusterState;
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::codec::varint::{put_bool, put_varint};
@@ -74,7 +74,7 @@ impl RootChange {
 
     /// Builds the Raft configuration change that carries this change. `root` is the current
     /// membership.
-    pub fn conf_change(&self, request: RequestId, root: &RootState) -> ConfChange {
+    pub fn conf_change(&self, request: RequestId, root: &ClusterState) -> ConfChange {
         let (joint, auto_leave) = match self {
             RootChange::Joint { auto_leave, .. } => (true, *auto_leave),
             _ => (false, false),
@@ -84,7 +84,7 @@ impl RootChange {
     }
 
     /// Returns the changes to Raft's configuration that this change implies.
-    pub(super) fn steps(&self, root: &RootState) -> Vec<(ConfChangeKind, NodeId)> {
+    pub(super) fn steps(&self, root: &ClusterState) -> Vec<(ConfChangeKind, NodeId)> {
         let current_role = |id: &NodeId| match root.members.get(id) {
             Some(member) if member.is_learner => (ConfChangeKind::AddLearner, *id),
             _ => (ConfChangeKind::AddVoter, *id),

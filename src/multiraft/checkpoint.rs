@@ -90,7 +90,7 @@ pub(super) struct Running {
     dirty: Causes,
     /// How many leading items of `Applier::pending_snapshots` the checkpoint covers.
     pending_snapshots: usize,
-    /// The value of `Unused::left` when the checkpoint began.
+    /// The value of `Eviction::left` when the checkpoint began.
     left: BTreeSet<GroupId>,
 }
 
@@ -130,7 +130,7 @@ impl Applier {
     /// checkpoints. The driver must do so while idle, because other processes write to the same
     /// disk. If the query fails, space counts as unlimited, since a failing write will report the
     /// problem.
-    pub fn look_at_disk(&mut self) {
+    pub fn measure_disk(&mut self) {
         self.free_checked_at_bytes = self.applied_bytes;
         let reusable = self.store.reusable();
         let own = reusable.free_bytes + reusable.releasable_bytes + self.space.reserve_file_bytes;
@@ -140,7 +140,8 @@ impl Applier {
     /// Requests a checkpoint at the next opportunity, for example when idle, on SIGTERM or for the
     /// operator.
     pub fn request_checkpoint(&mut self) {
-        self.checkpoint_wanted |= self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
+        self.checkpoint_wanted |=
+            self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
     }
 
     /// Returns whether a checkpoint should begin now.
@@ -152,7 +153,8 @@ impl Applier {
             || self.unsaved_bytes >= self.policy.tail_bytes
             || self.unsaved_entries >= self.policy.tail_entries
             || (self.space.policy.is_short && self.unsaved_bytes >= SHORT_TAIL_BYTES)
-            || (self.has_changes_to_checkpoint() && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
+            || (self.has_changes_to_checkpoint()
+                && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
     }
 
     /// Returns whether a checkpoint would write little more than the WAL has since the last one. If
@@ -236,7 +238,7 @@ impl Applier {
 
     /// Begins an empty checkpoint, which writes only a meta page (see
     /// `Store::begin_empty_checkpoint`).
-    pub fn begin_release(&mut self) -> CheckpointJob {
+    pub fn begin_empty_checkpoint(&mut self) -> CheckpointJob {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         self.running = Some(Running::default());
         self.space.wants_release = false;
@@ -264,8 +266,8 @@ impl Applier {
     ) -> CheckpointJob {
         let metas: BTreeMap<_, _> =
             self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
-        let left = std::mem::take(&mut self.unused.left);
-        let ended = left.iter().copied().filter(|group| !self.is_folded(*group));
+        let left = std::mem::take(&mut self.eviction.left);
+        let ended = left.iter().copied().filter(|group| !self.is_evicted(*group));
         let part = self.groups().chain(ended).collect();
         let mut dirty = std::mem::take(&mut self.dirtied);
         dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
@@ -278,7 +280,7 @@ impl Applier {
             pending_snapshots: self.pending_snapshots.len(),
         });
         self.checkpoint_wanted = false;
-        self.unused.rounds = 0;
+        self.eviction.rounds = 0;
         self.store.begin_checkpoint_of(part, trees, metas)
     }
 
@@ -299,11 +301,11 @@ impl Applier {
         let durable = self.pending_snapshots.drain(..running.pending_snapshots).collect();
         // Snapshots installed during this checkpoint need another one.
         self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
-        self.look_at_disk();
+        self.measure_disk();
         self.defragment_if_worth_it();
         let mut held = Vec::new();
         let mut to_report = running.left;
-        to_report.extend(self.groups.keys().chain(&self.unused.left));
+        to_report.extend(self.groups.keys().chain(&self.eviction.left));
         for group in to_report {
             match self.store.metas_of(group) {
                 (_, Some(older)) => {
@@ -346,7 +348,7 @@ impl Applier {
         node: NodeId,
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
-        assert!(self.unused.folded.is_empty(), "a stopped member has no evicted keyspaces");
+        assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted keyspaces");
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;

@@ -158,7 +158,8 @@ impl Applier {
                 let free = sizes.file_bytes.saturating_sub(sizes.in_use_bytes);
                 let gained = running.round_bytes.saturating_sub(sizes.file_bytes);
                 let pays = running.rounds == 0 || gained > running.round_bytes / GAIN_DIVISOR;
-                if free <= sizes.file_bytes / GAIN_DIVISOR || !pays || running.rounds == ROUNDS_MAX {
+                if free <= sizes.file_bytes / GAIN_DIVISOR || !pays || running.rounds == ROUNDS_MAX
+                {
                     self.store.pack(None);
                     self.packed_bytes = sizes.file_bytes;
                     let Defragmentation { before, asked, .. } = running;
@@ -172,7 +173,8 @@ impl Applier {
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
             }
             Phase::Moving { offset, group, from } => {
-                let pages_max = if running.asked { STEP_PAGES_MAX } else { AUTOMATIC_STEP_PAGES_MAX };
+                let pages_max =
+                    if running.asked { STEP_PAGES_MAX } else { AUTOMATIC_STEP_PAGES_MAX };
                 self.move_tail(offset, group, from, pages_max)?
             }
         };
@@ -196,10 +198,10 @@ impl Applier {
     ) -> Result<Phase, StorageError> {
         let dirty = self.store.sizes().dirty_bytes;
         let step_pages = (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize;
-        if let Some(&folded) = self.unused.folded.range(group..).next()
-            && self.groups.range(group..folded).next().is_none()
+        if let Some(&evicted) = self.eviction.evicted.range(group..).next()
+            && self.groups.range(group..evicted).next().is_none()
         {
-            self.unfold(folded)?;
+            self.load(evicted)?;
         }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {

@@ -1,5 +1,5 @@
 //! All Raft replicas of one node, driven together. The effects of all groups are collected in one
-//! `Turn`, and everything that must be durable in one WAL batch.
+//! `HostOutput`, and everything that must be durable in one WAL batch.
 //!
 //! The host enforces these rules, so that a replica need not know about other replicas or the disk:
 //! - One batch is in flight at a time, while the next one forms. Nothing waits for a timer.
@@ -16,11 +16,13 @@
 //! - An iteration visits only the groups that had input, however many groups there are.
 //! - A quiesced group gets no ticks, and is woken before it is given any work.
 
-use super::folding::{Folding, Unfold};
-use super::silence::Silence;
+use super::folding::{Evictable, EvictingMap};
+use super::silence::Liveness;
 use super::trim::LogSizes;
-use super::turn::{ApplyJob, BatchId, InstallWanted, LogRead, SoftState, Stepped, Turn, WalBatch};
-use crate::raft::{Config, Effect, Effects, Folded, Input, Replica};
+use super::turn::{
+    ApplyJob, BatchId, HostOutput, InstallWanted, LogRead, SoftState, Stepped, WalBatch,
+};
+use crate::raft::{Config, Effect, Effects, EvictedReplica, Input, Replica};
 use crate::types::map::Map;
 use crate::types::{
     ConfChange, Entry, EntryKind, GroupId, HardState, LogIndex, Message, MessageBody, NodeId, Term,
@@ -71,20 +73,20 @@ struct Slot {
 }
 
 #[derive(Debug)]
-struct FoldedSlot {
+struct EvictedSlot {
     config: Arc<Config>,
-    replica: Folded,
+    replica: EvictedReplica,
     sizes: Option<Box<LogSizes>>,
 }
 
-impl Unfold for Slot {
-    type Folded = FoldedSlot;
-    fn unfold(group: GroupId, folded: &FoldedSlot) -> Slot {
-        let replica = Replica::unfold(Config { group, ..*folded.config }, &folded.replica);
+impl Evictable for Slot {
+    type Evicted = EvictedSlot;
+    fn load(group: GroupId, evicted: &EvictedSlot) -> Slot {
+        let replica = Replica::load(Config { group, ..*evicted.config }, &evicted.replica);
         Slot::new(
             replica.hard_state(),
             replica,
-            folded.sizes.as_deref().cloned().unwrap_or_default(),
+            evicted.sizes.as_deref().cloned().unwrap_or_default(),
         )
     }
 }
@@ -127,11 +129,11 @@ struct InFlight {
 #[derive(Debug)]
 pub struct Host {
     node: NodeId,
-    slots: Folding<Slot>,
+    slots: EvictingMap<Slot>,
     /// The groups that are not quiesced, each with the number of ticks since it last had work.
     awake: Map<GroupId, u32>,
     /// How long each peer has been silent.
-    pub silence: Silence,
+    pub silence: Liveness,
     effects: Effects,
     forming: Forming,
     in_flight: Option<InFlight>,
@@ -143,7 +145,7 @@ pub struct Host {
     /// The groups with committed entries that are not yet handed out for applying.
     waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
-    turn: Turn,
+    turn: HostOutput,
     policy: TrimPolicy,
     /// Number of messages handed out so far.
     messages_out: u64,
@@ -154,9 +156,9 @@ impl Host {
     pub fn new(node: NodeId, policy: TrimPolicy, election_ticks: u32) -> Host {
         Host {
             node,
-            slots: Folding::default(),
+            slots: EvictingMap::default(),
             awake: Map::default(),
-            silence: Silence::new(election_ticks),
+            silence: Liveness::new(election_ticks),
             effects: Effects::default(),
             forming: Forming::default(),
             in_flight: None,
@@ -165,7 +167,7 @@ impl Host {
             stepped: BTreeMap::new(),
             waiting: BTreeSet::new(),
             lazy_ticks: 0,
-            turn: Turn::default(),
+            turn: HostOutput::default(),
             policy,
             messages_out: 0,
         }
@@ -273,7 +275,7 @@ impl Host {
     }
 
     /// Quiesces a group, which stops its ticks. Panics unless `is_quiet` is true.
-    pub fn rest(&mut self, group: GroupId) {
+    pub fn quiesce(&mut self, group: GroupId) {
         assert!(self.is_quiet(group), "group {group} quiesces with work in progress");
         self.step(group, Input::Rest);
         self.slot(group).waiting.shrink_to_fit();
@@ -282,19 +284,19 @@ impl Host {
 
     /// Evicts the quiesced replicas whose logs and commit indexes are fully durable. They all share
     /// `config`, except for their seeds.
-    pub fn fold(&mut self, config: Config) {
+    pub fn evict(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
-        self.slots.fold(|group, slot| {
+        self.slots.evict(|group, slot| {
             let last = slot.replica.last();
             if self.awake.contains_key(&group)
                 || (slot.durable, slot.durable_commit) != (last, last)
             {
                 return None;
             }
-            let replica = slot.replica.fold(&mut voters)?;
+            let replica = slot.replica.evict(&mut voters)?;
             let sizes = (!slot.sizes.is_small()).then(|| Box::new(slot.sizes.clone()));
-            Some(FoldedSlot { config: config.clone(), replica, sizes })
+            Some(EvictedSlot { config: config.clone(), replica, sizes })
         });
     }
 
@@ -418,7 +420,7 @@ impl Host {
 
     /// Takes all pending output except the WAL batch. If the caller responds with new inputs before
     /// calling `seal`, their records go into the same batch.
-    pub fn drain(&mut self) -> Option<Turn> {
+    pub fn drain(&mut self) -> Option<HostOutput> {
         let (turn, slots) = (&mut self.turn, &mut self.slots);
         self.waiting.retain(|&group| {
             let slot = slots.get_mut(&group).expect("a removed group has no waiting entries");
@@ -469,7 +471,7 @@ impl Host {
     /// tests and the simulator, also check the groups that had no input.
     fn check(&self) {
         let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
-            true => &mut self.slots.unfolded().map(|(group, _)| group),
+            true => &mut self.slots.loaded().map(|(group, _)| group),
             false => &mut self.forming.parts.keys().chain(&self.waiting),
         };
         for group in due {

@@ -1,7 +1,7 @@
 //! The metadata that a checkpoint stores for each group besides its trees: the applied index, and
 //! the latest point at which the group's log may start.
 
-use super::catalogue::Listed;
+use super::catalogue::CatalogueEntry;
 use super::turn::{BOOT_INDEX, BOOT_TERM};
 use crate::codec::raft::{decode_conf_state, encode_conf_state};
 use crate::codec::reader::Reader;
@@ -31,7 +31,7 @@ pub struct GroupMeta {
 impl GroupMeta {
     /// Returns the metadata of a group that `node` has just found in the catalogue. An initial
     /// voter starts at `BOOT_INDEX`, and any other member starts empty.
-    pub fn born(listed: &Listed, node: NodeId) -> GroupMeta {
+    pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();
         }

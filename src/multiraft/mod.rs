@@ -45,7 +45,7 @@ pub mod wire;
 
 pub use apply::{AppliedBatch, AppliedEntry, Applier};
 pub use host::{Host, TrimPolicy};
-pub use root::RootState;
+pub use root::ClusterState;
 pub use snapshots::{Installer, SnapshotServer};
-pub use turn::{ApplyJob, BatchId, LogRead, SoftState, Turn, WalBatch};
+pub use turn::{ApplyJob, BatchId, HostOutput, LogRead, SoftState, WalBatch};
 pub use wire::NodeMessage;

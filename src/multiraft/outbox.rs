@@ -2,7 +2,7 @@
 //! frame, so that the heartbeats of many groups are sent together.
 
 use super::wire::NodeMessage;
-use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_ROOM_KEPT};
+use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_CAPACITY_KEPT};
 use crate::types::{Message, MessageBody, NodeId};
 use std::collections::BTreeMap;
 
@@ -62,7 +62,7 @@ impl Outbox {
         }
         for (&to, (frames, _)) in &mut self.peers {
             frames.drain(..).for_each(|frame| send(to, frame));
-            frames.shrink_to(QUEUE_ROOM_KEPT);
+            frames.shrink_to(QUEUE_CAPACITY_KEPT);
         }
         if self.peers.len() > LISTS_KEPT_MAX {
             self.peers.clear();

@@ -35,7 +35,7 @@ pub const ROOT_TREE: u8 = 10;
 /// The cluster-wide state at one applied index of the root group: the membership, the catalogue and
 /// the versions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct RootState {
+pub struct ClusterState {
     /// The current voters and learners.
     pub members: BTreeMap<NodeId, Member>,
     /// IDs of removed members, which can never be used again. Disjoint from `members`.
@@ -51,12 +51,12 @@ pub struct RootState {
     pub version: ClusterVersion,
 }
 
-impl RootState {
+impl ClusterState {
     /// Creates the root state of a new cluster, in which no member has published its attributes
     /// yet.
-    pub fn founded(members: impl IntoIterator<Item = Member>) -> RootState {
+    pub fn founded(members: impl IntoIterator<Item = Member>) -> ClusterState {
         let members = members.into_iter().map(|member| (member.id, unpublished(member)));
-        RootState { members: members.collect(), ..RootState::default() }
+        ClusterState { members: members.collect(), ..ClusterState::default() }
     }
 
     /// Returns the members that are not learners.
@@ -424,8 +424,8 @@ impl RootState {
     }
 
     /// Loads the root state from its tree.
-    pub fn load(tree: &Tree) -> Result<RootState, StorageError> {
-        let mut root = RootState::default();
+    pub fn load(tree: &Tree) -> Result<ClusterState, StorageError> {
+        let mut root = ClusterState::default();
         let mut cursor = tree.view().cursor_once();
         cursor.seek_first()?;
         while let Some((key, value, _live)) = cursor.next()? {

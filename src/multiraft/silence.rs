@@ -7,17 +7,17 @@ use std::collections::BTreeMap;
 
 /// A failure detector that counts the ticks since each peer was last heard from.
 #[derive(Debug)]
-pub struct Silence {
+pub struct Liveness {
     /// Ticks since the last message from each peer that is present.
     ticks: BTreeMap<NodeId, u32>,
     /// Ticks of silence after which a peer counts as absent: one election timeout.
     ticks_max: u32,
 }
 
-impl Silence {
+impl Liveness {
     /// Creates a detector in which all peers start as absent.
-    pub fn new(ticks_max: u32) -> Silence {
-        Silence { ticks: BTreeMap::new(), ticks_max }
+    pub fn new(ticks_max: u32) -> Liveness {
+        Liveness { ticks: BTreeMap::new(), ticks_max }
     }
 
     /// Records a message from `peer`. Returns true if the peer was absent.

@@ -59,7 +59,7 @@ impl Space {
 
 /// The result of an attempt to begin a checkpoint.
 #[derive(Debug)]
-pub enum Attempt {
+pub enum CheckpointAttempt {
     /// The checkpoint has begun.
     Begun(CheckpointJob),
     /// An empty checkpoint has begun instead. It writes only a meta page.
@@ -93,25 +93,25 @@ impl Applier {
     }
 
     /// Whether an empty checkpoint should begin.
-    pub fn is_release_due(&self) -> bool {
+    pub fn is_empty_checkpoint_due(&self) -> bool {
         (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
     }
 
     /// Begins a checkpoint if the disk has space for it.
-    pub fn try_begin_checkpoint(&mut self) -> Result<Attempt, StorageError> {
+    pub fn try_begin_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
         if self.store.is_raising_format() {
-            return Ok(Attempt::Releasing(self.begin_release()));
+            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
         }
         let is_short = self.is_short_of_space();
         if is_short {
             self.groups.values().for_each(|state| state.keyspace.release_pins());
         }
         let trees = self.checkpoint_trees()?;
-        let groups = self.groups.len() + self.unused.left.len();
+        let groups = self.groups.len() + self.eviction.left.len();
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {
             self.checkpoint_wanted = true;
-            return Ok(Attempt::Releasing(self.begin_release()));
+            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
         }
         let reserve = self.space.reserve_file_bytes;
         if (1..=reserve).contains(&missing) {
@@ -120,17 +120,17 @@ impl Applier {
             self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
-        self.look_at_disk();
+        self.measure_disk();
         if missing > 0 {
             // Subtract the remaining reserve file, which will be used once the rest of the space is
             // free.
             self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
             self.checkpoint_wanted = true;
-            return Ok(Attempt::HeldBack);
+            return Ok(CheckpointAttempt::HeldBack);
         }
         self.space.missing_bytes = 0;
         self.space.wants_release = is_short;
-        Ok(Attempt::Begun(self.begin_checkpoint_with(trees)))
+        Ok(CheckpointAttempt::Begun(self.begin_checkpoint_with(trees)))
     }
 
     /// Restores the reserve file to its full size if that leaves the disk half of the reserve.
@@ -151,7 +151,7 @@ impl Applier {
         deletion: &Deletion,
         limit: u64,
     ) -> Result<DeleteCost, StorageError> {
-        self.unfold(group)?;
+        self.load(group)?;
         let state = self.groups.get(&group);
         state.map_or(Ok(DeleteCost::default()), |it| it.keyspace.delete_cost(deletion, limit))
     }

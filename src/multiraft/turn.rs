@@ -85,7 +85,7 @@ pub struct InstallWanted {
 
 /// The output of all inputs that the host has received since the last `Host::drain`.
 #[derive(Debug, Default)]
-pub struct Turn {
+pub struct HostOutput {
     /// Messages that may be sent now. None is addressed to this node.
     pub messages: Vec<Message>,
     /// Committed entries to apply.
@@ -112,7 +112,7 @@ pub struct Turn {
     pub notes: Vec<(GroupId, raft::Note)>,
 }
 
-impl Turn {
+impl HostOutput {
     /// Discards the output of a removed group. Its WAL records are still written.
     pub(super) fn forget(&mut self, group: GroupId) {
         self.messages.retain(|message| message.group != group);

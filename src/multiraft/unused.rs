@@ -19,9 +19,9 @@ const GROUPS_PER_STEP: usize = 32;
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
-pub(super) struct Unused {
+pub(super) struct Eviction {
     /// The evicted groups.
-    pub folded: BTreeSet<GroupId>,
+    pub evicted: BTreeSet<GroupId>,
     /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint frees the
     /// logs of the evicted groups, and the trees of the destroyed ones.
     pub left: BTreeSet<GroupId>,
@@ -35,30 +35,30 @@ pub(super) struct Unused {
 
 impl Applier {
     /// Returns whether the group's keyspace is evicted.
-    pub fn is_folded(&self, group: GroupId) -> bool {
-        self.unused.folded.contains(&group)
+    pub fn is_evicted(&self, group: GroupId) -> bool {
+        self.eviction.evicted.contains(&group)
     }
 
-    /// Returns whether `fold` has groups to examine.
-    pub fn is_fold_due(&self, now_ms: u64) -> bool {
-        let is_round_due = self.groups.len() > 1 && now_ms >= self.unused.due_ms;
-        self.running.is_none() && (is_round_due || !self.unused.round.is_empty())
+    /// Returns whether `evict` has groups to examine.
+    pub fn is_eviction_due(&self, now_ms: u64) -> bool {
+        let is_round_due = self.groups.len() > 1 && now_ms >= self.eviction.due_ms;
+        self.running.is_none() && (is_round_due || !self.eviction.round.is_empty())
     }
 
     /// Evicts a few unused keyspaces. `try_release` must return false if the keyspace has readers, and
     /// otherwise drop the caller's view of it.
-    pub fn fold(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
-        if !self.is_fold_due(now_ms) {
+    pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
+        if !self.is_eviction_due(now_ms) {
             return;
         }
-        if self.unused.round.is_empty() {
-            self.unused.round = self.groups().filter(|group| *group != GroupId::ROOT).collect();
-            self.unused.due_ms = now_ms.saturating_add(self.policy.fold_ms);
-            self.unused.rounds = self.unused.rounds.saturating_add(1);
+        if self.eviction.round.is_empty() {
+            self.eviction.round = self.groups().filter(|group| *group != GroupId::ROOT).collect();
+            self.eviction.due_ms = now_ms.saturating_add(self.policy.fold_ms);
+            self.eviction.rounds = self.eviction.rounds.saturating_add(1);
         }
-        let rest = self.unused.round.len().saturating_sub(GROUPS_PER_STEP);
-        let step = self.unused.round.split_off(rest);
-        self.unused.round.shrink_to(2 * rest);
+        let rest = self.eviction.round.len().saturating_sub(GROUPS_PER_STEP);
+        let step = self.eviction.round.split_off(rest);
+        self.eviction.round.shrink_to(2 * rest);
         for group in step {
             let Some(state) = self.groups.get_mut(&group) else { continue };
             if std::mem::take(&mut state.is_used) || self.compacting.contains(&group) {
@@ -66,12 +66,13 @@ impl Applier {
             }
             let (newest, older) = self.store.metas_of(group);
             let is_stored = newest == Some(state.meta.encode()) && state.keyspace.is_stored();
-            self.checkpoint_wanted |= !is_stored && self.unused.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
+            self.checkpoint_wanted |=
+                !is_stored && self.eviction.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
             if is_stored && state.keyspace.opens_quickly() && try_release(group) {
-                state.keyspace.leave_cache();
+                state.keyspace.evict_from_cache();
                 self.groups.remove(&group);
-                self.unused.folded.insert(group);
-                self.unused.left.insert(group);
+                self.eviction.evicted.insert(group);
+                self.eviction.left.insert(group);
                 // Count this as a change, because the group's log is needed until both checkpoints
                 // contain all of its state.
                 self.pending_background_steps += u64::from(newest != older);
@@ -80,16 +81,20 @@ impl Applier {
     }
 
     /// Loads the group's keyspace into memory if it is evicted.
-    pub fn unfold(&mut self, group: GroupId) -> Result<(), StorageError> {
-        if !self.groups.contains_key(&group) && self.unused.folded.remove(&group) {
+    pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
+        if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
             let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
             self.open_group(group, GroupMeta::decode(&meta, &self.path)?)?;
         }
         Ok(())
     }
 
-    /// Opens a keyspace from the store, and queues its view for readers (`take_begun`).
-    pub(super) fn open_group(&mut self, group: GroupId, meta: GroupMeta) -> Result<(), StorageError> {
+    /// Opens a keyspace from the store, and queues its view for readers (`take_opened`).
+    pub(super) fn open_group(
+        &mut self,
+        group: GroupId,
+        meta: GroupMeta,
+    ) -> Result<(), StorageError> {
         let keyspace = Keyspace::open(group, &self.store)?;
         self.begun.push((group, meta.applied, keyspace.view()));
         self.groups.insert(group, GroupState::new(keyspace, meta));

@@ -52,7 +52,7 @@ pub enum NodeMessage {
         outcome: LeaseOutcome,
     },
     /// Forwards a membership change from a follower to the leader.
-    MembershipAsk {
+    MembershipRequest {
         /// The request that waits for the change.
         id: RequestId,
         /// The change, as encoded by `node::membership`.
@@ -65,7 +65,7 @@ pub enum NodeMessage {
         /// Hashes at sampled indexes in ascending order, ending with the replica's latest.
         hashes: Vec<(LogIndex, u64)>,
     },
-    /// The reply to `MembershipAsk` if the leader's checks refused the change. An accepted change
+    /// The reply to `MembershipRequest` if the leader's checks refused the change. An accepted change
     /// is answered when its entry is applied.
     MembershipRefused {
         /// The ID of the refused request.
@@ -74,7 +74,7 @@ pub enum NodeMessage {
         error: ApiError,
     },
     /// The node heartbeat.
-    Pulse(Pulse),
+    NodeHeartbeat(NodeHeartbeat),
     /// The sender's state in an upgrade.
     VersionReport(VersionReport),
     /// Asks the receiver to give up rolling back to a release that lacks `version` (`node::upgrade`).
@@ -97,10 +97,10 @@ pub struct VersionReport {
 
 /// The node heartbeat, which replaces the Raft heartbeats of all quiesced groups (`node::rest`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pulse {
+pub struct NodeHeartbeat {
     /// Groups that the sender leads and is now quiescing, each with the sender's term and last
     /// index.
-    pub resting: Vec<(GroupId, Term, LogIndex)>,
+    pub quiesced: Vec<(GroupId, Term, LogIndex)>,
     /// Groups in which the sender is awake and hears from no leader, or has just stopped leading.
     pub missed: Vec<GroupId>,
 }
@@ -186,10 +186,10 @@ impl NodeMessage {
             | NodeMessage::SnapshotGone { .. }
             | NodeMessage::LeaseAsk { .. }
             | NodeMessage::LeaseTold { .. }
-            | NodeMessage::MembershipAsk { .. }
+            | NodeMessage::MembershipRequest { .. }
             | NodeMessage::StateHashes { .. }
             | NodeMessage::MembershipRefused { .. }
-            | NodeMessage::Pulse(_) => ClusterVersion::V1,
+            | NodeMessage::NodeHeartbeat(_) => ClusterVersion::V1,
             NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
                 ClusterVersion::V2
             }
@@ -256,7 +256,7 @@ impl NodeMessage {
                     }
                 }
             }
-            NodeMessage::MembershipAsk { id, change } => {
+            NodeMessage::MembershipRequest { id, change } => {
                 out.put_u8(7);
                 put_request(out, *id);
                 put_bytes(out, change);
@@ -266,10 +266,10 @@ impl NodeMessage {
                 put_request(out, *id);
                 out.put_u8(refusal_code(error));
             }
-            NodeMessage::Pulse(Pulse { resting, missed }) => {
+            NodeMessage::NodeHeartbeat(NodeHeartbeat { quiesced, missed }) => {
                 out.put_u8(10);
-                put_varint(out, resting.len() as u64);
-                for (group, term, index) in resting {
+                put_varint(out, quiesced.len() as u64);
+                for (group, term, index) in quiesced {
                     [group.0, term.0, index.0].into_iter().for_each(|n| put_varint(out, n));
                 }
                 put_varint(out, missed.len() as u64);
@@ -347,7 +347,7 @@ impl NodeMessage {
                     _ => return Err(r.error("lease outcome")),
                 },
             },
-            7 => NodeMessage::MembershipAsk {
+            7 => NodeMessage::MembershipRequest {
                 id: read_request(r)?,
                 change: r.bytes("membership change")?,
             },
@@ -363,8 +363,8 @@ impl NodeMessage {
                     Ok((LogIndex(r.varint("index")?), r.u64_le("state hash")?))
                 })?,
             },
-            10 => NodeMessage::Pulse(Pulse {
-                resting: r.list(3, "quiesced groups", |r| {
+            10 => NodeMessage::NodeHeartbeat(NodeHeartbeat {
+                quiesced: r.list(3, "quiesced groups", |r| {
                     let (group, term) = (GroupId(r.varint("group")?), Term(r.varint("term")?));
                     Ok((group, term, LogIndex(r.varint("index")?)))
                 })?,
@@ -489,10 +489,13 @@ mod tests {
                 NodeMessage::LeaseTold { group: GroupId(3), id, outcome }
             }),
             (request(), arbitrary::bytes())
-                .prop_map(|(id, change)| NodeMessage::MembershipAsk { id, change }),
+                .prop_map(|(id, change)| NodeMessage::MembershipRequest { id, change }),
             any::<(u64, u64, u64)>().prop_map(|(a, b, c)| {
-                let resting = vec![(GroupId(a), Term(b), LogIndex(c))];
-                NodeMessage::Pulse(Pulse { resting, missed: vec![GroupId(b), GroupId(c)] })
+                let quiesced = vec![(GroupId(a), Term(b), LogIndex(c))];
+                NodeMessage::NodeHeartbeat(NodeHeartbeat {
+                    quiesced,
+                    missed: vec![GroupId(b), GroupId(c)],
+                })
             }),
             any::<(u32, bool)>().prop_map(|(prepared, hold)| {
                 NodeMessage::VersionReport(VersionReport {

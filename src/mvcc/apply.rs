@@ -6,7 +6,7 @@ use super::key::revision_key;
 use super::keyspace::Keyspace;
 use super::range::Versions;
 use super::record::{NewRecord, Record};
-use super::txn::LateRange;
+use super::txn::DeferredRange;
 use crate::types::auth::{Caller, TokenChange};
 use crate::types::command::Command;
 use crate::types::reply::{Event, EventKind, KeyValue, Reply};
@@ -26,7 +26,7 @@ pub struct Applied {
     pub reply: Result<Reply, ApiError>,
     /// Range reads that the command deferred, in order. The caller runs them to complete the reply,
     /// or drops them if no client is waiting.
-    pub late: Vec<LateRange>,
+    pub late: Vec<DeferredRange>,
     /// The keyspace's revision after the command, for the response header.
     pub revision: i64,
     /// One event per change, in (main, sub) order. Where `prev_kv` is set, it is the key's version
@@ -129,7 +129,7 @@ pub(super) struct Write<'a> {
     pub alarm_changed: bool,
     pub auth_changed: bool,
     pub tokens: Vec<TokenChange>,
-    pub late: Vec<LateRange>,
+    pub late: Vec<DeferredRange>,
     pub digest: Digest,
 }
 
@@ -263,7 +263,12 @@ impl<'a> Write<'a> {
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
         keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
-        keyspace.by_key.put(new.key, record.index_entry(), live, old.is_some_and(Record::is_live))?;
+        keyspace.by_key.put(
+            new.key,
+            record.index_entry(),
+            live,
+            old.is_some_and(Record::is_live),
+        )?;
         keyspace.changes += 1;
         self.digest.change(&record);
         Ok(record)

@@ -95,7 +95,8 @@ impl Keyspace {
         if !self.compaction_pending() {
             return Ok(false);
         }
-        let mut round = self.round.take().unwrap_or_else(|| CompactionRound::new(self.state.compact_scan));
+        let mut round =
+            self.round.take().unwrap_or_else(|| CompactionRound::new(self.state.compact_scan));
         let mut left = budget.max(1);
         if round.is_scanning {
             left -= self.scan_round(&mut round, left)?;
@@ -128,7 +129,11 @@ impl Keyspace {
     }
 
     /// Scans up to `budget` records for obsolete versions, and returns the number scanned.
-    fn scan_round(&self, round: &mut CompactionRound, budget: usize) -> Result<usize, StorageError> {
+    fn scan_round(
+        &self,
+        round: &mut CompactionRound,
+        budget: usize,
+    ) -> Result<usize, StorageError> {
         let target = self.state.compact_revision;
         let view = self.by_rev.view();
         let mut cursor = view.cursor();
@@ -156,7 +161,10 @@ impl Keyspace {
         self.changes += 1;
         if !item.live {
             let tombstone = Record::decode(item.value)?;
-            if self.latest_version(tombstone.key())?.is_some_and(|latest| latest.revision == revision) {
+            if self
+                .latest_version(tombstone.key())?
+                .is_some_and(|latest| latest.revision == revision)
+            {
                 self.by_key.remove(tombstone.key())?;
             }
         }

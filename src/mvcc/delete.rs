@@ -3,14 +3,14 @@
 use super::apply::Write;
 use super::range::Versions;
 use super::record::{NewRecord, Record};
-use super::txn::LateRange;
+use super::txn::DeferredRange;
 use crate::types::command::{DeleteRangeRequest, RangeRequest};
 use crate::types::reply::DeleteRangeReply;
 use crate::types::{LeaseId, Revision, StorageError};
 
 impl Write<'_> {
     /// Deletes the live keys of a range. Unless the range is a single key, reading the previous
-    /// key-value pairs is deferred to a `LateRange`.
+    /// key-value pairs is deferred to a `DeferredRange`.
     pub(super) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
@@ -21,7 +21,7 @@ impl Write<'_> {
         if request.prev_kv && !request.range.is_single() && !live_keys.is_empty() {
             let range = request.range.clone();
             let request = RangeRequest { range, ..RangeRequest::default() };
-            self.late.push(LateRange::new(reads, request));
+            self.late.push(DeferredRange::new(reads, request));
         } else {
             // Writing while a view is held would copy tree nodes.
             drop(reads);

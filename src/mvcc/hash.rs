@@ -255,7 +255,7 @@ impl KeyspaceView {
 
     /// Computes HashKV at `revision` in a single call.
     pub fn hash_kv(&self, revision: i64) -> Result<HashKv, ReadError> {
-        let hash = self.read_hash(revision)?.turn(usize::MAX)?;
+        let hash = self.read_hash(revision)?.advance(usize::MAX)?;
         Ok(hash.expect("an unlimited step budget runs to completion"))
     }
 }
@@ -273,7 +273,7 @@ pub struct HashRead {
 
 impl HashRead {
     /// Hashes up to `steps` more records. Returns the hash once all records are done.
-    pub fn turn(&mut self, steps: usize) -> Result<Option<HashKv>, StorageError> {
+    pub fn advance(&mut self, steps: usize) -> Result<Option<HashKv>, StorageError> {
         let reads = self.view.reads();
         let (at, compact_revision) = (self.at, reads.compact_revision);
         let cursor = match &mut self.cursor {
@@ -326,7 +326,10 @@ impl TreeReader {
         let mut cursor = self.by_key.cursor();
         cursor.seek(b"\0")?;
         while let Some((key, index_entry, _)) = cursor.next()? {
-            if self.find_at(Record::decode_index_entry(key, index_entry)?, at)?.is_some_and(|r| !r.tombstone()) {
+            if self
+                .find_at(Record::decode_index_entry(key, index_entry)?, at)?
+                .is_some_and(|r| !r.tombstone())
+            {
                 return Ok(true);
             }
         }

@@ -44,7 +44,13 @@ fn size(len: usize) -> u32 {
 
 impl IndexEntries {
     pub fn new(secret: SecretState) -> IndexEntries {
-        IndexEntries { secret, table: HashTable::new(), places: Vec::new(), blocks: Vec::new(), bytes: 0 }
+        IndexEntries {
+            secret,
+            table: HashTable::new(),
+            places: Vec::new(),
+            blocks: Vec::new(),
+            bytes: 0,
+        }
     }
 
     /// Returns the approximate memory use in bytes.

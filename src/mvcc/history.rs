@@ -97,7 +97,10 @@ pub struct HistoryValue(Option<Record>);
 impl HistoryValue {
     fn parts(&self) -> Option<(&Record, &[u8])> {
         let record = self.0.as_ref()?;
-        Some((record, record.value_bytes().expect("the value was checked when the version was read")))
+        Some((
+            record,
+            record.value_bytes().expect("the value was checked when the version was read"),
+        ))
     }
 
     /// Returns the encoded length in bytes.

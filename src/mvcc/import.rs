@@ -86,7 +86,9 @@ impl Import {
         let key = || Bytes::copy_from_slice(new.key);
         let (found, index_entry) = self.index_entries.find(new.key);
         let parent = match index_entry {
-            Some(index_entry) => Some(Record::decode_index_entry(key(), Bytes::copy_from_slice(index_entry))?),
+            Some(index_entry) => {
+                Some(Record::decode_index_entry(key(), Bytes::copy_from_slice(index_entry))?)
+            }
             None if self.runs.is_empty() => None,
             None => {
                 let was_deleted =

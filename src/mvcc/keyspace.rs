@@ -314,7 +314,8 @@ impl Keyspace {
     /// Advances the revision by `count` and compacts up to the new revision.
     pub fn skip_revisions(&mut self, count: i64) -> Result<(), StorageError> {
         self.stored_progress = None;
-        let main = self.state.revision.checked_add(count).expect("skipping revisions does not overflow");
+        let main =
+            self.state.revision.checked_add(count).expect("skipping revisions does not overflow");
         let no_key = Bytes::new();
         let older = self.latest_version(&no_key)?;
         let last = NewRecord {
@@ -377,12 +378,13 @@ impl Keyspace {
 
     /// Whether the keyspace is fully checkpointed, so that `open` would return the same state.
     pub fn is_stored(&mut self) -> bool {
-        self.stored_progress == Some(self.progress()) && self.all_trees().iter().all(|tree| tree.is_stored())
+        self.stored_progress == Some(self.progress())
+            && self.all_trees().iter().all(|tree| tree.is_stored())
     }
 
-    /// Drops the roots of all trees from the page cache; see [`Tree::leave_cache`].
-    pub fn leave_cache(&mut self) {
-        self.all_trees().iter().for_each(|tree| tree.leave_cache());
+    /// Drops the roots of all trees from the page cache; see [`Tree::evict_from_cache`].
+    pub fn evict_from_cache(&mut self) {
+        self.all_trees().iter().for_each(|tree| tree.evict_from_cache());
     }
 
     /// Releases the in-memory nodes that a completed checkpoint has written, and ages the pins.

@@ -58,7 +58,7 @@ impl LeaseInfo {
 
 /// The keys attached to a lease, in key order.
 pub(super) fn attached(lease_keys: &View, id: LeaseId) -> Result<Vec<Bytes>, StorageError> {
-    let keys = LeaseKeysRead::new(lease_keys, id)?.turn(usize::MAX)?;
+    let keys = LeaseKeysRead::new(lease_keys, id)?.advance(usize::MAX)?;
     Ok(keys.expect("an unlimited step budget runs to completion"))
 }
 
@@ -79,7 +79,7 @@ impl LeaseKeysRead {
     }
 
     /// Reads up to `steps` more keys. Returns all keys once the last one has been read.
-    pub fn turn(&mut self, steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {
+    pub fn advance(&mut self, steps: usize) -> Result<Option<Vec<Bytes>>, StorageError> {
         for _ in 0..steps {
             let next = self.cursor.next()?.filter(|(key, _, _)| key.starts_with(&self.prefix));
             let Some((key, _, _)) = next else { return Ok(Some(std::mem::take(&mut self.keys))) };
@@ -199,7 +199,9 @@ impl Write<'_> {
             self.end_revision();
             for key in attached(&self.keyspace.lease_keys.view(), *id)? {
                 match self.keyspace.latest_version(&key)? {
-                    Some(latest) if !latest.tombstone() && latest.lease == *id => self.delete(&latest)?,
+                    Some(latest) if !latest.tombstone() && latest.lease == *id => {
+                        self.delete(&latest)?
+                    }
                     _ => {
                         let expected = format!("a live key with lease {id}");
                         let found = "a key that is missing or not attached to that lease";

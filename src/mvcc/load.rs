@@ -12,7 +12,7 @@ use super::keyspace::Keyspace;
 use super::record::{NewRecord, Record};
 use crate::auth::AuthState;
 use crate::types::limits::LEASE_TTL_SECONDS_MAX;
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl<'a> From<&'a Version> for NewRecord<'a> {
 }
 
 impl Write<'_> {
-    pub(super) fn load(&mut self, chunk: &Piece, at: &ApplyContext) -> Result<(), ReadError> {
+    pub(super) fn load(&mut self, chunk: &LoadChunk, at: &ApplyContext) -> Result<(), ReadError> {
         let next = self.keyspace.next_chunk;
         // Acknowledge duplicates. A final chunk with an old number is not a duplicate:
         // acknowledging it would open the keyspace to clients before the restore is complete.
@@ -107,7 +107,7 @@ impl Keyspace {
     }
 
     /// Whether the chunk continues the stored history and all its numbers are in range.
-    fn accepts_chunk(&self, chunk: &Piece) -> Result<bool, StorageError> {
+    fn accepts_chunk(&self, chunk: &LoadChunk) -> Result<bool, StorageError> {
         let mut cursor = self.by_rev.view().cursor();
         cursor.seek_last()?;
         let last = cursor.prev()?.map(|(_, value, _)| Record::decode(value)).transpose()?;

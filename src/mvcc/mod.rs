@@ -95,9 +95,9 @@ pub use history::{HistoryRead, HistoryValue};
 pub use import::{Import, ImportedState};
 pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, TREE_KINDS};
 pub use lease::{LeaseInfo, LeaseKeysRead};
-pub use reading::{Found, Hand, RangeRead, SuspendedRead, Totals};
+pub use reading::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
-pub use txn::{LateRange, TxnRead};
+pub use txn::{DeferredRange, TxnRead};
 pub use view::KeyspaceView;

@@ -201,7 +201,9 @@ impl Walk {
             false => before_end(range, key),
         };
         match entry {
-            Some((key, index_entry, live)) if is_inside(&key) => self.visit(reads, key, index_entry, live),
+            Some((key, index_entry, live)) if is_inside(&key) => {
+                self.visit(reads, key, index_entry, live)
+            }
             _ => {
                 self.place = Place::End;
                 Ok(WalkStep::End)
@@ -219,9 +221,9 @@ impl Walk {
         let record = match self.past {
             None if live => Some(Record::decode_index_entry(key, index_entry)?),
             None => None,
-            Some(at) => {
-                reads.find_at(Record::decode_index_entry(key, index_entry)?, at)?.filter(|r| !r.tombstone())
-            }
+            Some(at) => reads
+                .find_at(Record::decode_index_entry(key, index_entry)?, at)?
+                .filter(|r| !r.tombstone()),
         };
         Ok(record.map_or(WalkStep::Absent, WalkStep::Live))
     }

@@ -13,7 +13,7 @@
 //! to the caller.
 
 use super::key::revision_key;
-use super::range::{WalkStep, TreeReader, Versions, Walk, missing};
+use super::range::{TreeReader, Versions, Walk, WalkStep, missing};
 use super::record::Record;
 use super::view::KeyspaceView;
 use crate::btree::Finder;
@@ -42,14 +42,14 @@ pub struct Totals {
 
 /// One entry of a range's result. Its value is read on demand.
 #[derive(Debug)]
-pub struct Found<'a> {
+pub struct RangeEntry<'a> {
     reads: &'a TreeReader,
     values: &'a mut Finder,
     record: &'a Record,
     keys_only: bool,
 }
 
-impl Found<'_> {
+impl RangeEntry<'_> {
     pub fn key_value(&mut self) -> Result<KeyValue, StorageError> {
         let value = match self.record.value() {
             _ if self.keys_only => Bytes::new(),
@@ -66,14 +66,14 @@ impl Found<'_> {
 
     /// Returns the entry without its value, and the value's length. Usually does not read the
     /// value.
-    pub fn outline(&self) -> Result<(KeyValue, usize), StorageError> {
+    pub fn without_value(&self) -> Result<(KeyValue, usize), StorageError> {
         let len = if self.keys_only { 0 } else { self.reads.value_len(self.record)? };
         Ok((self.record.key_value(Bytes::new()), len))
     }
 }
 
 /// A callback that consumes an entry and returns its cost in steps. `usize::MAX` ends the slice.
-pub type Hand<'a> = &'a mut dyn FnMut(&mut Found<'_>) -> Result<usize, StorageError>;
+pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<usize, StorageError>;
 
 /// The state that a range is read from.
 #[derive(Clone, Debug)]
@@ -194,10 +194,10 @@ impl RangeRead {
 
     /// Runs for about `left` steps, subtracts them from `left`, and passes each entry to the
     /// callback. Returns the totals once the read is complete.
-    pub fn turn(
+    pub fn advance(
         &mut self,
         left: &mut usize,
-        emit: Hand<'_>,
+        emit: EntryCallback<'_>,
     ) -> Result<Option<Totals>, StorageError> {
         loop {
             let cost = match self.stage {
@@ -235,7 +235,7 @@ impl RangeRead {
     /// Runs the read to completion and returns all entries.
     pub(super) fn read_all(mut self) -> Result<RangeReply, StorageError> {
         let mut kvs = Vec::new();
-        let totals = self.turn(&mut { usize::MAX }, &mut |found| {
+        let totals = self.advance(&mut { usize::MAX }, &mut |found| {
             kvs.push(found.key_value()?);
             Ok(0)
         })?;
@@ -260,7 +260,7 @@ impl RangeRead {
         }
     }
 
-    fn walk(&mut self, emit: Hand<'_>) -> Result<usize, StorageError> {
+    fn walk(&mut self, emit: EntryCallback<'_>) -> Result<usize, StorageError> {
         let reads = self.source.reads();
         if self.request.count_only && !self.is_past {
             let count = self.live_before + reads.count(&self.request.range)?;
@@ -279,7 +279,8 @@ impl RangeRead {
                 } else if self.passed <= self.limit {
                     let (keys_only, values) = (self.request.keys_only, &mut self.values);
                     let before = values.descents();
-                    more_cost = emit(&mut Found { reads, values, record: &record, keys_only })?;
+                    more_cost =
+                        emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
                     more_cost = more_cost.saturating_add(self.values.descents() - before);
                 }
             }
@@ -314,7 +315,7 @@ impl RangeRead {
         &mut self,
         at: usize,
         totals: Totals,
-        emit: Hand<'_>,
+        emit: EntryCallback<'_>,
     ) -> Result<usize, StorageError> {
         let sorter = self.sorter.as_ref().expect("a sorted read has a sorter");
         let Some((_, revision)) = sorter.entries.get(at) else {
@@ -325,7 +326,7 @@ impl RangeRead {
         let record = reads.version(*revision)?.ok_or_else(|| missing(*revision))?;
         self.stage = Stage::Ordered(at + 1, totals);
         let (keys_only, values) = (self.request.keys_only, &mut self.values);
-        let cost = emit(&mut Found { reads, values, record: &record, keys_only })?;
+        let cost = emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS))
     }
 }

@@ -318,7 +318,13 @@ pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), Storage
 }
 
 fn invalid_index_entry() -> StorageError {
-    StorageError::corrupt("keyspace", 0, "the record of a key's newest version", "invalid data")
+    StorageError::corrupt(
+        "keyspace",
+        0,
+        "a valid key index entry, which describes the key's \
+         newest version",
+        "invalid data",
+    )
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {
@@ -405,7 +411,8 @@ mod tests {
     #[test]
     fn format_1_index_entries_are_read() {
         let whole = make(9, None, -1);
-        let index_entry = Record::decode_index_entry(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
+        let index_entry =
+            Record::decode_index_entry(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
         assert_eq!((index_entry.key(), index_entry.value()), (whole.key(), whole.value()));
     }
 

@@ -2,12 +2,12 @@
 //! operations are validated, and then they are executed.
 //!
 //! Ranges cannot affect a txn's outcome, so apply does not read them. It captures the state that
-//! each range sees (`LateRange`), and the member that serves the client reads it afterwards. The
+//! each range sees (`DeferredRange`), and the member that serves the client reads it afterwards. The
 //! other members read nothing.
 
 use super::apply::{ReadError, Write};
 use super::key::lease_key;
-use super::range::{WalkStep, TreeReader, Versions, Walk};
+use super::range::{TreeReader, Versions, Walk, WalkStep};
 use super::reading::{RangeRead, Source};
 use super::record::Record;
 use super::view::KeyspaceView;
@@ -51,7 +51,7 @@ struct CompareEvaluator {
 
 impl CompareEvaluator {
     /// Checks up to `steps` keys. Returns whether all compares hold, once that is known.
-    fn turn(
+    fn advance(
         &mut self,
         reads: &TreeReader,
         compares: &[Compare],
@@ -82,7 +82,7 @@ impl CompareEvaluator {
 
 impl TreeReader {
     fn plan(&self, txn: &TxnRequest) -> Result<Plan, StorageError> {
-        let verdict = CompareEvaluator::default().turn(self, &txn.compare, usize::MAX)?;
+        let verdict = CompareEvaluator::default().advance(self, &txn.compare, usize::MAX)?;
         let succeeded = verdict.expect("an unlimited step budget runs to completion");
         let mut plan = Plan { succeeded, nested: Vec::new() };
         for nested in nested_of(taken(txn, &plan)) {
@@ -163,14 +163,14 @@ impl TreeReader {
 
 /// A range read that apply has deferred, with the state that it must see.
 #[derive(Clone, Debug)]
-pub struct LateRange {
+pub struct DeferredRange {
     reads: TreeReader,
     request: RangeRequest,
 }
 
-impl LateRange {
-    pub(super) fn new(reads: TreeReader, request: RangeRequest) -> LateRange {
-        LateRange { reads, request }
+impl DeferredRange {
+    pub(super) fn new(reads: TreeReader, request: RangeRequest) -> DeferredRange {
+        DeferredRange { reads, request }
     }
 
     /// Starts the read.
@@ -183,20 +183,20 @@ impl LateRange {
 
 /// Runs all deferred range reads to completion, and fills their results into `reply`.
 #[cfg(any(test, feature = "inside"))]
-pub fn complete(reply: &mut Reply, late: Vec<LateRange>) -> Result<(), ReadError> {
-    let read = |range: LateRange| Ok(range.read()?.read_all()?);
+pub fn complete(reply: &mut Reply, late: Vec<DeferredRange>) -> Result<(), ReadError> {
+    let read = |range: DeferredRange| Ok(range.read()?.read_all()?);
     let late: Result<Vec<_>, ReadError> = late.into_iter().map(read).collect();
     reply.fill(&mut late?.into_iter());
     Ok(())
 }
 
 /// Two deferred reads are equal if they have the same request and revision.
-impl PartialEq for LateRange {
-    fn eq(&self, other: &LateRange) -> bool {
+impl PartialEq for DeferredRange {
+    fn eq(&self, other: &DeferredRange) -> bool {
         (self.reads.revision, &self.request) == (other.reads.revision, &other.request)
     }
 }
-impl Eq for LateRange {}
+impl Eq for DeferredRange {}
 
 /// A read-only txn that is served from one view. Its compares are evaluated incrementally.
 #[derive(Debug)]
@@ -213,9 +213,12 @@ impl TxnRead {
 
     /// Evaluates the compares on up to `steps` more keys. Once they are decided, returns the reply
     /// with a placeholder for each range, and the reads that fill the placeholders.
-    pub fn turn(&mut self, steps: usize) -> Result<Option<(TxnReply, Vec<RangeRead>)>, ReadError> {
+    pub fn advance(
+        &mut self,
+        steps: usize,
+    ) -> Result<Option<(TxnReply, Vec<RangeRead>)>, ReadError> {
         let reads = self.view.reads();
-        let verdict = self.evaluator.turn(reads, &self.txn.compare, steps)?;
+        let verdict = self.evaluator.advance(reads, &self.txn.compare, steps)?;
         let Some(succeeded) = verdict else { return Ok(None) };
         let plan = Plan { succeeded, nested: Vec::new() };
         reads.preflight(&self.txn, &plan, &|_| Ok(()))?;
@@ -234,7 +237,8 @@ impl TxnRead {
     /// Runs the txn to completion, including its ranges.
     #[cfg(any(test, feature = "inside"))]
     pub fn read_all(mut self) -> Result<TxnReply, ReadError> {
-        let (mut reply, late) = self.turn(usize::MAX)?.expect("an unlimited step budget runs to completion");
+        let (mut reply, late) =
+            self.advance(usize::MAX)?.expect("an unlimited step budget runs to completion");
         let late: Result<Vec<_>, _> = late.into_iter().map(RangeRead::read_all).collect();
         reply.fill(&mut late?.into_iter());
         Ok(reply)
@@ -264,7 +268,7 @@ impl Write<'_> {
                 RequestOp::Range(request) => {
                     let reads = self.keyspace.reads(self.visible_revision());
                     let revision = reads.revision;
-                    self.late.push(LateRange::new(reads, request.clone()));
+                    self.late.push(DeferredRange::new(reads, request.clone()));
                     ReplyOp::Late { revision }
                 }
                 RequestOp::Put(request) => {

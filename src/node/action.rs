@@ -10,7 +10,7 @@ use crate::multiraft::snapshots::ChunkInstalled;
 use crate::multiraft::space::StoreSpace;
 use crate::multiraft::turn::BatchId;
 use crate::multiraft::wire::NodeMessage;
-use crate::mvcc::LateRange;
+use crate::mvcc::DeferredRange;
 use crate::raft;
 use crate::types::auth::Caller;
 use crate::types::message::SnapshotMeta;
@@ -199,7 +199,7 @@ pub enum Action {
     },
     /// The peer `by` rejected this member as removed from the cluster. `agreed` is set if a
     /// majority of the other known members have done so.
-    ToldRemoved {
+    RemovalReported {
         by: NodeId,
         agreed: bool,
     },
@@ -214,7 +214,7 @@ pub enum Answer {
     Applied {
         reply: Reply,
         /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
-        late: Vec<LateRange>,
+        late: Vec<DeferredRange>,
         revision: i64,
         index: LogIndex,
         term: Term,

@@ -18,7 +18,7 @@
 //! is limited to one short hash history per member.
 
 use super::core::Core;
-use super::effect::{Effect, Told};
+use super::effect::{Effect, LogEvent};
 use super::requests::RequestKind;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::command::{AlarmAction, AlarmKind, AlarmRequest};
@@ -128,7 +128,8 @@ impl Agreement {
         let majority = members.len() / 2 + 1;
         let mut unclear = None;
         for index in indexes.into_iter().rev() {
-            let theirs = self.others.iter().filter_map(|(id, history)| Some((*id, history.at(index)?)));
+            let theirs =
+                self.others.iter().filter_map(|(id, history)| Some((*id, history.at(index)?)));
             let mut hashes: Vec<(NodeId, u64)> =
                 own.at(index).map(|hash| (me, hash)).into_iter().collect();
             hashes.extend(theirs);
@@ -162,7 +163,8 @@ impl Core {
             let (sent_index, at) = entry.hashes_sent;
             // There may be thousands of non-root groups, so each reports only as often as quiescing
             // requires.
-            let gap_ticks = if group == GroupId::ROOT { 0 } else { self.config.rests.after_ticks };
+            let gap_ticks =
+                if group == GroupId::ROOT { 0 } else { self.config.quiescence.after_ticks };
             let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;
             let should_send = entry.applied > sent_index && is_due || now >= at + RESEND_MS;
             let leader = entry.soft.leader;
@@ -182,7 +184,9 @@ impl Core {
         };
         let raised = |id: &NodeId| entry.alarms.contains(&(*id, AlarmKind::Corrupt));
         let unalarmed: Vec<NodeId> = wrong.into_iter().filter(|id| !raised(id)).collect();
-        if unalarmed.is_empty() || entry.corrupt_proposed_ms.is_some_and(|at| now < at + ALARM_RETRY_MS) {
+        if unalarmed.is_empty()
+            || entry.corrupt_proposed_ms.is_some_and(|at| now < at + ALARM_RETRY_MS)
+        {
             return;
         }
         entry.corrupt_proposed_ms = Some(now);
@@ -195,7 +199,7 @@ impl Core {
         if difference.wrong.contains(&me) {
             self.transfer_to_best(group, |id| !difference.wrong.contains(&id));
         }
-        self.out.push(Effect::Tell(Told::Difference(group, difference)));
+        self.out.push(Effect::Report(LogEvent::Difference(group, difference)));
     }
 }
 
@@ -224,7 +228,11 @@ mod tests {
         let mut history = HashHistory::default();
         history.extend(vec![(LogIndex(64), 1), (LogIndex(70), 2)]);
         history.extend(vec![(LogIndex(80), 3)]);
-        assert_eq!(history.recent(), [(LogIndex(64), 1), (LogIndex(80), 3)], "70 was only the newest");
+        assert_eq!(
+            history.recent(),
+            [(LogIndex(64), 1), (LogIndex(80), 3)],
+            "70 was only the newest"
+        );
         let mut behind = HashHistory::default();
         behind.extend(vec![(LogIndex(64), 1), (LogIndex(75), 9)]);
         assert_eq!(history.compare(&behind), Some((LogIndex(64), true)));
@@ -233,7 +241,10 @@ mod tests {
         for span in 2..500 {
             history.extend(vec![(LogIndex(64 * span), span), (LogIndex(64 * span), span)]);
         }
-        assert_eq!((history.sampled.len(), history.recent().len()), (SAMPLES_KEPT_MAX, SAMPLES_SENT_MAX + 1));
+        assert_eq!(
+            (history.sampled.len(), history.recent().len()),
+            (SAMPLES_KEPT_MAX, SAMPLES_SENT_MAX + 1)
+        );
     }
 
     #[test]

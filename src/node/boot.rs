@@ -28,7 +28,7 @@ use super::bootstrap;
 use super::config::CoreConfig;
 use super::core::{Core, GroupStart};
 use super::engine::Engine;
-use super::lanes::{LogLane, StateLane, StoreLane};
+use super::lanes::{ApplyWorker, StoreWorker, WalWorker};
 use super::side_file;
 use crate::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
 use crate::io::{Disk, DiskLock};
@@ -36,7 +36,7 @@ use crate::multiraft::apply::Applier;
 use crate::multiraft::catalogue::{Catalogue, unnamed};
 use crate::multiraft::checkpoint::CheckpointPolicy;
 use crate::multiraft::meta::GroupMeta;
-use crate::multiraft::root::{ROOT_TREE, RootState};
+use crate::multiraft::root::{ClusterState, ROOT_TREE};
 use crate::multiraft::snapshots::{Installer, SnapshotServer};
 use crate::multiraft::turn::{BOOT_INDEX, hard_state_at};
 use crate::mvcc::Keyspace;
@@ -62,7 +62,7 @@ pub struct BootConfig {
     /// `core.incarnation` is used only for bootstrapping. An existing data directory keeps its own.
     pub core: CoreConfig,
     /// How to bootstrap an empty data directory.
-    pub founding: Founding,
+    pub bootstrap: Bootstrap,
     pub wal: WalOptions,
     pub store: StoreOptions,
     pub checkpoint: CheckpointPolicy,
@@ -71,12 +71,12 @@ pub struct BootConfig {
 
 impl BootConfig {
     /// Creates a configuration with default WAL, store and checkpoint options.
-    pub fn new(data_dir: impl Into<PathBuf>, core: CoreConfig, founding: Founding) -> BootConfig {
+    pub fn new(data_dir: impl Into<PathBuf>, core: CoreConfig, bootstrap: Bootstrap) -> BootConfig {
         BootConfig {
             data_dir: data_dir.into(),
             wal_dir: None,
             core,
-            founding,
+            bootstrap,
             wal: WalOptions::default(),
             store: StoreOptions::default(),
             checkpoint: CheckpointPolicy::default(),
@@ -96,7 +96,7 @@ impl BootConfig {
 
 /// How to bootstrap an empty data directory.
 #[derive(Clone, Debug)]
-pub enum Founding {
+pub enum Bootstrap {
     /// Bootstrap an initial member of a new cluster. All initial members must be given the same
     /// values, because these form the state that every Raft log starts from. `groups` are the
     /// groups to create besides the root group.
@@ -171,7 +171,7 @@ pub enum BootError {
     /// created with.
     #[error(
         "{path}: the store file cannot be used because its newest meta page (header) is lost, \
-         and the WAL alone is not enough to start from. To recover, {}",
+         and the member cannot rebuild the store from the WAL alone. To recover, {}",
         REMEDY
     )]
     StoreEmpty { path: PathBuf },
@@ -190,7 +190,7 @@ pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
     wal_dir: Option<&Path>,
-) -> Result<Option<(StoreIdentity, RootState)>, BootError> {
+) -> Result<Option<(StoreIdentity, ClusterState)>, BootError> {
     let store_path = data_dir.join("member/snap/db");
     let wal_path = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_path_buf);
     if !disk.exists(&store_path)? || !Wal::exists(disk.as_ref(), &wal_path)? {
@@ -200,7 +200,7 @@ pub fn whose(
     let _lock = lock_existing(&**disk, data_dir)?;
     let store = Store::open_to_read(disk.clone(), &store_path, StoreOptions::default())?;
     let identity = store.identity();
-    let root = RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+    let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
     Ok(Some((identity, root)))
 }
 
@@ -272,7 +272,7 @@ fn examine(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<Option<Recovery>
     // A WAL that is not left over from a bootstrap has lost its store or belongs to another member.
     let is_vacant = !Wal::exists(&**disk, &wal_path)?
         || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
-    match is_vacant && !matches!(config.founding, Founding::Never) {
+    match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
         true => Ok(None),
         false => Err(BootError::NoData { path: store_path }),
     }
@@ -323,12 +323,12 @@ pub(super) fn init_store(
     let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id);
     let conf = ConfState::of_voters(voters.collect());
     let mut root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
-    let mut root = RootState::founded(members);
+    let mut root = ClusterState::founded(members);
     let info = |group| listed.get(&group).cloned().unwrap_or_else(|| unnamed(group));
     let groups = keyspaces.iter().map(|keyspace| (keyspace.group(), info(keyspace.group())));
     root.catalogue = Catalogue::founded(groups, &conf.voters);
     for (&group, &count) in replicas {
-        root.catalogue.place_on_founders(group, count);
+        root.catalogue.place_on_initial_voters(group, count);
     }
     root.store_all(&mut root_tree)?;
     let mut trees = vec![(GroupId::ROOT, TreeKind(ROOT_TREE), root_tree.view())];
@@ -336,8 +336,12 @@ pub(super) fn init_store(
     for keyspace in keyspaces {
         let group = keyspace.group();
         trees.extend(keyspace.trees()?.into_iter().map(|(kind, view)| (group, kind, view)));
-        let meta =
-            GroupMeta { applied: initial.0, term: initial.1, conf: conf.clone(), installed: initial };
+        let meta = GroupMeta {
+            applied: initial.0,
+            term: initial.1,
+            conf: conf.clone(),
+            installed: initial,
+        };
         metas.insert(group, meta.encode());
     }
     store.begin_checkpoint(trees, metas).run()?;
@@ -409,7 +413,7 @@ impl Recovery {
         // The remaining logs are of groups that the checkpoint does not contain. A trimmed log
         // proves that its group was once checkpointed. Unless that group was destroyed or moved
         // away, this store does not match the WAL.
-        let root = RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+        let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
                 // A log that starts after `cleared` belongs to a replica that has since moved back
@@ -435,7 +439,7 @@ impl Recovery {
         // A bootstrap or restore may have been killed right after it renamed the store. If a power
         // failure undid that rename, a member that has run would look like an unfinished one.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
-        if !wal.has_room() {
+        if !wal.has_space() {
             Store::release_unused_space(&*disk, &path)?;
         }
         let store = Store::open(disk.clone(), &path, config.store)?;
@@ -481,9 +485,9 @@ impl Recovery {
         let installer = Installer::new(store.clone());
         Ok(Engine {
             core,
-            log: LogLane::new(wal),
-            state: StateLane::new(applier),
-            store: StoreLane::new(snapshots, installer),
+            log: WalWorker::new(wal),
+            state: ApplyWorker::new(applier),
+            store: StoreWorker::new(snapshots, installer),
             lock,
         })
     }
@@ -491,7 +495,7 @@ impl Recovery {
 
 /// Returns whether this is an initial member of a new or restored cluster that has no log entries
 /// yet. Such a member has no earlier release to roll back to.
-fn is_of_new_cluster(root: &RootState, replicas: &[(GroupId, raft::Boot)]) -> bool {
+fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
         && replicas.iter().all(|(_, boot)| boot.last == boot.applied)

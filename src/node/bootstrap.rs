@@ -13,7 +13,7 @@
 //!
 //! The caller draws a new incarnation for every attempt; an incomplete one never published its own.
 
-use super::boot::{BootConfig, BootError, Founding, init_wal, init_store};
+use super::boot::{BootConfig, BootError, Bootstrap, init_store, init_wal};
 use crate::btree::{Store, StoreIdentity, StoreOptions};
 use crate::io::Disk;
 use crate::multiraft::turn::{BOOT_INDEX, BOOT_TERM};
@@ -54,12 +54,12 @@ pub fn is_leftover_wal(
 /// Bootstraps the member. The caller holds the lock, and has checked that there is no store and at
 /// most a leftover WAL.
 pub(super) fn run(disk: &Arc<dyn Disk>, config: &BootConfig) -> Result<(), BootError> {
-    let (members, groups, initial) = match &config.founding {
-        Founding::New { members, groups } => {
+    let (members, groups, initial) = match &config.bootstrap {
+        Bootstrap::New { members, groups } => {
             (members.clone(), groups.clone(), (BOOT_INDEX, BOOT_TERM))
         }
-        Founding::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
-        Founding::Never => return Err(BootError::NoData { path: config.store_path() }),
+        Bootstrap::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
+        Bootstrap::Never => return Err(BootError::NoData { path: config.store_path() }),
     };
     let (path, wal_path) = (store_path(&config.data_dir), config.wal_path());
     let snap_dir = path.parent().expect("the store is in a directory");

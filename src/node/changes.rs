@@ -65,11 +65,16 @@ impl Core {
             }
         } else {
             let change = encode_change(&change);
-            self.send(leader, NodeMessage::MembershipAsk { id, change });
+            self.send(leader, NodeMessage::MembershipRequest { id, change });
         }
     }
 
-    pub(super) fn membership_request_received(&mut self, from: NodeId, id: RequestId, change: &Bytes) {
+    pub(super) fn membership_request_received(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        change: &Bytes,
+    ) {
         let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
         let result = match decode_change(change) {
             Some(_) if !leads => Err(ApiError::NotLeader),
@@ -305,7 +310,9 @@ impl Core {
 
     /// Returns whether the member is about to stop, and therefore refuses new requests.
     pub(super) fn is_leaving(&self) -> bool {
-        self.stopping_since_ms.is_some() || self.removal.is_some() || self.outdated_copy_stop.is_some()
+        self.stopping_since_ms.is_some()
+            || self.removal.is_some()
+            || self.outdated_copy_stop.is_some()
     }
 
     /// Starts the shutdown of this member if the applied membership says that it was removed.

@@ -94,7 +94,9 @@ impl Compactor {
         let at = match self.retention {
             Retention::Time { ms } => {
                 let last = self.samples.back().map(|(at, _)| *at);
-                if last.is_none_or(|last| now_ms >= last.saturating_add(interval_ms / SAMPLES_PER_INTERVAL)) {
+                if last.is_none_or(|last| {
+                    now_ms >= last.saturating_add(interval_ms / SAMPLES_PER_INTERVAL)
+                }) {
                     self.samples.push_back((now_ms, revision));
                 }
                 let old = |at: u64| at.saturating_add(ms) <= now_ms;

@@ -4,7 +4,7 @@
 //! `cli::config`, not here.
 
 use super::compactor::Retention;
-use super::rest::Rests;
+use super::rest::QuiescenceConfig;
 use super::upgrade::UpgradeConfig;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::host::TrimPolicy;
@@ -34,7 +34,7 @@ pub struct CoreConfig {
     pub pre_vote: bool,
     pub bounds: raft::Bounds,
     pub trim: TrimPolicy,
-    pub rests: Rests,
+    pub quiescence: QuiescenceConfig,
     /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
     pub tail_bytes: u64,
     /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to
@@ -89,7 +89,7 @@ impl CoreConfig {
                 keep_bytes: limits::TRIM_KEEP_BYTES,
                 step_entries: 1000,
             },
-            rests: Rests::default(),
+            quiescence: QuiescenceConfig::default(),
             tail_bytes: limits::WAL_TAIL_BYTES,
             waiting_bytes_max: limits::WAITING_WRITES_BYTES_MAX,
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,

@@ -1,6 +1,6 @@
 //! The core: a deterministic state machine that makes all of a member's decisions.
 //!
-//! `handle` processes one action, and `end_turn` returns the resulting effects. Nothing is emitted
+//! `handle` processes one action, and `end_iteration` returns the resulting effects. Nothing is emitted
 //! in between, so all actions of one iteration share one WAL batch, one frame per peer and one
 //! read-index round per group.
 //!
@@ -14,11 +14,11 @@ use super::changes::{Removal, WaitingConf};
 use super::compactor::{Compactor, Retention};
 use super::config::CoreConfig;
 use super::deletions::Deletions;
-use super::effect::{Effect, Told};
+use super::effect::{Effect, LogEvent};
 use super::full_disk::DiskState;
 use super::group::{Group, Peer};
 use super::groups::MembershipRead;
-use super::lanes::log::LogJob;
+use super::lanes::log::WalJob;
 use super::lanes::state::StateJob;
 use super::lanes::store::StoreJob;
 use super::leaders::Leaders;
@@ -30,12 +30,12 @@ use super::requests::{INTERNAL_SEQ, Request, RequestKind};
 use super::upgrade::Upgrade;
 use super::weights::Weights;
 use crate::multiraft::apply::{AppliedBatch, Pressure};
-use crate::multiraft::folding::Folding;
+use crate::multiraft::folding::EvictingMap;
 use crate::multiraft::host::Host;
 use crate::multiraft::outbox::Outbox;
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::multiraft::turn::SoftState;
-use crate::multiraft::wire::{NodeMessage, Pulse};
+use crate::multiraft::wire::{NodeHeartbeat, NodeMessage};
 use crate::raft::{self, Input, Role};
 use crate::types::auth::{Caller, ROOT};
 use crate::types::command::{AlarmKind, CompactRequest};
@@ -64,7 +64,7 @@ pub struct CoreCounters {
 }
 
 /// The deterministic state machine that makes all of a member's decisions. Feed it with `handle`
-/// and collect its effects with `end_turn`.
+/// and collect its effects with `end_iteration`.
 #[derive(Debug)]
 pub struct Core {
     pub(super) config: CoreConfig,
@@ -75,7 +75,7 @@ pub struct Core {
     pub(super) out: Vec<Effect>,
     pub(super) roles: Vec<SoftState>,
     pub(super) stop_reason: Option<StopReason>,
-    pub(super) groups: Folding<Group>,
+    pub(super) groups: EvictingMap<Group>,
     /// Quiesced groups that are queued to wake on one of the next ticks.
     pub(super) groups_to_wake: BTreeSet<GroupId>,
     /// The groups in `groups_to_wake` in which this member should take over from an absent leader.
@@ -86,7 +86,7 @@ pub struct Core {
     /// Non-root groups whose Raft logs could be trimmed further, with their checkpointed index.
     pub(super) untrimmed: BTreeMap<GroupId, LogIndex>,
     pub(super) peers: BTreeMap<NodeId, Peer>,
-    pub(super) root: Arc<RootState>,
+    pub(super) root: Arc<ClusterState>,
     pub(super) membership_read: MembershipRead,
     pub(super) now_ms: u64,
     ticked_ms: Option<u64>,
@@ -151,11 +151,11 @@ impl Core {
     pub fn new(
         config: CoreConfig,
         starts: Vec<GroupStart>,
-        root: Arc<RootState>,
+        root: Arc<ClusterState>,
         orphans: BTreeMap<GroupId, raft::Boot>,
     ) -> Core {
         let mut host = Host::new(config.node, config.trim, config.election_ticks);
-        let mut groups = Folding::default();
+        let mut groups = EvictingMap::default();
         let mut pressure = Pressure::default();
         for GroupStart { group, boot, state } in starts {
             let alone = boot.conf.voters == [config.node] && !boot.conf.is_joint();
@@ -178,7 +178,8 @@ impl Core {
         let prng = Prng::stream(config.seed, "leases");
         let next_context = Prng::stream(config.origin, "reads").next_u64();
         let gone = root.removed.contains(&config.node);
-        let logs_to_drop = orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
+        let logs_to_drop =
+            orphans.keys().copied().filter(|g| root.catalogue.is_destroyed(*g)).collect();
         let deleted = root
             .catalogue
             .groups
@@ -241,7 +242,7 @@ impl Core {
         self.now_ms = self.now_ms.max(now_ms);
     }
 
-    /// Processes one action. Its effects are returned by the next `end_turn`.
+    /// Processes one action. Its effects are returned by the next `end_iteration`.
     pub fn handle(&mut self, action: Action) {
         match action {
             Action::Tick { now_ms } => self.tick(now_ms),
@@ -260,7 +261,7 @@ impl Core {
             Action::ProposeRoot { token, command } => self.propose_root(token, command),
             Action::Read { group, token } => self.read(group, token, self.check_served(group)),
             Action::ReadInAnyPhase { group, token } => {
-                self.read(group, token, self.check_known(group))
+                self.read(group, token, self.check_authenticated(group))
             }
             Action::KeepAlive { group, token, lease } => self.ask_lease(group, token, lease, true),
             Action::LeaseTtl { group, token, lease } => self.ask_lease(group, token, lease, false),
@@ -314,14 +315,14 @@ impl Core {
             Action::ChunkInstalled(installed) => self.chunk_installed(installed),
             Action::SnapshotDurable { group, meta } => self.snapshot_durable(group, meta),
             Action::SnapshotRefused { group, meta } => self.refuse_fetch(group, meta.index),
-            Action::ToldRemoved { by, agreed } => self.peer_reported_removal(by, agreed),
+            Action::RemovalReported { by, agreed } => self.peer_reported_removal(by, agreed),
             Action::Stop => self.stop(),
         }
     }
 
     /// Ends the iteration and returns the effects of all actions handled during it, in execution
     /// order.
-    pub fn end_turn(&mut self) -> Vec<Effect> {
+    pub fn end_iteration(&mut self) -> Vec<Effect> {
         // Raft's output can produce more input, as when a new leader unblocks parked requests, so
         // repeat until there is none. This terminates because dropped proposals and reads wait for
         // the next tick or leader.
@@ -331,7 +332,7 @@ impl Core {
             self.handle_raft_output(turn);
         }
         let mut effects = std::mem::take(&mut self.out);
-        effects.extend(self.host.seal().map(|batch| Effect::Log(LogJob::Write(batch))));
+        effects.extend(self.host.seal().map(|batch| Effect::Log(WalJob::Write(batch))));
         self.outbox.drain(|to, message| effects.push(Effect::Send { to, message }));
         self.finish_stop();
         effects.extend(self.stop_reason.take().map(Effect::Stop));
@@ -363,7 +364,7 @@ impl Core {
         assert_eq!(requests().filter(|request| request.token.is_some()).count(), known);
         let asks = |entry: &Group| !entry.outgoing.is_empty() || entry.reads.is_queued();
         let groups_to_flush =
-            self.groups.unfolded().filter(|(_, entry)| asks(entry)).map(|(group, _)| group);
+            self.groups.loaded().filter(|(_, entry)| asks(entry)).map(|(group, _)| group);
         assert!(
             groups_to_flush.into_iter().all(|group| self.groups_to_flush.contains(group)),
             "a group with queued work is not scheduled for a flush"
@@ -394,7 +395,7 @@ impl Core {
         &self.config
     }
     /// Returns the applied root state: the membership and the catalogue.
-    pub fn root(&self) -> &Arc<RootState> {
+    pub fn root(&self) -> &Arc<ClusterState> {
         &self.root
     }
     /// Returns the counters and the number of Raft messages sent.
@@ -477,7 +478,7 @@ impl Core {
         }
         self.time_out_requests();
         let groups = self.host.awake();
-        let mut pulse = (due > 0 && self.sends_node_heartbeats()).then(Pulse::default);
+        let mut pulse = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
         // Use a single pass: with thousands of groups, a second pass would miss the CPU cache.
         for &group in &groups {
             if let Some(pulse) = pulse.as_mut().filter(|_| group != GroupId::ROOT) {
@@ -506,7 +507,7 @@ impl Core {
             self.timed.retain(|group| self.groups[group].has_timed_work());
             self.destroy_deleted();
             self.plan_moves();
-            self.fold();
+            self.evict();
         }
         self.report_forgotten();
         self.tick_leaders();
@@ -540,7 +541,7 @@ impl Core {
             return;
         }
         let now = self.now_ms;
-        for (group, entry) in self.groups.unfolded() {
+        for (group, entry) in self.groups.loaded() {
             assert!(!entry.reads.is_late(now), "group {group}: a read waits beyond its time");
         }
         for (seq, request) in &self.requests {
@@ -569,7 +570,7 @@ impl Core {
         // frees space immediately.
         compactor.retention = retention;
         let Some(progress) = compactor.look(now, revision, compacted, leads) else { return };
-        self.out.push(Effect::Tell(Told::Compacts(group, progress)));
+        self.out.push(Effect::Report(LogEvent::Compacts(group, progress)));
         let compact =
             Command::Compact(CompactRequest { revision: progress.revision, physical: false });
         // With auth enabled, only root may compact. The operator who configured the server has
@@ -586,7 +587,7 @@ impl Core {
         }
         self.heard_from(from);
         match message {
-            NodeMessage::Pulse(pulse) => self.pulse(from, pulse),
+            NodeMessage::NodeHeartbeat(pulse) => self.pulse(from, pulse),
             NodeMessage::Raft(messages) => {
                 for mut message in messages {
                     if message.from != from {
@@ -621,7 +622,9 @@ impl Core {
             NodeMessage::LeaseAsk { group, id, lease, renew } => {
                 self.lease_request_received(from, group, id, lease, renew);
             }
-            NodeMessage::LeaseTold { group: _, id, outcome } => self.lease_reply_received(id, outcome),
+            NodeMessage::LeaseTold { group: _, id, outcome } => {
+                self.lease_reply_received(id, outcome)
+            }
             NodeMessage::StateHashes { group, hashes } => {
                 if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
                     entry.agreement.record(from, hashes);
@@ -631,7 +634,9 @@ impl Core {
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 self.prepare_version(version, is_automatic);
             }
-            NodeMessage::MembershipAsk { id, change } => self.membership_request_received(from, id, &change),
+            NodeMessage::MembershipRequest { id, change } => {
+                self.membership_request_received(from, id, &change)
+            }
             NodeMessage::MembershipRefused { id, error } => {
                 if id.origin == self.config.origin
                     && self.requests.get(&id.seq).is_some_and(Request::is_membership)
@@ -692,20 +697,21 @@ impl Core {
         }
     }
 
-    fn handle_raft_output(&mut self, turn: crate::multiraft::turn::Turn) {
+    fn handle_raft_output(&mut self, turn: crate::multiraft::turn::HostOutput) {
         for message in turn.messages {
             self.outbox.raft(message);
         }
         let applies = turn.applies.into_iter().map(StateJob::Apply);
         self.out.extend(applies.map(Effect::State));
-        let reads = turn.log_reads.into_iter().map(LogJob::Read);
+        let reads = turn.log_reads.into_iter().map(WalJob::Read);
         self.out.extend(reads.map(Effect::Log));
         for (group, note) in turn.notes {
             if let raft::Note::OlderCopy { acked, last } = note {
                 let stop = StopReason::OlderCopy { acked, last };
-                self.outdated_copy_stop.get_or_insert((stop, self.now_ms + self.config.election_ms()));
+                self.outdated_copy_stop
+                    .get_or_insert((stop, self.now_ms + self.config.election_ms()));
             }
-            self.out.push(Effect::Tell(Told::Note(group, note)));
+            self.out.push(Effect::Report(LogEvent::Note(group, note)));
         }
         for (group, conf) in turn.confs {
             self.group_mut(group).conf = conf;
@@ -806,7 +812,7 @@ impl Core {
         entry.follow_hash(batch.sampled_hashes);
         if let Some(alarms) = batch.alarms {
             let news = news::of_alarms(group, &entry.alarms, &alarms).into_iter();
-            self.out.extend(news.map(|news| Effect::Tell(Told::News(news))));
+            self.out.extend(news.map(|news| Effect::Report(LogEvent::ClusterEvent(news))));
             let has_nospace = |all: &[(_, _)]| all.iter().any(|it| it.1 == AlarmKind::NoSpace);
             entry.is_disarmed |= has_nospace(&entry.alarms) && !has_nospace(&alarms);
             entry.alarms = alarms;
@@ -816,7 +822,7 @@ impl Core {
         entry.is_disarmed &= batch.view.bytes() <= entry.used_bytes;
         entry.used_bytes = batch.view.bytes();
         let done = entry.compactor.as_mut().and_then(|c| c.compacted(now, entry.compacted));
-        self.out.extend(done.map(|done| Effect::Tell(Told::Compacts(group, done))));
+        self.out.extend(done.map(|done| Effect::Report(LogEvent::Compacts(group, done))));
         if let Some(meta) = &batch.replaced {
             entry.lessor.clear();
             entry.replaced = meta.index;
@@ -832,7 +838,7 @@ impl Core {
         if let Some(root) = batch.root {
             let news = news::of_members(&self.root, &root).into_iter();
             let news = news.chain(news::of_moves(&self.root, &root));
-            self.out.extend(news.map(|news| Effect::Tell(Told::News(news))));
+            self.out.extend(news.map(|news| Effect::Report(LogEvent::ClusterEvent(news))));
             self.root = root.clone();
             self.out.push(Effect::Root(root));
         }
@@ -852,7 +858,7 @@ impl Core {
     }
 
     /// Updates this member's groups and requests after the root state has changed.
-    fn root_changed(&mut self, before: &RootState) {
+    fn root_changed(&mut self, before: &ClusterState) {
         let node = self.config.node;
         self.follow_catalogue();
         self.check_removal();

@@ -14,16 +14,16 @@
 use super::action::{Action, Answer, Difference, NotAdmitted, StopReason, Token};
 use super::compactor::Progress;
 use super::full_disk::DiskReport;
-use super::lanes::log::LogJob;
+use super::lanes::log::WalJob;
 use super::lanes::state::{Compacted, StateJob};
 use super::lanes::store::StoreJob;
-use super::news::News;
+use super::news::ClusterEvent;
 use super::requests::INTERNAL_SEQ;
 use crate::btree::Sizes;
 use crate::multiraft::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::multiraft::checkpoint::Causes;
 use crate::multiraft::defragment::Defragmented;
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::multiraft::turn::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::mvcc::KeyspaceView;
@@ -40,7 +40,7 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub enum Effect {
     Core(Action),
-    Log(LogJob),
+    Log(WalJob),
     State(StateJob),
     Store(StoreJob),
 
@@ -57,7 +57,7 @@ pub enum Effect {
         message: NodeMessage,
     },
     /// Like `Send`, but for snapshot chunks, which are not latency-sensitive.
-    SendPiece {
+    SendChunk {
         to: NodeId,
         message: NodeMessage,
     },
@@ -66,7 +66,7 @@ pub enum Effect {
         answer: Result<Answer, ApiError>,
     },
     /// The root state has changed, so peer connections must be updated to match the membership.
-    Root(Arc<RootState>),
+    Root(Arc<ClusterState>),
     /// A peer's message was rejected. The driver closes the connection, and the next handshake
     /// gives the peer the reason.
     Refuse(NodeId, NotAdmitted),
@@ -96,7 +96,7 @@ pub enum Effect {
     Wake(GroupId),
 
     /// An event for logs and metrics only.
-    Tell(Told),
+    Tell(LogEvent),
     /// The member must stop.
     Stop(StopReason),
 }
@@ -115,10 +115,10 @@ pub struct Events {
 
 /// An event that is reported in logs and metrics, and has no other effect.
 #[derive(Debug)]
-pub enum Told {
+pub enum LogEvent {
     Note(GroupId, raft::Note),
     Difference(GroupId, Difference),
-    News(News),
+    ClusterEvent(ClusterEvent),
     /// An automatic compaction by this member has started or finished.
     Compacts(GroupId, Progress),
     /// Space is available again, and the NOSPACE alarm is about to be disarmed.
@@ -163,7 +163,7 @@ impl Effect {
             // Before the responses, so that a client that changed the membership sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,
-            Effect::Log(LogJob::Write(_)) => 6,
+            Effect::Log(WalJob::Write(_)) => 6,
             Effect::Log(_) => 7,
             Effect::Stop(_) => 8,
             _ => 5,

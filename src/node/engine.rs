@@ -2,7 +2,7 @@
 //! separate event, and the async runtime moves the parts to separate threads.
 
 use super::core::Core;
-use super::lanes::{LogLane, StateLane, StoreLane};
+use super::lanes::{ApplyWorker, StoreWorker, WalWorker};
 use crate::io::DiskLock;
 use crate::types::GroupId;
 use std::fmt;
@@ -13,9 +13,9 @@ use {super::effect::Effect, crate::types::StorageError};
 /// so the runtime can move them to separate threads.
 pub struct Engine {
     pub core: Core,
-    pub log: LogLane,
-    pub state: StateLane,
-    pub store: StoreLane,
+    pub log: WalWorker,
+    pub state: ApplyWorker,
+    pub store: StoreWorker,
     pub lock: Box<dyn DiskLock>,
 }
 
@@ -68,7 +68,7 @@ impl Engine {
 const _: () = {
     const fn send<T: Send>() {}
     send::<Core>();
-    send::<LogLane>();
-    send::<StateLane>();
-    send::<StoreLane>();
+    send::<WalWorker>();
+    send::<ApplyWorker>();
+    send::<StoreWorker>();
 };

@@ -2,7 +2,7 @@
 //! eventually completes or is aborted.
 
 use super::core::Core;
-use super::effect::{Effect, Told};
+use super::effect::{Effect, LogEvent};
 use super::lanes::store::StoreJob;
 use crate::multiraft::snapshots::{ChunkInstalled, InstallStep};
 use crate::multiraft::turn::InstallWanted;
@@ -80,7 +80,7 @@ impl Core {
         if self.now_ms < self.disk.fetch_at_ms {
             return;
         }
-        let fetches = self.groups.unfolded().filter_map(|(group, entry)| {
+        let fetches = self.groups.loaded().filter_map(|(group, entry)| {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
         let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
@@ -179,7 +179,7 @@ impl Core {
     pub(super) fn snapshot_too_large(&mut self, group: GroupId, index: LogIndex) {
         let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
         if fetch.is_some_and(|fetch| fetch.meta.index == index && fetch.state == State::Loading) {
-            self.out.push(Effect::Tell(Told::SnapshotTooLarge(group)));
+            self.out.push(Effect::Report(LogEvent::SnapshotTooLarge(group)));
             self.pause_fetches();
             self.refuse_fetch(group, index);
         }

@@ -19,8 +19,8 @@
 //! without one are a quorum. The member recovers automatically when space is freed.
 
 use super::core::Core;
-use super::effect::{Effect, Told};
-use super::lanes::log::LogJob;
+use super::effect::{Effect, LogEvent};
+use super::lanes::log::WalJob;
 use super::lanes::state::StateJob;
 use super::lessor::SCAN_MS;
 use crate::codec::command::decode_proposal;
@@ -197,7 +197,7 @@ impl Core {
 
     fn measure_wal(&mut self) {
         if !std::mem::replace(&mut self.disk.is_measuring, true) {
-            self.out.push(Effect::Log(LogJob::Measure { is_short: self.disk.policy.is_short }));
+            self.out.push(Effect::Log(WalJob::Measure { is_short: self.disk.policy.is_short }));
         }
     }
 
@@ -248,7 +248,7 @@ impl Core {
             is_left_behind: self.disk.group_states.values().any(|it| it.is_left_behind),
         };
         if std::mem::replace(&mut self.disk.reported, report) != report {
-            self.out.push(Effect::Tell(Told::Disk(report)));
+            self.out.push(Effect::Report(LogEvent::Disk(report)));
         }
     }
 
@@ -286,7 +286,8 @@ impl Core {
 
     /// Whether the member is full and the group cannot commit without it.
     pub(super) fn full_disk_blocks(&self, group: GroupId) -> bool {
-        let is_needed = |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
+        let is_needed =
+            |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
         let conf = &self.groups[&group].conf;
         let is_voter = conf.voters.contains(&self.config.node);
         self.disk.is_full
@@ -343,7 +344,8 @@ impl Core {
                 {
                     data.retain(|data| !adds_data(data));
                 }
-                !data.is_empty() && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
+                !data.is_empty()
+                    && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
             }
             MessageBody::Append { commit, entries, .. } if !entries.is_empty() => {
                 self.admits_entries(group, *commit, entries)

@@ -9,7 +9,7 @@ use super::lessor::Lessor;
 use super::moves::Mover;
 use super::news::Leaderless;
 use super::reads::Reads;
-use crate::multiraft::folding::Unfold;
+use crate::multiraft::folding::Evictable;
 use crate::multiraft::turn::SoftState;
 use crate::raft::{self, Role};
 use crate::types::command::AlarmKind;
@@ -72,7 +72,7 @@ pub(super) struct Group {
 
 /// The compact form of a quiesced `Group` after eviction.
 #[derive(Debug)]
-pub(super) struct Folded {
+pub(super) struct Evicted {
     soft: SoftState,
     led_since_ms: u64,
     voters: Arc<[NodeId]>,
@@ -85,21 +85,21 @@ pub(super) struct Folded {
     used_bytes: u64,
 }
 
-impl Unfold for Group {
-    type Folded = Folded;
-    fn unfold(group: GroupId, folded: &Folded) -> Group {
+impl Evictable for Group {
+    type Evicted = Evicted;
+    fn load(group: GroupId, evicted: &Evicted) -> Group {
         let mut entry = Group {
-            soft: folded.soft,
-            led_since_ms: folded.led_since_ms,
-            conf: ConfState::of_voters(folded.voters.to_vec()),
-            applied: folded.state_hash.0,
-            state_hash: folded.state_hash,
-            revision: folded.revision,
-            compacted: folded.compacted,
-            compactor: folded.compactor.as_deref().cloned(),
-            counts_from: folded.counts_from,
-            replaced: folded.replaced,
-            used_bytes: folded.used_bytes,
+            soft: evicted.soft,
+            led_since_ms: evicted.led_since_ms,
+            conf: ConfState::of_voters(evicted.voters.to_vec()),
+            applied: evicted.state_hash.0,
+            state_hash: evicted.state_hash,
+            revision: evicted.revision,
+            compacted: evicted.compacted,
+            compactor: evicted.compactor.as_deref().cloned(),
+            counts_from: evicted.counts_from,
+            replaced: evicted.replaced,
+            used_bytes: evicted.used_bytes,
             ..Group::new(group, &raft::Boot::default())
         };
         entry.follow_hash(Vec::new());
@@ -151,7 +151,7 @@ impl Group {
 
     /// Returns the evicted form of a quiesced group, or `None` if the group has state that this
     /// form cannot hold. Sampled hashes and the times of past reports are dropped.
-    pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
+    pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<Evicted> {
         let is_plain = self.conf.has_only_voters()
             && !self.has_pending_work()
             && self.lessor.is_empty()
@@ -159,7 +159,7 @@ impl Group {
             && self.mover.is_none()
             && self.sending.is_empty()
             && self.pending_bytes == 0;
-        is_plain.then(|| Folded {
+        is_plain.then(|| Evicted {
             soft: self.soft,
             led_since_ms: self.led_since_ms,
             voters: self.conf.shared_voters(voters),

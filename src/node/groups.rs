@@ -11,11 +11,11 @@
 use super::core::Core;
 use super::effect::Effect;
 use super::group::Group;
-use super::lanes::log::LogJob;
+use super::lanes::log::WalJob;
 use super::lanes::state::StateJob;
 use super::reads::{Reader, Waiting};
 use super::requests::RequestKind;
-use crate::multiraft::catalogue::Listed;
+use crate::multiraft::catalogue::CatalogueEntry;
 use crate::multiraft::checkpoint::root_held;
 use crate::multiraft::meta::GroupMeta;
 use crate::multiraft::snapshots::InstallStep;
@@ -53,7 +53,7 @@ impl Core {
         self.logs_to_drop.extend(orphans.filter(|group| root.catalogue.is_destroyed(*group)));
     }
 
-    fn begin_group(&mut self, group: GroupId, listed: &Listed) {
+    fn begin_group(&mut self, group: GroupId, listed: &CatalogueEntry) {
         let meta = GroupMeta::born(listed, self.config.node);
         let config = self.config.raft_config(group);
         // A log already exists if this member was in the group before its last restart.
@@ -121,7 +121,7 @@ impl Core {
         self.out.retain(|effect| match effect {
             Effect::State(StateJob::Apply(job)) => job.group != group,
             Effect::State(StateJob::Pin { group: pinned, .. }) => *pinned != group,
-            Effect::Log(LogJob::Read(read)) => read.group != group,
+            Effect::Log(WalJob::Read(read)) => read.group != group,
             _ => true,
         });
     }
@@ -195,7 +195,7 @@ impl Core {
         let caught_up: Vec<NodeId> =
             caught_up.map(|peer| peer.id).filter(|id| self.is_present(*id)).collect();
         self.transfer_to_best(group, |id| stay.contains(&id) && caught_up.contains(&id));
-        self.host.replica(group).is_some_and(|replica| replica.hands_over())
+        self.host.replica(group).is_some_and(|replica| replica.is_transferring_leadership())
     }
 
     /// Returns whether this member's membership is at least as new as any that the group's previous

@@ -10,17 +10,17 @@ use super::action::{Action, Answer, Token};
 use super::bell::{self, WakeQueue};
 use super::membership::MembershipChange;
 use super::metrics::{Page, Type};
-use super::share::Share;
-use super::shared::{Ended, Shared, lock};
-use super::slots::{Figures, GroupSlot};
-use super::telling::Teller;
+use super::share::KeyspaceLimiter;
+use super::shared::{ExitReason, Shared, lock};
+use super::slots::{GroupSlot, GroupStats};
+use super::telling::EventLogger;
 use super::upgrade::UpgradeStatus;
 use super::watching::WatchStream;
 use crate::auth::AuthState;
 use crate::io::{BoxFuture, Mono, TaskKind};
-use crate::multiraft::RootState;
+use crate::multiraft::ClusterState;
 use crate::mvcc::watch::HubCounts;
-use crate::mvcc::{KeyspaceView, LateRange, ReadError};
+use crate::mvcc::{DeferredRange, KeyspaceView, ReadError};
 use crate::transport::book::Release;
 use crate::transport::{Peers, Tunnel};
 use crate::types::auth::Caller;
@@ -50,7 +50,7 @@ pub struct RequestLimits {
 pub struct Committed {
     pub reply: Reply,
     /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
-    pub late: Vec<LateRange>,
+    pub late: Vec<DeferredRange>,
     /// The keyspace's revision after the command (etcd's header revision).
     pub revision: i64,
 }
@@ -125,25 +125,25 @@ impl NodeHandle {
     }
     /// Like `of_group`, but loads an evicted keyspace and waits for it. The keyspace is not evicted
     /// while the handle exists.
-    pub async fn unfold(&self, group: GroupId) -> Option<NodeHandle> {
-        Some(NodeHandle { slot: self.shared.unfold(group).await?, ..self.clone() })
+    pub async fn load(&self, group: GroupId) -> Option<NodeHandle> {
+        Some(NodeHandle { slot: self.shared.load(group).await?, ..self.clone() })
     }
     /// Returns the idle time after which a keyspace is evicted. Callers that cache handles should
     /// drop those unused for this long.
-    pub fn fold_time(&self) -> Duration {
+    pub fn eviction_delay(&self) -> Duration {
         Duration::from_millis(self.shared.fold_ms)
     }
     /// Returns the statistics of any keyspace with a replica on this member, without loading an
     /// evicted one.
-    pub fn figures(&self, group: GroupId) -> Option<Figures> {
-        self.shared.figures(group)
+    pub fn stats(&self, group: GroupId) -> Option<GroupStats> {
+        self.shared.stats(group)
     }
     /// Returns the number of loaded keyspaces, including the default one, and the number of
     /// evictions so far.
-    pub fn folding(&self) -> (usize, u64) {
+    pub fn eviction_counts(&self) -> (usize, u64) {
         (self.shared.slots().len(), self.shared.metrics.folds.load(Ordering::Relaxed))
     }
-    pub(super) fn share(&self) -> Option<&Share> {
+    pub(super) fn share(&self) -> Option<&KeyspaceLimiter> {
         self.slot.share.as_ref()
     }
     /// Returns the bytes of the store file that no keyspace uses.
@@ -197,7 +197,7 @@ impl NodeHandle {
         member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
     }
     /// Returns the member to which this member should forward the group's client requests, if any.
-    pub fn home_of(&self, group: GroupId) -> Option<NodeId> {
+    pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
         self.root().catalogue.home_for(group, self.shared.node, |id| self.reaches(id))
     }
     fn peers(&self) -> Option<&Peers> {
@@ -221,8 +221,8 @@ impl NodeHandle {
         self.shared.limits
     }
     /// Returns the member's event logger, for logging slow client requests.
-    pub fn telling(&self) -> &Teller {
-        &self.shared.telling
+    pub fn logger(&self) -> &EventLogger {
+        &self.shared.logger
     }
     /// Returns the cluster ID that this keyspace's clients see.
     pub fn cluster_id(&self) -> ClusterId {
@@ -304,7 +304,10 @@ impl NodeHandle {
         let shared = &*self.shared;
         let _place = match self.share() {
             Some(share) => Some(
-                share.request_permits.try_acquire().map_err(|_| share.refuse(ApiError::TooManyRequests))?,
+                share
+                    .request_permits
+                    .try_acquire()
+                    .map_err(|_| share.refuse(ApiError::TooManyRequests))?,
             ),
             None => None,
         };
@@ -481,7 +484,7 @@ impl NodeHandle {
             ReadError::Api(error) => error,
             ReadError::Storage(error) => {
                 tracing::error!(%error, "a read from the store failed; stopping the member");
-                self.shared.end(Ended::Storage(error));
+                self.shared.end(ExitReason::Storage(error));
                 ApiError::Stopped
             }
         }
@@ -514,7 +517,7 @@ impl NodeHandle {
     }
 
     /// Returns the applied root state: the membership and the catalogue.
-    pub fn root(&self) -> Arc<RootState> {
+    pub fn root(&self) -> Arc<ClusterState> {
         lock(&self.shared.root).clone()
     }
 
@@ -561,7 +564,10 @@ impl NodeHandle {
         self.request_upgrade(|token| Action::FinalizeUpgrade { token }).await
     }
 
-    async fn request_upgrade(&self, action: fn(Token) -> Action) -> Result<UpgradeStatus, ApiError> {
+    async fn request_upgrade(
+        &self,
+        action: fn(Token) -> Action,
+    ) -> Result<UpgradeStatus, ApiError> {
         match self.ask(action).await? {
             Answer::Upgrade(status) => Ok(*status),
             other => unreachable!("a question about the upgrade was answered with {other:?}"),

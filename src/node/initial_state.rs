@@ -15,7 +15,7 @@ use crate::io::Disk;
 use crate::multiraft::Applier;
 use crate::multiraft::turn::BOOT_INDEX;
 use crate::mvcc::{KeyspaceView, ReadError};
-use crate::transport::Mark;
+use crate::transport::DirectoryMark;
 use crate::transport::handshake::Fingerprint;
 use crate::types::{GroupId, Incarnation, StorageError};
 use sha1::{Digest, Sha1};
@@ -31,7 +31,7 @@ pub(super) fn load_or_compute(
     applier: &Applier,
 ) -> Result<Option<Fingerprint>, StorageError> {
     let incarnation = applier.store().identity().incarnation;
-    let prefix = format!("{} ", Mark::of(incarnation));
+    let prefix = format!("{} ", DirectoryMark::of(incarnation));
     let line = side_file::read(disk, &data_dir.join(FILE))?;
     let recorded = line.and_then(|line| Fingerprint::parse(line.strip_prefix(&prefix)?));
     if recorded.is_some() {
@@ -52,7 +52,7 @@ pub fn record(
     fingerprint: Fingerprint,
 ) -> Result<(), StorageError> {
     disk.create_dir_all(&data_dir.join("member"))?;
-    let line = format!("{} {fingerprint}", Mark::of(incarnation));
+    let line = format!("{} {fingerprint}", DirectoryMark::of(incarnation));
     side_file::set(disk, &data_dir.join(FILE), Some(&line))
 }
 

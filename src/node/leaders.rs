@@ -73,7 +73,8 @@ impl Core {
         let entry = self.groups.get(&group).filter(|_| group != GroupId::ROOT)?;
         let is_well = entry.leads() && entry.alarms.is_empty() && !self.is_changing(group);
         let to = self.root.catalogue.leader_among(group, &entry.conf.voters)?;
-        let is_there = self.host.silence.is_present(to) && !self.leaders.returned_ms.contains_key(&to);
+        let is_there =
+            self.host.silence.is_present(to) && !self.leaders.returned_ms.contains_key(&to);
         (is_well && is_there && !self.is_leaving()).then_some(to)
     }
 
@@ -83,7 +84,7 @@ impl Core {
             && self
                 .host
                 .replica(group)
-                .is_some_and(|it| it.leads_from().is_none() || it.hands_over())
+                .is_some_and(|it| it.leads_from().is_none() || it.is_transferring_leadership())
     }
 
     pub(super) fn buffer_proposals(&mut self, group: GroupId, data: Vec<Bytes>) {
@@ -114,7 +115,9 @@ impl Core {
     }
 
     fn has_accepting_leader(&self, group: GroupId) -> bool {
-        self.host.replica(group).is_some_and(|it| !it.leader().is_none() && !it.hands_over())
+        self.host
+            .replica(group)
+            .is_some_and(|it| !it.leader().is_none() && !it.is_transferring_leadership())
     }
 
     fn forward(&mut self, group: GroupId, data: Bytes) {

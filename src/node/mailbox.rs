@@ -7,7 +7,7 @@
 //! Senders are responsible for limiting the queue: `try_send` enforces a limit, and `send` is for
 //! items that are limited elsewhere.
 
-use crate::types::limits::QUEUE_ROOM_KEPT;
+use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use std::sync::Mutex;
 use tokio::sync::Notify;
 
@@ -67,7 +67,7 @@ impl<T> Mailbox<T> {
     /// reused for the queue.
     pub fn take(&self, into: &mut Vec<T>) {
         debug_assert!(into.is_empty(), "a batch was not finished");
-        into.shrink_to(QUEUE_ROOM_KEPT);
+        into.shrink_to(QUEUE_CAPACITY_KEPT);
         std::mem::swap(&mut *self.lock(), into);
     }
 

@@ -5,7 +5,7 @@ use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::codec::varint::{put_bool, put_bytes, put_strings, put_varint};
 use crate::multiraft::change::{JOINT_CHANGES_MAX, RootChange, put_tagged};
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::types::{ApiError, ClusterId, GroupId, Member, NodeId};
 use bytes::{Bytes, BytesMut};
 use sha1::{Digest, Sha1};
@@ -105,7 +105,7 @@ pub struct Health {
 /// Validates a membership change on the leader and converts it to a `RootChange`. The checks run in
 /// etcd's order, because clients see the first failure.
 pub fn check_change(
-    root: &RootState,
+    root: &ClusterState,
     change: MembershipChange,
     health: &Health,
 ) -> Result<RootChange, ApiError> {
@@ -199,7 +199,7 @@ fn quorum(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-fn check_add_voter(root: &RootState) -> Result<(), ApiError> {
+fn check_add_voter(root: &ClusterState) -> Result<(), ApiError> {
     let voters = root.voters().count();
     let started = root.voters().filter(|member| is_started(member)).count();
     // Always allow growing from one started member to two, which would otherwise be impossible.
@@ -212,7 +212,7 @@ fn check_add_voter(root: &RootState) -> Result<(), ApiError> {
 /// Enforces the configured limit on learners, which cost the leader as much as voters but add no
 /// fault tolerance.
 pub(super) fn check_learners(
-    root: &RootState,
+    root: &ClusterState,
     change: &RootChange,
     learners_max: usize,
 ) -> Result<(), ApiError> {
@@ -224,7 +224,7 @@ pub(super) fn check_learners(
     Ok(())
 }
 
-fn check_connected(root: &RootState, health: &Health) -> Result<(), ApiError> {
+fn check_connected(root: &ClusterState, health: &Health) -> Result<(), ApiError> {
     let connected = root.voters().filter(|m| health.connected.contains(&m.id)).count();
     let voters = root.voters().count();
     // Growing from one voter to two needs only the existing voter.
@@ -232,7 +232,7 @@ fn check_connected(root: &RootState, health: &Health) -> Result<(), ApiError> {
     if connected < needed { Err(ApiError::Unhealthy) } else { Ok(()) }
 }
 
-fn check_remove(root: &RootState, id: NodeId, health: &Health) -> Result<(), ApiError> {
+fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), ApiError> {
     let member = root.members.get(&id).ok_or(ApiError::MemberNotFound)?;
     if member.is_learner {
         return Ok(());
@@ -257,7 +257,7 @@ fn check_remove(root: &RootState, id: NodeId, health: &Health) -> Result<(), Api
 
 /// Checks that the connected members form a quorum of both the old and the new voters. Members that
 /// the change adds cannot be connected yet.
-fn check_joint(root: &RootState, change: &RootChange, health: &Health) -> Result<(), ApiError> {
+fn check_joint(root: &ClusterState, change: &RootChange, health: &Health) -> Result<(), ApiError> {
     let RootChange::Joint { changes, .. } = change else { return Ok(()) };
     let before: BTreeSet<NodeId> = root.voters().map(|member| member.id).collect();
     let mut after = before.clone();
@@ -278,7 +278,7 @@ fn check_joint(root: &RootState, change: &RootChange, health: &Health) -> Result
     Ok(())
 }
 
-fn check_promote(root: &RootState) -> Result<(), ApiError> {
+fn check_promote(root: &ClusterState) -> Result<(), ApiError> {
     let voters = root.voters().count();
     let started = root.voters().filter(|member| is_started(member)).count() + 1;
     if started < quorum(voters + 1) { Err(ApiError::NotEnoughStarted) } else { Ok(()) }
@@ -387,13 +387,13 @@ mod tests {
     #[test]
     fn a_joint_change_is_judged_as_a_whole() {
         let voter = |id| Member { id: NodeId(id), ..Member::default() };
-        let root = |ids: &[u64]| RootState {
+        let root = |ids: &[u64]| ClusterState {
             members: ids.iter().map(|&id| (NodeId(id), voter(id))).collect(),
-            ..RootState::default()
+            ..ClusterState::default()
         };
         let all: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
         let health = Health { strict: true, connected: all.clone(), up: all, ..Health::default() };
-        let joint = |changes: Vec<MembershipChange>, root: &RootState| {
+        let joint = |changes: Vec<MembershipChange>, root: &ClusterState| {
             let change = MembershipChange::Joint { changes, auto_leave: true };
             check_change(root, change, &health)
         };

@@ -77,13 +77,13 @@ mod weights;
 pub(crate) mod tests;
 
 pub use action::{Action, Answer, NotAdmitted, StopReason, Token};
-pub use boot::{BootConfig, BootError, Founding, boot};
+pub use boot::{BootConfig, BootError, Bootstrap, boot};
 pub use config::CoreConfig;
 pub use core::{Core, CoreCounters};
-pub use effect::{Effect, Events, Told, publish};
+pub use effect::{Effect, Events, LogEvent, publish};
 pub use engine::Engine;
 pub use handle::NodeHandle;
 pub use membership::MembershipChange;
-pub use news::News;
+pub use news::ClusterEvent;
 pub use restore::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
-pub use watching::{WatchRoom, WatchStream};
+pub use watching::{WatchRegistry, WatchStream};

@@ -64,7 +64,11 @@ impl Core {
         }
         if !self.moves.proposed_commands.iter().any(|(earlier, _)| *earlier == key) {
             self.moves.proposed_commands.push((key, now));
-            self.propose_internal(GroupId::ROOT, RootCommand::Place(command), RequestKind::Proposal);
+            self.propose_internal(
+                GroupId::ROOT,
+                RootCommand::Place(command),
+                RequestKind::Proposal,
+            );
         }
     }
 
@@ -79,7 +83,12 @@ impl Core {
         let was_full = root.catalogue.sites.get(&member).is_some_and(|site| site.is_full);
         if was_full == self.is_roomy() {
             let is_full = Some(!was_full);
-            self.propose_placement(PlaceCommand::Mark { member, zone: None, is_drained: None, is_full });
+            self.propose_placement(PlaceCommand::Mark {
+                member,
+                zone: None,
+                is_drained: None,
+                is_full,
+            });
         }
         if !self.groups[&GroupId::ROOT].leads() {
             return self.moves.absent_since_ms.clear();
@@ -88,7 +97,8 @@ impl Core {
             root.members.keys().copied().filter(|id| !self.is_present(*id)).collect();
         let absent_since_ms = &mut self.moves.absent_since_ms;
         absent_since_ms.retain(|id, _| absent.contains(id));
-        let is_lost = |id: &NodeId| now - *absent_since_ms.entry(*id).or_insert(now) >= self.config.lost_ms;
+        let is_lost =
+            |id: &NodeId| now - *absent_since_ms.entry(*id).or_insert(now) >= self.config.lost_ms;
         let lost: Members = absent.iter().copied().filter(is_lost).collect();
         let seen = (absent, lost);
         if self.moves.settled.as_ref() != Some(&seen) {

@@ -5,8 +5,8 @@
 //! No logic depends on these events.
 
 use super::core::Core;
-use super::effect::{Effect, Told};
-use crate::multiraft::root::RootState;
+use super::effect::{Effect, LogEvent};
+use crate::multiraft::root::ClusterState;
 use crate::multiraft::turn::SoftState;
 use crate::types::command::AlarmKind;
 use crate::types::placement::{Members, Reason};
@@ -22,7 +22,7 @@ const LEADERLESS_REPEAT_MS_MAX: u64 = 60_000;
 
 /// A cluster event that is worth logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum News {
+pub enum ClusterEvent {
     /// This member has observed a leader change. `NodeId::NONE` means no leader.
     Leader {
         group: GroupId,
@@ -49,7 +49,7 @@ pub enum News {
     /// A member has started and published its name, client URLs and incarnation.
     MemberPublished(Member),
     /// A keyspace has been given a new placement target, or has reached its target.
-    KeyspaceMoves {
+    GroupMoves {
         name: String,
         to: Members,
         reason: Reason,
@@ -76,37 +76,37 @@ pub enum News {
     },
 }
 
-impl News {
+impl ClusterEvent {
     /// Returns a short name for the event, for use in counters.
     #[cfg(any(test, feature = "inside"))]
     pub fn name(&self) -> &'static str {
         match self {
-            News::Leader { leader, .. } if leader.is_none() => "LostLeader",
-            News::Leader { .. } => "Leader",
-            News::NoLeader { .. } => "NoLeader",
-            News::MemberAdded(_) => "MemberAdded",
-            News::MemberRemoved(_) => "MemberRemoved",
-            News::MemberPromoted(_) => "MemberPromoted",
-            News::MemberDemoted(_) => "MemberDemoted",
-            News::MemberMoved(_) => "MemberMoved",
-            News::MemberPublished(_) => "MemberPublished",
-            News::KeyspaceMoves { .. } => "KeyspaceMoves",
-            News::AlarmRaised { .. } => "AlarmRaised",
-            News::AlarmDisarmed { .. } => "AlarmDisarmed",
-            News::ClusterVersion(_) => "ClusterVersion",
-            News::ProposalDropped { .. } => "ProposalDropped",
+            ClusterEvent::Leader { leader, .. } if leader.is_none() => "LostLeader",
+            ClusterEvent::Leader { .. } => "Leader",
+            ClusterEvent::NoLeader { .. } => "NoLeader",
+            ClusterEvent::MemberAdded(_) => "MemberAdded",
+            ClusterEvent::MemberRemoved(_) => "MemberRemoved",
+            ClusterEvent::MemberPromoted(_) => "MemberPromoted",
+            ClusterEvent::MemberDemoted(_) => "MemberDemoted",
+            ClusterEvent::MemberMoved(_) => "MemberMoved",
+            ClusterEvent::MemberPublished(_) => "MemberPublished",
+            ClusterEvent::GroupMoves { .. } => "KeyspaceMoves",
+            ClusterEvent::AlarmRaised { .. } => "AlarmRaised",
+            ClusterEvent::AlarmDisarmed { .. } => "AlarmDisarmed",
+            ClusterEvent::ClusterVersion(_) => "ClusterVersion",
+            ClusterEvent::ProposalDropped { .. } => "ProposalDropped",
         }
     }
 }
 
-pub(super) fn of_moves(before: &RootState, now: &RootState) -> Vec<News> {
+pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<ClusterEvent> {
     let (before, now) = (&before.catalogue, &now.catalogue);
     let news = now.placements().filter_map(|(group, is)| {
         let was = before.placement(group)?;
         ((was.moves, was.is_moving()) != (is.moves, is.is_moving())).then(|| {
             let leaves = &was.holders - &is.target;
             let copies = now.placements().map(|(_, it)| it.holders.intersection(&leaves).count());
-            News::KeyspaceMoves {
+            ClusterEvent::GroupMoves {
                 name: now.groups[&group].keyspace.name.clone(),
                 to: is.target.clone(),
                 reason: is.reason,
@@ -126,33 +126,37 @@ pub(super) struct Leaderless {
 }
 
 /// Returns the events for the membership and version changes between two root states.
-pub(super) fn of_members(before: &RootState, after: &RootState) -> Vec<News> {
+pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<ClusterEvent> {
     let mut news = Vec::new();
     if after.version != before.version {
-        news.push(News::ClusterVersion(after.version));
+        news.push(ClusterEvent::ClusterVersion(after.version));
     }
     for (id, was) in &before.members {
         if !after.members.contains_key(id) {
-            news.push(News::MemberRemoved(was.clone()));
+            news.push(ClusterEvent::MemberRemoved(was.clone()));
         }
     }
     for (id, is) in &after.members {
         let member = is.clone();
         let Some(was) = before.members.get(id) else {
-            news.push(News::MemberAdded(member));
+            news.push(ClusterEvent::MemberAdded(member));
             continue;
         };
         if was.is_learner != is.is_learner {
-            let event = if is.is_learner { News::MemberDemoted } else { News::MemberPromoted };
+            let event = if is.is_learner {
+                ClusterEvent::MemberDemoted
+            } else {
+                ClusterEvent::MemberPromoted
+            };
             news.push(event(member.clone()));
         }
         if was.peer_urls != is.peer_urls {
-            news.push(News::MemberMoved(member.clone()));
+            news.push(ClusterEvent::MemberMoved(member.clone()));
         }
         if (&was.name, &was.client_urls, was.incarnation)
             != (&is.name, &is.client_urls, is.incarnation)
         {
-            news.push(News::MemberPublished(member));
+            news.push(ClusterEvent::MemberPublished(member));
         }
     }
     news
@@ -163,13 +167,14 @@ pub(super) fn of_alarms(
     group: GroupId,
     before: &[(NodeId, AlarmKind)],
     after: &[(NodeId, AlarmKind)],
-) -> Vec<News> {
+) -> Vec<ClusterEvent> {
     let (before, after): (BTreeSet<_>, BTreeSet<_>) =
         (before.iter().copied().collect(), after.iter().copied().collect());
     let raised = after.difference(&before);
-    let raised = raised.map(|&(member, alarm)| News::AlarmRaised { group, member, alarm });
+    let raised = raised.map(|&(member, alarm)| ClusterEvent::AlarmRaised { group, member, alarm });
     let disarmed = before.difference(&after);
-    let disarmed = disarmed.map(|&(member, alarm)| News::AlarmDisarmed { group, member, alarm });
+    let disarmed =
+        disarmed.map(|&(member, alarm)| ClusterEvent::AlarmDisarmed { group, member, alarm });
     raised.chain(disarmed).collect()
 }
 
@@ -177,8 +182,8 @@ impl Core {
     pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
         let SoftState { group, leader, term, .. } = soft;
         if before != leader {
-            let news = News::Leader { group, term, leader, before };
-            self.out.push(Effect::Tell(Told::News(news)));
+            let news = ClusterEvent::Leader { group, term, leader, before };
+            self.out.push(Effect::Report(LogEvent::ClusterEvent(news)));
         }
         if !leader.is_none() {
             self.group_mut(group).leaderless = None;
@@ -188,7 +193,8 @@ impl Core {
     /// Reports a group that has been without a leader for too long. Called on every tick.
     pub(super) fn report_leaderless(&mut self, group: GroupId) {
         let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
-        let entry = self.groups.get_mut(&group).expect("every group of the host is known to the core");
+        let entry =
+            self.groups.get_mut(&group).expect("every group of the host is known to the core");
         if !entry.soft.leader.is_none() || self.removal.is_some() {
             return;
         }
@@ -202,10 +208,11 @@ impl Core {
         waiting.report_at_ms = now + for_ms.min(LEADERLESS_REPEAT_MS_MAX);
         let voters: BTreeSet<NodeId> =
             entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
-        let is_unreachable = |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
+        let is_unreachable =
+            |id: &NodeId| *id != node && !peers.get(id).is_some_and(|peer| peer.up);
         let away = voters.into_iter().filter(is_unreachable).collect();
-        let news = News::NoLeader { group, term: entry.soft.term, for_ms, away };
-        self.out.push(Effect::Tell(Told::News(news)));
+        let news = ClusterEvent::NoLeader { group, term: entry.soft.term, for_ms, away };
+        self.out.push(Effect::Report(LogEvent::ClusterEvent(news)));
     }
 }
 
@@ -214,14 +221,14 @@ mod tests {
     use super::*;
     use crate::types::Incarnation;
 
-    fn root(members: &[(u64, &str, bool, bool)]) -> RootState {
+    fn root(members: &[(u64, &str, bool, bool)]) -> ClusterState {
         let row = |&(id, url, is_learner, started): &(u64, &str, bool, bool)| {
             let incarnation = started.then_some(Incarnation(id));
             let peer_urls = vec![url.to_string()];
             let member = Member { id: NodeId(id), peer_urls, is_learner, ..Member::default() };
             (NodeId(id), Member { incarnation, ..member })
         };
-        RootState { members: members.iter().map(row).collect(), ..RootState::default() }
+        ClusterState { members: members.iter().map(row).collect(), ..ClusterState::default() }
     }
 
     #[test]
@@ -229,9 +236,11 @@ mod tests {
         let before = root(&[(1, "a", false, true), (2, "b", true, true), (3, "c", false, true)]);
         let after = root(&[(1, "x", false, true), (2, "b", false, true), (4, "d", true, false)]);
         let names = |before, after| -> Vec<(u64, &str)> {
-            let id = |news: &News| match news {
-                News::MemberAdded(m) | News::MemberRemoved(m) | News::MemberPromoted(m) => m.id.0,
-                News::MemberMoved(m) | News::MemberPublished(m) => m.id.0,
+            let id = |news: &ClusterEvent| match news {
+                ClusterEvent::MemberAdded(m)
+                | ClusterEvent::MemberRemoved(m)
+                | ClusterEvent::MemberPromoted(m) => m.id.0,
+                ClusterEvent::MemberMoved(m) | ClusterEvent::MemberPublished(m) => m.id.0,
                 other => panic!("{other:?}"),
             };
             of_members(before, after).iter().map(|news| (id(news), news.name())).collect()
@@ -248,7 +257,7 @@ mod tests {
     fn alarms_are_told_when_they_change() {
         let alarm = (NodeId(1), AlarmKind::NoSpace);
         let names = |before: &[_], after: &[_]| -> Vec<&'static str> {
-            of_alarms(GroupId::ROOT, before, after).iter().map(News::name).collect()
+            of_alarms(GroupId::ROOT, before, after).iter().map(ClusterEvent::name).collect()
         };
         assert_eq!(names(&[], &[alarm]), ["AlarmRaised"]);
         assert_eq!(names(&[alarm], &[alarm]), [""; 0]);

@@ -15,7 +15,7 @@
 
 use super::action::{Answer, Token};
 use super::core::Core;
-use super::effect::{Effect, Told};
+use super::effect::{Effect, LogEvent};
 use super::lanes::state::StateJob;
 use super::requests::RequestKind;
 use crate::types::auth::AuthCommand;
@@ -124,7 +124,8 @@ impl Core {
         let is_gone = |id| self.root.removed.contains(&id) || !self.root.catalogue.is_on(group, id);
         let is_obsolete =
             |member: NodeId| (member == node && is_roomy) || (entry.leads() && is_gone(member));
-        let obsolete = entry.alarms.iter().find(|(m, kind)| *kind == AlarmKind::NoSpace && is_obsolete(*m));
+        let obsolete =
+            entry.alarms.iter().find(|(m, kind)| *kind == AlarmKind::NoSpace && is_obsolete(*m));
         let obsolete = obsolete.map(|(member, _)| *member);
         let since = &mut self.group_mut(group).nospace_obsolete_since_ms;
         match (obsolete, *since) {
@@ -135,7 +136,7 @@ impl Core {
                 *since = Some(now);
                 match member == node && self.disk.is_full {
                     true => self.reset_after_disarm(group),
-                    false => self.out.push(Effect::Tell(Told::Room(group))),
+                    false => self.out.push(Effect::Report(LogEvent::Room(group))),
                 }
                 self.change_nospace(group, AlarmAction::Deactivate, member);
             }

@@ -193,7 +193,7 @@ impl Shared {
         CatchingUp {
             keyspace: listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string(),
             cause,
-            has_leader: self.figures(group).is_some_and(|it| !it.leader.is_none()),
+            has_leader: self.stats(group).is_some_and(|it| !it.leader.is_none()),
         }
     }
 }

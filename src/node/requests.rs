@@ -8,10 +8,10 @@
 use super::action::{Answer, Token};
 use super::core::Core;
 use super::deletions::Unproposed;
-use super::effect::{Effect, Told};
+use super::effect::{Effect, LogEvent};
 use super::groups::MembershipRead;
 use super::membership::MembershipChange;
-use super::news::News;
+use super::news::ClusterEvent;
 use super::quota;
 use super::reads::{Reader, Waiting};
 use crate::codec::command::{decode_proposal, decode_request_id, encode_proposal};
@@ -176,7 +176,9 @@ impl Core {
     fn log_dropped_proposal(&mut self, from: NodeId) {
         if self.now_ms >= self.log_dropped_at_ms {
             self.log_dropped_at_ms = self.now_ms + self.config.election_ms();
-            self.out.push(Effect::Tell(Told::News(News::ProposalDropped { from })));
+            self.out.push(Effect::Report(LogEvent::ClusterEvent(ClusterEvent::ProposalDropped {
+                from,
+            })));
         }
     }
 
@@ -231,7 +233,7 @@ impl Core {
         Ok(())
     }
 
-    pub(super) fn check_known(&self, group: GroupId) -> Result<(), ApiError> {
+    pub(super) fn check_authenticated(&self, group: GroupId) -> Result<(), ApiError> {
         match self.groups.contains_key(&group) {
             true => Ok(()),
             false if self.root.catalogue.placement(group).is_some() => {
@@ -243,7 +245,7 @@ impl Core {
 
     /// Checks that the group's keyspace is serving clients on this member.
     pub(super) fn check_served(&self, group: GroupId) -> Result<(), ApiError> {
-        self.check_known(group)?;
+        self.check_authenticated(group)?;
         self.root.catalogue.phase(group).check_served()
     }
 

@@ -1,12 +1,12 @@
 //! Quiescence of idle groups. A quiesced group gets no ticks, sends no heartbeats and costs the
 //! core nothing per iteration. The root group never quiesces.
 //!
-//! A member that has non-root groups sends every peer a node heartbeat (`Pulse`) on each tick, to
+//! A member that has non-root groups sends every peer a node heartbeat (`NodeHeartbeat`) on each tick, to
 //! show that it is alive. A peer is *present* while its messages keep arriving.
 //!
 //! | replica | quiesces | wakes |
 //! |---|---|---|
-//! | leader | after `Rests::after_ticks` idle ticks, if the present members are a quorum and have all applied everything with the same hash; it announces this in the node heartbeat | when a quorum is no longer present, a member returns, or a follower reports the leader as missing |
+//! | leader | after `QuiescenceConfig::after_ticks` idle ticks, if the present members are a quorum and have all applied everything with the same hash; it announces this in the node heartbeat | when a quorum is no longer present, a member returns, or a follower reports the leader as missing |
 //! | follower | when the leader announces it, if the follower has the same term and last index | when the leader is absent or itself reports a missing leader; the time for which the leader was silent counts towards the election timeout |
 //! | either | | on a request, a Raft message, or a change in the root group that concerns the group |
 //!
@@ -26,23 +26,23 @@
 
 use super::core::Core;
 use super::group::Group;
-use crate::multiraft::wire::{NodeMessage, Pulse};
+use crate::multiraft::wire::{NodeHeartbeat, NodeMessage};
 use crate::raft::{Input, quorum};
 use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
 
 /// Settings for quiescing and waking groups.
 #[derive(Clone, Copy, Debug)]
-pub struct Rests {
+pub struct QuiescenceConfig {
     pub after_ticks: u32,
     /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
     /// simultaneous elections would delay the heartbeats of busy groups.
     pub woken_per_tick: usize,
 }
 
-impl Default for Rests {
-    fn default() -> Rests {
-        Rests { after_ticks: 5, woken_per_tick: 512 }
+impl Default for QuiescenceConfig {
+    fn default() -> QuiescenceConfig {
+        QuiescenceConfig { after_ticks: 5, woken_per_tick: 512 }
     }
 }
 
@@ -52,11 +52,17 @@ impl Core {
     pub(super) fn wake_queued(&mut self) {
         if self.host.silence.tick() {
             self.queue_wakes(|core, group| !core.has_leader_or_quorum(group));
-            self.groups_to_take_over =
-                self.groups_to_wake.iter().copied().filter(|group| self.should_take_over(*group)).collect();
+            self.groups_to_take_over = self
+                .groups_to_wake
+                .iter()
+                .copied()
+                .filter(|group| self.should_take_over(*group))
+                .collect();
         }
-        for _ in 0..self.config.rests.woken_per_tick {
-            let Some(group) = self.groups_to_take_over.pop_first().or_else(|| self.groups_to_wake.pop_first()) else {
+        for _ in 0..self.config.quiescence.woken_per_tick {
+            let Some(group) =
+                self.groups_to_take_over.pop_first().or_else(|| self.groups_to_wake.pop_first())
+            else {
                 break;
             };
             self.groups_to_wake.remove(&group);
@@ -69,12 +75,14 @@ impl Core {
     }
 
     pub(super) fn sends_node_heartbeats(&self) -> bool {
-        !self.root.catalogue.groups.is_empty() && self.removal.is_none() && self.outdated_copy_stop.is_none()
+        !self.root.catalogue.groups.is_empty()
+            && self.removal.is_none()
+            && self.outdated_copy_stop.is_none()
     }
 
     /// Quiesces a non-root group or reports its leader as missing, if either applies, and records
     /// that in `pulse`. Called before the group's tick.
-    pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut Pulse) {
+    pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut NodeHeartbeat) {
         let entry = self.group_mut(group);
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
         let entry = &self.groups[&group];
@@ -88,14 +96,14 @@ impl Core {
                 pulse.missed.push(group);
             }
         } else if self.may_quiesce(group) {
-            pulse.resting.push((group, entry.soft.term, entry.applied));
-            self.rest(group);
+            pulse.quiesced.push((group, entry.soft.term, entry.applied));
+            self.quiesce(group);
         }
     }
 
-    pub(super) fn send_node_heartbeat(&mut self, pulse: &Pulse) {
+    pub(super) fn send_node_heartbeat(&mut self, pulse: &NodeHeartbeat) {
         for to in self.other_members() {
-            self.send(to, NodeMessage::Pulse(pulse.clone()));
+            self.send(to, NodeMessage::NodeHeartbeat(pulse.clone()));
         }
     }
 
@@ -109,13 +117,17 @@ impl Core {
         }
     }
 
-    pub(super) fn pulse(&mut self, from: NodeId, Pulse { resting, missed }: Pulse) {
-        for (group, term, index) in resting {
+    pub(super) fn pulse(
+        &mut self,
+        from: NodeId,
+        NodeHeartbeat { quiesced, missed }: NodeHeartbeat,
+    ) {
+        for (group, term, index) in quiesced {
             let is_there = self.groups.get(&group).is_some_and(|entry| {
                 (entry.soft.leader, entry.soft.term, entry.applied) == (from, term, index)
             });
             if is_there && group != GroupId::ROOT && self.is_idle(group) {
-                self.rest(group);
+                self.quiesce(group);
             }
         }
         for group in missed {
@@ -174,16 +186,17 @@ impl Core {
     fn may_quiesce(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         let agrees = |id: &NodeId| {
-            !self.host.silence.is_present(*id) || entry.agreement.is_in_sync(*id, &entry.hash_history)
+            !self.host.silence.is_present(*id)
+                || entry.agreement.is_in_sync(*id, &entry.hash_history)
         };
-        self.host.idle_ticks(group) >= self.config.rests.after_ticks
+        self.host.idle_ticks(group) >= self.config.quiescence.after_ticks
             && self.is_idle(group)
             && entry.conf.members().iter().all(agrees)
             && !self.is_changing(group)
     }
 
-    fn rest(&mut self, group: GroupId) {
-        self.host.rest(group);
+    fn quiesce(&mut self, group: GroupId) {
+        self.host.quiesce(group);
         self.groups_to_wake.remove(&group);
         // The next scan removes the group from `timed` if it has no timed work.
         self.timed.insert(group);
@@ -197,17 +210,18 @@ impl Core {
     }
 
     /// Evicts the quiesced groups that have no timed work. Called twice a second.
-    pub(super) fn fold(&mut self) {
+    pub(super) fn evict(&mut self) {
         let is_needed = |group| self.host.is_awake(group) || self.timed.contains(&group);
         let voters = &mut Default::default();
-        self.groups.fold(|group, entry| if is_needed(group) { None } else { entry.fold(voters) });
-        self.host.fold(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
+        self.groups.evict(|group, entry| if is_needed(group) { None } else { entry.evict(voters) });
+        self.host.evict(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
     }
 
     /// Returns whether the group is quiesced with all members present, in which case all of them
     /// should have the whole log.
     pub(super) fn is_quiesced_everywhere(&self, group: GroupId) -> bool {
-        let is_there = |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);
+        let is_there =
+            |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);
         !self.host.is_awake(group)
             && !self.groups_to_wake.contains(&group)
             && self.groups[&group].conf.members().iter().all(is_there)
@@ -220,20 +234,24 @@ impl Core {
 
     /// Returns whether this member's replica of the group is quiesced.
     #[cfg(any(test, feature = "inside"))]
-    pub fn is_resting(&self, group: GroupId) -> bool {
+    pub fn is_quiesced(&self, group: GroupId) -> bool {
         self.groups.contains_key(&group) && !self.host.is_awake(group)
     }
 
     /// Asserts the invariants of quiesced groups. Called after every iteration in debug builds.
     pub(super) fn check_quiesced(&self) {
         for (&group, entry) in
-            self.groups.unfolded().filter(|(group, _)| !self.host.is_awake(**group))
+            self.groups.loaded().filter(|(group, _)| !self.host.is_awake(**group))
         {
             assert!(!entry.has_pending_work(), "group {group} is quiesced with pending work");
-            assert!(!entry.has_timed_work() || self.timed.contains(&group), "group {group} is quiesced with untracked timed work");
+            assert!(
+                !entry.has_timed_work() || self.timed.contains(&group),
+                "group {group} is quiesced with untracked timed work"
+            );
         }
         for group in self.group_ids().filter(|group| !self.host.is_awake(*group)) {
-            let has_leader_or_quorum = self.has_leader_or_quorum(group) || self.groups_to_wake.contains(&group);
+            let has_leader_or_quorum =
+                self.has_leader_or_quorum(group) || self.groups_to_wake.contains(&group);
             assert!(has_leader_or_quorum, "group {group} is quiesced without its leader or quorum");
         }
     }

@@ -40,7 +40,7 @@ mod store;
 
 pub use store::{StoreSource, WalSource};
 
-use super::boot::{init_wal, init_store, restoring_path};
+use super::boot::{init_store, init_wal, restoring_path};
 use super::membership::cluster_id;
 use crate::btree::{Store, StoreIdentity, StoreOptions};
 use crate::io::Disk;

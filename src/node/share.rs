@@ -44,7 +44,7 @@ const META_BYTES_MAX: u64 = 1 << 20;
 /// The rate limiters and queue permits of a named keyspace. The default keyspace has only the
 /// member-wide limits.
 #[derive(Debug)]
-pub struct Share {
+pub struct KeyspaceLimiter {
     rates: Mutex<Rates>,
     /// Permits for requests that are waiting for the core.
     pub(super) request_permits: Semaphore,
@@ -56,9 +56,9 @@ pub struct Share {
     refused: AtomicU64,
 }
 
-impl Share {
-    pub(super) fn new(refused: u64) -> Share {
-        Share {
+impl KeyspaceLimiter {
+    pub(super) fn new(refused: u64) -> KeyspaceLimiter {
+        KeyspaceLimiter {
             rates: Mutex::default(),
             request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
             write_permits: Semaphore::new(WRITING_BYTES_MAX),
@@ -140,7 +140,8 @@ impl TokenBucket {
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
         let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
-        self.paid_until = Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
+        self.paid_until =
+            Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
         Mono(from)
     }
 }
@@ -170,7 +171,7 @@ impl NodeHandle {
     /// and for write permits.
     pub(super) async fn admit_command<'a>(
         &self,
-        share: &'a Share,
+        share: &'a KeyspaceLimiter,
         has_caller: bool,
         command: &Command,
     ) -> Result<SemaphorePermit<'a>, ApiError> {
@@ -217,7 +218,8 @@ impl NodeHandle {
         let permit = match share.write_permits.try_acquire_many(bytes) {
             Ok(permit) => permit,
             Err(_) => {
-                let (clock, permit) = (&*self.shared.io.clock, share.write_permits.acquire_many(bytes));
+                let (clock, permit) =
+                    (&*self.shared.io.clock, share.write_permits.acquire_many(bytes));
                 let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
                 permit.and_then(Result::ok).ok_or_else(too_many)?
             }

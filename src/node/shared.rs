@@ -4,20 +4,20 @@
 //! many read. Locks are held only briefly. This module makes no decisions.
 
 use super::action::{Action, Answer, Token};
-use super::bell::{AnswerSender, WakeQueue, Wakeup, WakeBatch};
+use super::bell::{AnswerSender, WakeBatch, WakeQueue, Wakeup};
 use super::handle::RequestLimits;
-use super::lanes::Lanes;
+use super::lanes::LongReadQueue;
 use super::lanes::state::StateJob;
 use super::mailbox::Mailbox;
 use super::metrics::Metrics;
 use super::readiness::Readiness;
 use super::slots::{GroupSlot, Slots};
 use super::streams::Streams;
-use super::telling::{Expected, Teller};
+use super::telling::{EventLogger, SlowThresholds};
 use crate::io::Io;
 use crate::multiraft::apply::Pressure;
 use crate::multiraft::checkpoint::CheckpointPolicy;
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::types::map::Map;
 use crate::types::{ApiError, ClusterId, Entry, GroupId, LogIndex, NodeId, StorageError};
 use std::collections::BTreeMap;
@@ -104,7 +104,7 @@ impl Waiters {
 
 /// The reason why a member's tasks have exited.
 #[derive(Debug)]
-pub enum Ended {
+pub enum ExitReason {
     /// A graceful shutdown was requested.
     Asked,
     /// The cluster has removed this member.
@@ -146,9 +146,9 @@ pub struct Shared {
     pub(super) watch_bytes_max: usize,
     /// Idle time after which a keyspace is evicted; a copy of `CheckpointPolicy::fold_ms`.
     pub fold_ms: u64,
-    pub root: Mutex<Arc<RootState>>,
+    pub root: Mutex<Arc<ClusterState>>,
     pub pressure: Mutex<Pressure>,
-    pub lanes: Lanes,
+    pub lanes: LongReadQueue,
     /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
     /// pinned responses.
     pub upkeep: Notify,
@@ -157,7 +157,7 @@ pub struct Shared {
     /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
     pub computing: Semaphore,
     pub metrics: Metrics,
-    pub telling: Teller,
+    pub telling: EventLogger,
     /// The peer connections; set once the member listens for peers.
     pub streams: OnceLock<Arc<Streams>>,
     /// The configured election timeout; set when the tasks start.
@@ -167,7 +167,7 @@ pub struct Shared {
     pub turns: AtomicU64,
     pub observer: Option<Arc<dyn Observer>>,
     /// The reason why the member is stopping. The first reason wins.
-    ended: Mutex<Option<Ended>>,
+    ended: Mutex<Option<ExitReason>>,
     stopping: AtomicBool,
     on_stop: Notify,
 }
@@ -182,12 +182,12 @@ impl Shared {
         limits: RequestLimits,
         quota_bytes: u64,
         progress_interval_ms: u64,
-        root: Arc<RootState>,
+        root: Arc<ClusterState>,
         pressure: Pressure,
-        expected: Expected,
+        expected: SlowThresholds,
     ) -> Shared {
         Shared {
-            telling: Teller::new(io.clock.clone(), expected, cluster, node),
+            telling: EventLogger::new(io.clock.clone(), expected, cluster, node),
             io,
             cluster,
             node,
@@ -203,7 +203,7 @@ impl Shared {
             watch_bytes_max: crate::types::limits::WATCH_BUFFERS_BYTES_MAX,
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
-            lanes: Lanes::default(),
+            lanes: LongReadQueue::default(),
             upkeep: Notify::new(),
             watched: Mutex::default(),
             computing: Semaphore::new(COMPUTING_MAX),
@@ -220,7 +220,7 @@ impl Shared {
 
     /// Stops the member: fails all waiting requests and signals every task and watch stream to
     /// exit.
-    pub fn end(&self, why: Ended) {
+    pub fn end(&self, why: ExitReason) {
         lock(&self.ended).get_or_insert(why);
         self.stopping.store(true, Ordering::Release);
         self.on_stop.notify_waiters();
@@ -247,7 +247,7 @@ impl Shared {
         }
     }
     /// Takes the reason why the member stopped. Later calls return `None`.
-    pub fn take_end(&self) -> Option<Ended> {
+    pub fn take_end(&self) -> Option<ExitReason> {
         lock(&self.ended).take()
     }
 }

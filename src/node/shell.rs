@@ -29,12 +29,12 @@ use super::core::Core;
 use super::effect::{Effect, publish};
 use super::engine::Engine;
 use super::handle::NodeHandle;
-use super::lanes::log::{LogJob, Tidied};
+use super::lanes::log::{Maintenance, WalJob};
 use super::lanes::state::{StateJob, StateStep};
 use super::lanes::store::{StoreJob, StoreStep};
-use super::lanes::{self, LogLane, StateLane, StoreLane};
+use super::lanes::{self, ApplyWorker, StoreWorker, WalWorker};
 use super::mailbox::Mailbox;
-use super::shared::{Ended, Shared, lock};
+use super::shared::{ExitReason, Shared, lock};
 use super::streams::Streams;
 use super::{readiness, watching};
 use crate::io::{Clock, DiskLock, TaskHandle, TaskKind, biased_select};
@@ -84,7 +84,7 @@ impl Running {
     }
 
     /// Waits until every task has exited, and returns the reason.
-    pub async fn ended(&self) -> Ended {
+    pub async fn ended(&self) -> ExitReason {
         for task in &self.tasks {
             task.finished().await;
         }
@@ -94,15 +94,15 @@ impl Running {
 
     /// Takes the reason why the member is stopping. Returns `Asked` if there is none, or it was
     /// already taken.
-    pub fn why(&self) -> Ended {
-        self.handle.shared.take_end().unwrap_or(Ended::Asked)
+    pub fn why(&self) -> ExitReason {
+        self.handle.shared.take_end().unwrap_or(ExitReason::Asked)
     }
 
     /// Returns the positions of the replicas that had caught up. Call it only after every task has
     /// exited.
     pub(super) fn final_positions(&self) -> Vec<Position> {
         let position = |&(group, last): &(GroupId, LogIndex)| {
-            let applied = self.handle.figures(group)?.applied;
+            let applied = self.handle.stats(group)?.applied;
             self.handle.is_group_current(group).then_some(Position { group, applied, last })
         };
         lock(&self.log_ends).iter().filter_map(position).collect()
@@ -167,7 +167,7 @@ impl Router {
                 unreachable!("the core task handles these effects itself")
             }
             Effect::Send { to, message } => self.streams.send(to, message),
-            Effect::SendPiece { to, message } => {
+            Effect::SendChunk { to, message } => {
                 self.record_chunk_sent(to, &message);
                 self.streams.send_bulk(to, message);
             }
@@ -201,12 +201,12 @@ impl Router {
                     woken.wake();
                 }
             }
-            Effect::Tell(event) => self.report_event(event),
+            Effect::Report(event) => self.report_event(event),
             Effect::Stop(reason) => shared.end(match reason {
-                StopReason::Asked => Ended::Asked,
-                StopReason::Removed => Ended::Removed,
-                StopReason::IncarnationRefused => Ended::IncarnationRefused,
-                StopReason::OlderCopy { acked, last } => Ended::OlderCopy { acked, last },
+                StopReason::Asked => ExitReason::Asked,
+                StopReason::Removed => ExitReason::Removed,
+                StopReason::IncarnationRefused => ExitReason::IncarnationRefused,
+                StopReason::OlderCopy { acked, last } => ExitReason::OlderCopy { acked, last },
             }),
         }
     }
@@ -216,7 +216,7 @@ impl Router {
 struct CoreTask {
     router: Router,
     core: Core,
-    log: LogLane,
+    log: WalWorker,
     log_ends: LogEnds,
 }
 
@@ -224,7 +224,7 @@ impl CoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "WAL operation failed; stopping the member");
-            self.router.shared.end(Ended::Storage(error));
+            self.router.shared.end(ExitReason::Storage(error));
         }
         self.router.shared.state.send(StateJob::Stop);
         let end = |group| Some((group, self.core.logged(group)?.1));
@@ -269,7 +269,7 @@ impl CoreTask {
             }
             is_busy = false;
             let mut answered = WakeBatch::default();
-            for effect in self.core.end_turn() {
+            for effect in self.core.end_iteration() {
                 match effect {
                     Effect::Log(job) => self.log.add(job),
                     Effect::Roles { roles, stepped } => self.publish_roles(&roles, &stepped),
@@ -303,7 +303,7 @@ impl CoreTask {
         let Shared { io, metrics, telling, .. } = &*self.router.shared;
         while let Some(job) = self.log.next() {
             let (is_write, is_sync) =
-                (matches!(job, LogJob::Write(_)), matches!(job, LogJob::Sync(_)));
+                (matches!(job, WalJob::Write(_)), matches!(job, WalJob::Sync(_)));
             let (began, before) = (io.clock.now(), self.log.wal.appended_bytes());
             let result = self.log.step()?;
             let took = io.clock.now() - began;
@@ -338,7 +338,7 @@ impl CoreTask {
             if !self.log.needs_upkeep() || !self.router.shared.core.is_empty() {
                 break;
             }
-            if let Tidied::NoRoom(error) = self.log.tidy()? {
+            if let Maintenance::NoRoom(error) = self.log.maintain()? {
                 tracing::warn!(%error, "not enough disk space to preallocate the next WAL segment");
             }
         }
@@ -366,14 +366,14 @@ impl CoreTask {
 
 struct ApplyTask {
     router: Router,
-    lane: StateLane,
+    lane: ApplyWorker,
 }
 
 impl ApplyTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
-            self.router.shared.end(Ended::Storage(error));
+            self.router.shared.end(ExitReason::Storage(error));
         }
         self.router.store.send(StoreJob::Stop);
     }
@@ -384,8 +384,8 @@ impl ApplyTask {
         let mut inbox = Vec::new();
         while !self.lane.is_over() {
             let now = now_ms(&**clock);
-            self.lane.applier.fold(now, |group| shared.fold(group));
-            let is_busy = self.lane.next(now).is_some() || self.lane.applier.is_fold_due(now);
+            self.lane.applier.evict(now, |group| shared.evict(group));
+            let is_busy = self.lane.next(now).is_some() || self.lane.applier.is_eviction_due(now);
             if shared.state.is_empty() && !is_busy {
                 let idle_at = crate::io::Mono(self.lane.wake_at_ms() * 1_000_000);
                 biased_select! {
@@ -426,14 +426,14 @@ impl ApplyTask {
 
 struct StoreTask {
     router: Router,
-    lane: StoreLane,
+    lane: StoreWorker,
 }
 
 impl StoreTask {
     async fn run(mut self) {
         if let Err(error) = self.turns().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
-            self.router.shared.end(Ended::Storage(error));
+            self.router.shared.end(ExitReason::Storage(error));
             // Otherwise the apply task would wait forever for the failed checkpoint.
             self.router.shared.state.send(StateJob::Abandon);
         }

@@ -1,18 +1,18 @@
 //! The per-keyspace state that a member publishes to its client tasks.
 //!
-//! Every keyspace has a `Standing` with its Raft status. A keyspace that is not evicted
+//! Every keyspace has a `RaftStatus` with its Raft status. A keyspace that is not evicted
 //! (`multiraft::unused`) also has a `GroupSlot` with its view, watchers and auth tokens. Holding a
 //! slot prevents eviction. A task that needs the slot of an evicted keyspace asks the apply worker
 //! to load it, and waits.
 
 use super::lanes::state::StateJob;
 use super::membership::keyspace_id;
-use super::share::Share;
+use super::share::KeyspaceLimiter;
 use super::shared::{Shared, lock};
 use super::tokens::Tokens;
-use super::watching::WatchRoom;
+use super::watching::WatchRegistry;
 use crate::io::biased_select;
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::mvcc::KeyspaceView;
 use crate::types::map::Map;
 use crate::types::{ClusterId, GroupId, LogIndex, NodeId, Phase, Term};
@@ -26,7 +26,7 @@ const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
 
 /// A group's published Raft status. It is kept while the keyspace is evicted.
 #[derive(Default)]
-pub struct Standing {
+pub struct RaftStatus {
     pub term: AtomicU64,
     /// The leader's ID, or 0 if there is no leader.
     pub leader: AtomicU64,
@@ -37,12 +37,12 @@ pub struct Standing {
     pub alone: AtomicBool,
 }
 
-impl Standing {
+impl RaftStatus {
     /// Copies the values. The caller must hold the write lock of `Slots`, which excludes concurrent
     /// updates.
-    fn copy(&self) -> Standing {
+    fn copy(&self) -> RaftStatus {
         let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
-        Standing {
+        RaftStatus {
             term: copy(&self.term),
             leader: copy(&self.leader),
             commit: copy(&self.commit),
@@ -54,7 +54,7 @@ impl Standing {
 
 /// Statistics of one keyspace on this member.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Figures {
+pub struct GroupStats {
     /// The applied index; 0 until the replica has received its state.
     pub applied: LogIndex,
     /// Bytes that the keyspace uses in the store.
@@ -73,7 +73,7 @@ pub struct GroupSlot {
     pub group: GroupId,
     /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
-    pub standing: Standing,
+    pub standing: RaftStatus,
     /// Set while clients are not served, because the keyspace is suspended, deleted or about to
     /// leave this member.
     is_closed: AtomicBool,
@@ -83,12 +83,12 @@ pub struct GroupSlot {
     /// The newest applied state: what serializable reads see.
     pub view: Mutex<KeyspaceView>,
     applied: AtomicU64,
-    pub watches: Mutex<WatchRoom>,
+    pub watches: Mutex<WatchRegistry>,
     pub tokens: Mutex<Tokens>,
     /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
     /// `Shared::computing`.
     pub computing: Semaphore,
-    pub share: Option<Share>,
+    pub share: Option<KeyspaceLimiter>,
     /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
     /// Whether a long-read job is queued to let lagging watchers catch up.
@@ -123,7 +123,7 @@ impl GroupSlot {
         }
     }
 
-    fn follow(&self, root: &RootState, node: NodeId) {
+    fn follow(&self, root: &ClusterState, node: NodeId) {
         if let (Some(share), Some(listed)) = (&self.share, root.catalogue.groups.get(&self.group)) {
             share.set_limits(&listed.keyspace.limits);
             // Close the slot before this replica stops receiving entries, so that watchers resume
@@ -133,16 +133,16 @@ impl GroupSlot {
         }
     }
 
-    fn figures(&self) -> Figures {
+    fn stats(&self) -> GroupStats {
         let view = self.view();
-        Figures {
+        GroupStats {
             applied: self.applied(),
             bytes: view.bytes(),
             keys: view.live_keys(),
             revision: view.revision(),
             watchers: lock(&self.watches).watcher_count() as u64,
             alarms: view.alarms(None).len() as u64,
-            refused: self.share.as_ref().map_or(0, Share::refused),
+            refused: self.share.as_ref().map_or(0, KeyspaceLimiter::refused),
             leader: self.leader(),
         }
     }
@@ -150,8 +150,8 @@ impl GroupSlot {
 
 /// The remainder of a slot while its keyspace is evicted.
 struct Evicted {
-    standing: Standing,
-    figures: Figures,
+    standing: RaftStatus,
+    stats: GroupStats,
     is_wanted: AtomicBool,
     /// Notified when the keyspace has been loaded or removed.
     loaded_or_removed: Notify,
@@ -206,7 +206,7 @@ impl Shared {
     pub fn tell_standings<T>(
         &self,
         items: impl Iterator<Item = (GroupId, T)>,
-        mut tell: impl FnMut(&Standing, T),
+        mut tell: impl FnMut(&RaftStatus, T),
     ) {
         let slots = self.slots.read();
         for (group, item) in items {
@@ -219,19 +219,19 @@ impl Shared {
     }
 
     /// Returns the group's statistics without loading it, or `None` if this member has no replica.
-    pub fn figures(&self, group: GroupId) -> Option<Figures> {
+    pub fn stats(&self, group: GroupId) -> Option<GroupStats> {
         Some(match self.slots.get(group)? {
-            SlotEntry::Slot(slot) => slot.figures(),
+            SlotEntry::Slot(slot) => slot.stats(),
             SlotEntry::Evicted(evicted) => {
                 let leader = NodeId(evicted.standing.leader.load(Ordering::Acquire));
-                Figures { leader, ..evicted.figures }
+                GroupStats { leader, ..evicted.stats }
             }
         })
     }
 
     /// Returns the group's slot, loading the keyspace if it is evicted. Returns `None` if this
     /// member has no replica or is stopping.
-    pub async fn unfold(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
+    pub async fn load(&self, group: GroupId) -> Option<Arc<GroupSlot>> {
         loop {
             let evicted = match self.slots.get(group)? {
                 SlotEntry::Slot(slot) => return Some(slot),
@@ -255,15 +255,20 @@ impl Shared {
 
     /// Evicts the group's slot unless it is in use, has live auth tokens or has outstanding
     /// rate-limit debt. Returns whether the slot was evicted.
-    pub fn fold(&self, group: GroupId) -> bool {
+    pub fn evict(&self, group: GroupId) -> bool {
         let (now, mut slots) = (self.io.clock.now(), self.slots.write());
         let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
         let is_free = Arc::strong_count(slot) == 1
             && !lock(&slot.tokens).holds_any(now.0 / 1_000_000)
             && slot.share.as_ref().is_some_and(|share| share.has_no_debt(now));
         if is_free {
-            let (standing, figures) = (slot.standing.copy(), slot.figures());
-            let evicted = Evicted { standing, figures, is_wanted: false.into(), loaded_or_removed: Notify::new() };
+            let (standing, stats) = (slot.standing.copy(), slot.stats());
+            let evicted = Evicted {
+                standing,
+                stats,
+                is_wanted: false.into(),
+                loaded_or_removed: Notify::new(),
+            };
             slots.insert(group, SlotEntry::Evicted(Arc::new(evicted)));
             self.metrics.folds.fetch_add(1, Ordering::Relaxed);
         }
@@ -288,7 +293,7 @@ impl Shared {
         let (standing, refused) = match slots.get(&group) {
             Some(SlotEntry::Evicted(evicted)) => {
                 evicted.loaded_or_removed.notify_waiters();
-                (evicted.standing.copy(), evicted.figures.refused)
+                (evicted.standing.copy(), evicted.stats.refused)
             }
             _ => {
                 self.readiness.add(group, applied);
@@ -304,13 +309,13 @@ impl Shared {
             tokens: Mutex::new(Tokens::new(self.limits.token_ttl_ms)),
             computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
             watches: Mutex::new(
-                WatchRoom::new(view.revision(), self.progress_interval_ms)
+                WatchRegistry::new(view.revision(), self.progress_interval_ms)
                     .with_total_bytes_max(self.watch_bytes_max),
             ),
             auth_enabled: AtomicBool::new(view.auth().is_enabled()),
             view: Mutex::new(view),
             applied: AtomicU64::new(applied.0),
-            share: (group != GroupId::ROOT).then(|| Share::new(refused)),
+            share: (group != GroupId::ROOT).then(|| KeyspaceLimiter::new(refused)),
             is_catching_up: AtomicBool::new(false),
         };
         slot.follow(&lock(&self.root), self.node);
@@ -319,7 +324,7 @@ impl Shared {
 
     /// Publishes a new root state, and updates or removes the slots of the keyspaces that it
     /// changes.
-    pub fn follow(&self, root: Arc<RootState>) {
+    pub fn follow(&self, root: Arc<ClusterState>) {
         // Remove only the slots that this change takes away. The apply worker may be ahead, and may
         // have published a group that this root state does not place here yet.
         let before = lock(&self.root).clone();

@@ -9,10 +9,10 @@ use super::boot::{self, BootConfig, BootError};
 use super::clean_shutdown::Marker;
 use super::handle::RequestLimits;
 use super::initial_state;
-use super::shared::{Ended, Observer, Shared};
+use super::shared::{ExitReason, Observer, Shared};
 use super::shell::{self, Running};
 use super::streams::Streams;
-use super::telling::Expected;
+use super::telling::SlowThresholds;
 use crate::io::{BoxFutureRef, Clock, Io, until};
 use crate::multiraft::turn::BOOT_INDEX;
 use crate::transport::{LocalIdentity, StartError};
@@ -42,7 +42,7 @@ pub struct StartConfig {
     /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
     /// Thresholds above which operations are logged as slow.
-    pub expected: Expected,
+    pub expected: SlowThresholds,
     /// A hook that sees entries before they are applied. `None` in production.
     pub observer: Option<Arc<dyn Observer>>,
 }
@@ -141,7 +141,7 @@ async fn opening(
 
 /// Shuts the member down gracefully: transfers leadership, writes a final checkpoint and waits for
 /// every task. Returns early if that takes too long.
-pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
+pub async fn close(running: &Running, clock: &dyn Clock) -> ExitReason {
     running.stop();
     let shared = &running.handle.shared;
     // The core gives up handing over leadership after two election timeouts.
@@ -151,7 +151,7 @@ pub async fn close(running: &Running, clock: &dyn Clock) -> Ended {
         tracing::warn!("graceful shutdown timed out; acknowledged writes are safe in the WAL");
         return running.why();
     };
-    if let (Ended::Asked, Some(marker)) = (&ended, &running.marker)
+    if let (ExitReason::Asked, Some(marker)) = (&ended, &running.marker)
         && let Err(error) = marker.write(&*shared.io.disk, &running.final_positions())
     {
         tracing::warn!(

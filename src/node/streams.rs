@@ -12,11 +12,11 @@
 
 use super::action::{Action, NotAdmitted};
 use super::metrics::PeerNow;
-use super::shared::{Ended, Shared, lock};
+use super::shared::{ExitReason, Shared, lock};
 use crate::io::{Io, Mono, TaskKind, biased_select};
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::multiraft::wire::NodeMessage;
-use crate::transport::allowance::Allowance;
+use crate::transport::allowance::RateLimiter;
 use crate::transport::book::Release;
 use crate::transport::{
     LocalIdentity, PeerBook, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy, StartError, roster,
@@ -50,7 +50,7 @@ pub struct Streams {
     advertised: Mutex<Known>,
     shared: OnceLock<Weak<Shared>>,
     /// Rate limit for warnings about peers that reject this member.
-    refusal_log_limit: Allowance,
+    refusal_log_limit: RateLimiter,
     /// Peers refused for having another initial state, until a connection to them succeeds.
     mismatched: Mutex<BTreeSet<NodeId>>,
 }
@@ -65,7 +65,7 @@ impl Streams {
             known: Mutex::default(),
             advertised: Mutex::default(),
             shared: OnceLock::new(),
-            refusal_log_limit: Allowance::new(10 * ASK_EVERY, 10, 1),
+            refusal_log_limit: RateLimiter::new(10 * ASK_EVERY, 10, 1),
             mismatched: Mutex::default(),
         })
     }
@@ -102,7 +102,7 @@ impl Streams {
         Ok(())
     }
 
-    fn fill_book(&self, root: &RootState) {
+    fn fill_book(&self, root: &ClusterState) {
         let mut book = lock(&self.book);
         for member in root.members.values() {
             book.add(member.id, member.incarnation);
@@ -122,10 +122,10 @@ impl Streams {
 
     /// Applies a new membership: dials members that are new or have moved, and disconnects removed
     /// ones.
-    pub fn membership(&self, root: &RootState) {
+    pub fn membership(&self, root: &ClusterState) {
         self.fill_book(root);
         let Some(peers) = self.peers.get() else { return };
-        peers.look_again();
+        peers.recheck_inbound();
         let mut known = lock(&self.known);
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
@@ -175,7 +175,7 @@ impl Streams {
     }
 
     /// Returns whether the applied membership contains this member's incarnation.
-    fn is_bound(&self, root: &RootState) -> bool {
+    fn is_bound(&self, root: &ClusterState) -> bool {
         root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
     }
 
@@ -298,7 +298,8 @@ impl Streams {
                     let root = lock(&shared.root).clone();
                     let mut known = lock(&self.known);
                     if let Some(member) = root.members.get(&peer) {
-                        let advertised = peer_urls.iter().take(ADVERTISED_MAX).map(|url| address_of(url));
+                        let advertised =
+                            peer_urls.iter().take(ADVERTISED_MAX).map(|url| address_of(url));
                         lock(&self.advertised).insert(peer, advertised.collect());
                         self.reach(peers, &mut known, peer, &member.peer_urls);
                     } else if known.len() < root.members.len() + AHEAD_MAX {
@@ -319,7 +320,7 @@ impl Streams {
                          start it with an empty data directory and --initial-cluster-state \
                          existing"
                     );
-                    shared.end(Ended::IncarnationRefused);
+                    shared.end(ExitReason::IncarnationRefused);
                 }
                 Refusal::RemovedMember { id } if id == self.node => {
                     let agreed = self.majority_refuses(peer, &refusal, shared.io.clock.now());
@@ -332,7 +333,7 @@ impl Streams {
                     }
                     // The core stops the member once no other member depends on it to learn of the
                     // removal.
-                    shared.core.send(Action::ToldRemoved { by: peer, agreed });
+                    shared.core.send(Action::RemovalReported { by: peer, agreed });
                 }
                 _ => {}
             },

@@ -17,7 +17,7 @@
 //!   must ensure that the other members are gone: if they still have a quorum, they continue under
 //!   the same cluster ID.
 
-use super::boot::{BootConfig, BootError, Founding, boot};
+use super::boot::{BootConfig, BootError, Bootstrap, boot};
 use super::engine::Engine;
 use crate::io::Disk;
 use crate::multiraft::Applier;
@@ -43,7 +43,7 @@ pub fn caught_up(
     mut config: BootConfig,
     tail: Tail,
 ) -> Result<Engine, BootError> {
-    config.founding = Founding::Never;
+    config.bootstrap = Bootstrap::Never;
     let mut member = boot(disk, config)?;
     // Go in ascending order, because the root group's log may create and destroy other groups.
     let mut next = Some(GroupId::ROOT);

@@ -6,12 +6,12 @@
 
 use super::action::Difference;
 use super::lanes::state::Compacted;
-use super::news::News;
+use super::news::ClusterEvent;
 use super::shared::lock;
 use crate::btree::Sizes;
 use crate::codec::command::decode_proposal;
-use crate::io::{Clock, Seldom, Told};
-use crate::multiraft::RootState;
+use crate::io::{Clock, LogPermit, LogThrottle};
+use crate::multiraft::ClusterState;
 use crate::multiraft::catalogue::unnamed;
 use crate::multiraft::defragment::Defragmented;
 use crate::multiraft::turn::ApplyJob;
@@ -31,7 +31,7 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 
 /// Duration thresholds above which an operation is logged as slow.
 #[derive(Clone, Copy, Debug)]
-pub struct Expected {
+pub struct SlowThresholds {
     /// Threshold for a round trip to a peer: the heartbeat interval.
     pub round_trip: Duration,
     /// Threshold for applying a write or serving a read (etcd's `--warning-apply-duration`).
@@ -40,30 +40,30 @@ pub struct Expected {
     pub request: Duration,
 }
 
-impl Default for Expected {
-    fn default() -> Expected {
+impl Default for SlowThresholds {
+    fn default() -> SlowThresholds {
         let ms = Duration::from_millis;
-        Expected { round_trip: ms(100), apply: ms(100), request: ms(300) }
+        SlowThresholds { round_trip: ms(100), apply: ms(100), request: ms(300) }
     }
 }
 
 /// Writes a member's events to the log output.
-pub struct Teller {
+pub struct EventLogger {
     /// Used to look up keyspace names.
-    root: Mutex<Arc<RootState>>,
+    root: Mutex<Arc<ClusterState>>,
     clock: Arc<dyn Clock>,
-    expected: Expected,
+    expected: SlowThresholds,
     cluster: ClusterId,
     node: NodeId,
-    campaigns: Seldom,
-    term_jumps: Seldom,
-    slow_syncs: Seldom,
-    late_heartbeats: Seldom,
-    slow_applies: Seldom,
-    slow_reads: Seldom,
-    slow_requests: Seldom,
-    clocks: Seldom,
-    round_trips: Seldom,
+    campaigns: LogThrottle,
+    term_jumps: LogThrottle,
+    slow_syncs: LogThrottle,
+    late_heartbeats: LogThrottle,
+    slow_applies: LogThrottle,
+    slow_reads: LogThrottle,
+    slow_requests: LogThrottle,
+    clocks: LogThrottle,
+    round_trips: LogThrottle,
 }
 
 /// Formats member IDs as a comma-separated list.
@@ -71,39 +71,39 @@ fn ids(nodes: &[NodeId]) -> String {
     nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
 }
 
-impl Teller {
+impl EventLogger {
     /// Creates the logger of member `node`.
     pub fn new(
         clock: Arc<dyn Clock>,
-        expected: Expected,
+        expected: SlowThresholds,
         cluster: ClusterId,
         node: NodeId,
-    ) -> Teller {
-        Teller {
+    ) -> EventLogger {
+        EventLogger {
             root: Mutex::default(),
             clock,
             expected,
             cluster,
             node,
-            campaigns: Seldom::new(),
-            term_jumps: Seldom::new(),
-            slow_syncs: Seldom::new(),
-            late_heartbeats: Seldom::new(),
-            slow_applies: Seldom::new(),
-            slow_reads: Seldom::new(),
-            slow_requests: Seldom::new(),
-            clocks: Seldom::new(),
-            round_trips: Seldom::new(),
+            campaigns: LogThrottle::new(),
+            term_jumps: LogThrottle::new(),
+            slow_syncs: LogThrottle::new(),
+            late_heartbeats: LogThrottle::new(),
+            slow_applies: LogThrottle::new(),
+            slow_reads: LogThrottle::new(),
+            slow_requests: LogThrottle::new(),
+            clocks: LogThrottle::new(),
+            round_trips: LogThrottle::new(),
         }
     }
 
     /// Logs a change of leader, membership, alarms, placement or cluster version.
-    pub fn news(&self, news: &News) {
+    pub fn news(&self, news: &ClusterEvent) {
         match news {
-            News::Leader { group, term, leader, before } => {
+            ClusterEvent::Leader { group, term, leader, before } => {
                 self.leader(*group, term.0, *leader, *before);
             }
-            News::NoLeader { group, term, for_ms, away } => tracing::warn!(
+            ClusterEvent::NoLeader { group, term, for_ms, away } => tracing::warn!(
                 "local-member-id" = %self.node,
                 keyspace = self.keyspace(*group),
                 term = term.0,
@@ -112,38 +112,38 @@ impl Teller {
                 "no leader: writes and linearizable reads wait until a quorum of the voters is up \
                  and connected"
             ),
-            News::KeyspaceMoves { name, to, reason, is_done, remaining } => tracing::info!(
+            ClusterEvent::GroupMoves { name, to, reason, is_done, remaining } => tracing::info!(
                 keyspace = name,
                 to = ids(&Vec::from_iter(to.iter().copied())),
-                why = reason.words(),
+                why = reason.description(),
                 "copies-left-on-former" = remaining,
                 "keyspace {}",
                 if *is_done { "has moved" } else { "is moving" }
             ),
-            News::AlarmRaised { group, member, alarm } => tracing::warn!(
+            ClusterEvent::AlarmRaised { group, member, alarm } => tracing::warn!(
                 alarm = alarm.name(),
                 from = %member,
                 keyspace = self.keyspace(*group),
                 "alarm raised"
             ),
-            News::AlarmDisarmed { group, member, alarm } => tracing::info!(
+            ClusterEvent::AlarmDisarmed { group, member, alarm } => tracing::info!(
                 alarm = alarm.name(),
                 from = %member,
                 keyspace = self.keyspace(*group),
                 "alarm disarmed"
             ),
-            News::ClusterVersion(version) => tracing::info!(
+            ClusterEvent::ClusterVersion(version) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "cluster-version" = version.0,
                 "raised the cluster version; no member can be rolled back to an earlier release"
             ),
-            News::ProposalDropped { from } => tracing::warn!(
+            ClusterEvent::ProposalDropped { from } => tracing::warn!(
                 "remote-peer-id" = %from,
                 "dropped a forwarded proposal from a peer: the proposal cannot be decoded or \
                  needs a newer cluster version"
             ),
-            News::MemberAdded(member) => tracing::info!(
+            ClusterEvent::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "added-peer-id" = %member.id,
@@ -151,7 +151,7 @@ impl Teller {
                 "added-peer-is-learner" = member.is_learner,
                 "added member"
             ),
-            News::MemberRemoved(member) => tracing::info!(
+            ClusterEvent::MemberRemoved(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "removed-remote-peer-id" = %member.id,
@@ -159,30 +159,30 @@ impl Teller {
                 "removed-remote-peer-is-learner" = member.is_learner,
                 "removed member"
             ),
-            News::MemberPromoted(member) => tracing::info!(
+            ClusterEvent::MemberPromoted(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "promoted-member-id" = %member.id,
                 "promote member"
             ),
-            News::MemberDemoted(member) => tracing::info!(
+            ClusterEvent::MemberDemoted(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "demoted-member-id" = %member.id,
                 "demoted member"
             ),
-            News::MemberMoved(member) => tracing::info!(
+            ClusterEvent::MemberMoved(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "updated-remote-peer-id" = %member.id,
                 "updated-remote-peer-urls" = ?member.peer_urls,
                 "updated member"
             ),
-            News::MemberPublished(member) => self.published(member),
+            ClusterEvent::MemberPublished(member) => self.published(member),
         }
     }
 
-    pub(super) fn follow(&self, root: Arc<RootState>) {
+    pub(super) fn follow(&self, root: Arc<ClusterState>) {
         *lock(&self.root) = root;
     }
 
@@ -203,7 +203,7 @@ impl Teller {
             format!("changed leader from {before} to {leader}")
         };
         if !leader.is_none() {
-            self.campaigns.over();
+            self.campaigns.reset();
         }
         tracing::info!(keyspace = self.keyspace(group), "raft.node: {me} {what} at term {term}");
     }
@@ -232,7 +232,7 @@ impl Teller {
         match note {
             Note::Campaign { term, pre: true } => {
                 // Rate-limited, because pre-votes repeat for as long as there is no quorum.
-                if let Some(Told { left_out }) = self.campaigns.again(self.clock.now()) {
+                if let Some(LogPermit { left_out }) = self.campaigns.record(self.clock.now()) {
                     let term = term.0.saturating_sub(1);
                     tracing::info!(
                         keyspace = self.keyspace(group),
@@ -272,7 +272,7 @@ impl Teller {
                  that it had acknowledged. Remove that member and add it again"
             ),
             Note::TermLeap { from, term } => {
-                if let Some(Told { left_out }) = self.term_jumps.again(self.clock.now()) {
+                if let Some(LogPermit { left_out }) = self.term_jumps.record(self.clock.now()) {
                     tracing::warn!(
                         keyspace = self.keyspace(group),
                         "remote-peer-id" = %from,
@@ -319,7 +319,7 @@ impl Teller {
     /// Logs a warning if an fdatasync of the WAL was slow.
     pub fn synced(&self, took: Duration) {
         if took > SLOW_SYNC
-            && let Some(Told { left_out }) = self.slow_syncs.again(self.clock.now())
+            && let Some(LogPermit { left_out }) = self.slow_syncs.record(self.clock.now())
         {
             tracing::warn!(
                 ?took,
@@ -335,7 +335,7 @@ impl Teller {
     pub fn round_trip(&self, peer: NodeId, took: Duration, clock_apart: Duration) {
         let now = self.clock.now();
         if clock_apart > CLOCK_DRIFT_MAX + took / 2
-            && let Some(Told { left_out }) = self.clocks.again(now)
+            && let Some(LogPermit { left_out }) = self.clocks.record(now)
         {
             tracing::warn!(
                 "remote-peer-id" = %peer,
@@ -346,7 +346,7 @@ impl Teller {
             );
         }
         if took > self.expected.round_trip
-            && let Some(Told { left_out }) = self.round_trips.again(now)
+            && let Some(LogPermit { left_out }) = self.round_trips.record(now)
         {
             tracing::warn!(
                 "remote-peer-id" = %peer,
@@ -361,7 +361,7 @@ impl Teller {
     /// Logs that the leader's heartbeats were sent `since` after the previous ones, instead of
     /// `interval`.
     pub fn heartbeat_late(&self, interval: Duration, since: Duration) {
-        if let Some(Told { left_out }) = self.late_heartbeats.again(self.clock.now()) {
+        if let Some(LogPermit { left_out }) = self.late_heartbeats.record(self.clock.now()) {
             tracing::warn!(
                 "heartbeat-interval" = ?interval,
                 "expected-duration" = ?(2 * interval),
@@ -379,7 +379,7 @@ impl Teller {
         if took <= self.expected.apply {
             return false;
         }
-        if let Some(Told { left_out }) = self.slow_applies.again(self.clock.now()) {
+        if let Some(LogPermit { left_out }) = self.slow_applies.record(self.clock.now()) {
             let commands = job.entries.iter().filter(|entry| entry.kind == EntryKind::Command);
             let largest = commands.max_by_key(|entry| entry.data.len());
             let proposal = largest.and_then(|entry| decode_proposal(&entry.data).ok());
@@ -401,7 +401,7 @@ impl Teller {
     /// warning is logged.
     pub fn read(&self, prefix: &'static str, took: Duration, request: impl FnOnce() -> String) {
         if took > self.expected.apply
-            && let Some(Told { left_out }) = self.slow_reads.again(self.clock.now())
+            && let Some(LogPermit { left_out }) = self.slow_reads.record(self.clock.now())
         {
             tracing::warn!(
                 ?took,
@@ -418,7 +418,7 @@ impl Teller {
     /// network round trip.
     pub fn request(&self, path: &'static str, took: Duration) {
         if took > self.expected.request
-            && let Some(Told { left_out }) = self.slow_requests.again(self.clock.now())
+            && let Some(LogPermit { left_out }) = self.slow_requests.record(self.clock.now())
         {
             tracing::warn!(
                 "time spent" = ?took,

@@ -4,7 +4,7 @@
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
 //! bounded buffer.
 
-use super::bell::{WakeQueue, Wakeup, WakeBatch};
+use super::bell::{WakeBatch, WakeQueue, Wakeup};
 use super::effect::Events;
 use super::handle::NodeHandle;
 use super::shared::{Shared, lock};
@@ -26,7 +26,7 @@ const CATCH_UP_RECORDS: usize = 1_000;
 const CLOSE_WATCHERS: usize = 1_000;
 
 /// A group's watch hub, and the waker of each stream.
-pub struct WatchRoom {
+pub struct WatchRegistry {
     hub: Hub,
     wakers: BTreeMap<StreamId, (Option<Arc<WakeQueue>>, Arc<Notify>)>,
     catch_up_records: usize,
@@ -34,10 +34,10 @@ pub struct WatchRoom {
     exempt: BTreeSet<StreamId>,
 }
 
-impl WatchRoom {
+impl WatchRegistry {
     /// Creates a hub without streams, starting at `revision`.
-    pub fn new(revision: i64, progress_interval_ms: u64) -> WatchRoom {
-        WatchRoom {
+    pub fn new(revision: i64, progress_interval_ms: u64) -> WatchRegistry {
+        WatchRegistry {
             hub: Hub::new(revision, progress_interval_ms),
             wakers: BTreeMap::new(),
             catch_up_records: CATCH_UP_RECORDS,
@@ -45,7 +45,7 @@ impl WatchRoom {
         }
     }
     /// Limits the buffers of all streams together.
-    pub(super) fn with_total_bytes_max(mut self, bytes: usize) -> WatchRoom {
+    pub(super) fn with_total_bytes_max(mut self, bytes: usize) -> WatchRegistry {
         self.hub.set_total_bytes_max(bytes);
         self
     }
@@ -74,7 +74,12 @@ impl WatchRoom {
 
     /// Opens a stream and returns its waker. `id` must never be reused. Also advances the hub's
     /// clock, which is not ticked while there are no streams.
-    pub fn open(&mut self, id: StreamId, wake_queue: Option<Arc<WakeQueue>>, now_ms: u64) -> Arc<Notify> {
+    pub fn open(
+        &mut self,
+        id: StreamId,
+        wake_queue: Option<Arc<WakeQueue>>,
+        now_ms: u64,
+    ) -> Arc<Notify> {
         self.hub.tick(now_ms);
         let waker = Arc::new(Notify::new());
         self.hub.open_stream(id);
@@ -129,7 +134,7 @@ impl WatchRoom {
     /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
     pub fn publish(&mut self, new: Events) {
         if new.has_leapt {
-            return self.hub.jump(new.revision);
+            return self.hub.skip_to(new.revision);
         }
         for (_, events) in new.events {
             self.hub.publish(events, new.has_prev_kv);
@@ -209,7 +214,7 @@ pub struct WatchStream {
     slot: Arc<GroupSlot>,
     id: StreamId,
     waker: Arc<Notify>,
-    /// The result of `WatchRoom::is_full`, as of this stream's last access to the hub.
+    /// The result of `WatchRegistry::is_full`, as of this stream's last access to the hub.
     is_full: AtomicBool,
 }
 
@@ -228,7 +233,7 @@ impl WatchStream {
         WatchStream { shared, slot, id, waker, is_full: AtomicBool::new(false) }
     }
 
-    fn with_hub<T>(&self, act: impl FnOnce(&mut WatchRoom) -> T) -> T {
+    fn with_hub<T>(&self, act: impl FnOnce(&mut WatchRegistry) -> T) -> T {
         let mut hub = lock(&self.slot.watches);
         let result = act(&mut hub);
         self.is_full.store(hub.is_full(self.id), Ordering::Relaxed);
@@ -255,7 +260,7 @@ impl WatchStream {
         self.with_hub(|hub| hub.cancel(self.id, watch_id));
     }
     /// Returns whether the caller should send buffered messages before accepting another request.
-    /// See `WatchRoom::is_full`.
+    /// See `WatchRegistry::is_full`.
     pub fn is_full(&self) -> bool {
         self.is_full.load(Ordering::Relaxed)
     }

@@ -133,7 +133,8 @@ pub fn check(conf: &ConfState) -> Result<(), &'static str> {
         return Err("a learner votes");
     }
     if conf.learners_next.iter().any(|id| !conf.voters_outgoing.contains(id)) {
-        return Err("a member that is being demoted to learner is not among the old voters");
+        return Err("the Raft configuration demotes a member to learner, but that member is not \
+         among the old voters");
     }
     if conf.learners_next.iter().any(|id| conf.voters.contains(id)) {
         return Err("a learner-to-be stays a voter");

@@ -59,7 +59,8 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
         MessageBody::PreVote { last_term, .. } | MessageBody::Vote { last_term, .. }
             if last_term >= term =>
         {
-            Err("the candidate's last log entry is not from a term before the election's term")
+            Err("the vote request is invalid: the term of the candidate's last log entry must be \
+             lower than the election's term")
         }
         MessageBody::Snapshot { meta } => {
             if meta.index.0 == 0 || meta.term.0 == 0 || meta.term > *term {

@@ -375,8 +375,14 @@ impl Leader {
 
     /// Sends `TimeoutNow` to the transfer's target once it has the whole log, so that it campaigns
     /// immediately.
-    pub(super) fn send_timeout_now_if_ready(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
-        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.timeout_now_sent) else {
+    pub(super) fn send_timeout_now_if_ready(
+        &mut self,
+        common: &Common,
+        to: NodeId,
+        fx: &mut Effects,
+    ) {
+        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.timeout_now_sent)
+        else {
             return;
         };
         if self.peers.get(&to).is_some_and(|peer| peer.matched == common.log.last()) {
@@ -412,7 +418,7 @@ impl Leader {
     }
 
     /// Returns the state to keep when a leader that is quiet toward all peers is evicted (see
-    /// `Folded::leader_state`), or `None` if some peer's progress would be lost.
+    /// `EvictedReplica::leader_state`), or `None` if some peer's progress would be lost.
     pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
             |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();

@@ -150,7 +150,7 @@ mod read_index;
 mod tests;
 
 pub use note::Note;
-pub use replica::{Folded, Replica};
+pub use replica::{EvictedReplica, Replica};
 
 use crate::types::message::SnapshotMeta;
 use crate::types::{

@@ -42,7 +42,7 @@ enum State {
 /// The compact form of a quiet replica that is evicted from memory, without its `Config`. The whole
 /// log is committed and applied, and if the replica is the leader, every member has all entries.
 #[derive(Debug)]
-pub struct Folded {
+pub struct EvictedReplica {
     hard: HardState,
     start: (LogIndex, Term),
     terms: Box<[(LogIndex, Term)]>,
@@ -772,7 +772,7 @@ impl Replica {
     }
     /// Returns true if this replica is a leader that is transferring leadership, and so rejects
     /// proposals.
-    pub fn hands_over(&self) -> bool {
+    pub fn is_transferring_leadership(&self) -> bool {
         matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
     }
     /// Returns the index of the last entry known to be committed.
@@ -825,7 +825,7 @@ impl Replica {
     ///
     /// `voters` is the voter list of the previously evicted replica, which is shared if it is equal
     /// and replaced otherwise.
-    pub fn fold(&self, voters: &mut Arc<[NodeId]>) -> Option<Folded> {
+    pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)
             && common.log.persisted() == common.log.last()
@@ -837,7 +837,7 @@ impl Replica {
             State::Leader(leader) => leader.evicted_state()?,
             _ => Default::default(),
         };
-        Some(Folded {
+        Some(EvictedReplica {
             hard: self.hard_state(),
             start: common.log.start(),
             terms: common.log.runs().collect(),
@@ -850,8 +850,9 @@ impl Replica {
     }
 
     /// Rebuilds an evicted replica from its compact form. `config.seed` is ignored.
-    pub fn unfold(config: Config, folded: &Folded) -> Replica {
-        let &Folded { hard, start, leader, election_timeout, seed, leader_state, .. } = folded;
+    pub fn load(config: Config, folded: &EvictedReplica) -> Replica {
+        let &EvictedReplica { hard, start, leader, election_timeout, seed, leader_state, .. } =
+            folded;
         let (conf, terms) = (ConfState::of_voters(folded.voters.to_vec()), folded.terms.to_vec());
         let (applied, last) = (hard.commit, hard.commit);
         let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };

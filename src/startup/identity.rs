@@ -8,10 +8,10 @@
 //! to a different cluster than the members in the flags.
 
 use super::names::Names;
-use super::options::{ClusterOptions, ClusterState, joined};
+use super::options::{ClusterOptions, InitialClusterState, joined};
 use super::{Options, StartError};
 use crate::io::Io;
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::node::membership;
 use crate::transport::roster;
 use crate::types::url::Url;
@@ -24,7 +24,7 @@ pub(super) async fn check(
     options: &Options,
     cluster: ClusterId,
     node: NodeId,
-    root: &RootState,
+    root: &ClusterState,
 ) -> Result<(), StartError> {
     let config = &options.cluster;
     let belongs = format!(
@@ -60,7 +60,7 @@ pub(super) async fn check(
         ));
     }
     // With discovery, the current member list says nothing about the initial one.
-    let has_initial_cluster = config.state == ClusterState::New && !config.uses_discovery;
+    let has_initial_cluster = config.state == InitialClusterState::New && !config.uses_discovery;
     if has_initial_cluster && config.cluster_id() != cluster {
         differences.push("--initial-cluster or --initial-cluster-token".to_string());
     }
@@ -92,9 +92,17 @@ pub(super) async fn check(
 
 /// Returns whether the flags describe any current or removed member of the data directory's
 /// cluster.
-fn flags_match_cluster(config: &ClusterOptions, member: Option<&Member>, root: &RootState) -> bool {
-    let known = |member: &Member| root.members.contains_key(&member.id) || root.removed.contains(&member.id);
-    let is_initial = |member: &Member| membership::member_id(&member.peer_urls, &config.token, None) == member.id;
+fn flags_match_cluster(
+    config: &ClusterOptions,
+    member: Option<&Member>,
+    root: &ClusterState,
+) -> bool {
+    let known = |member: &Member| {
+        root.members.contains_key(&member.id) || root.removed.contains(&member.id)
+    };
+    let is_initial = |member: &Member| {
+        membership::member_id(&member.peer_urls, &config.token, None) == member.id
+    };
     // The membership is empty if the member stopped before it finished joining.
     root.members.is_empty() || config.members().iter().any(known) || member.is_some_and(is_initial)
 }
@@ -119,7 +127,8 @@ async fn another_cluster(
 
 /// Returns a member's peer URLs, parsed and sorted. They were validated when the member was added.
 pub(super) fn urls_of(member: &Member) -> Vec<Url> {
-    let mut urls: Vec<Url> = member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
+    let mut urls: Vec<Url> =
+        member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()).collect();
     urls.sort();
     urls
 }

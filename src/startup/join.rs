@@ -109,7 +109,8 @@ fn assign(
             roster.server_version.escape_debug()
         ));
     }
-    let is = |member: &Member, entry: &InitialMember| names.same(&urls_of(member), &entry.peer_urls);
+    let is =
+        |member: &Member, entry: &InitialMember| names.same(&urls_of(member), &entry.peer_urls);
     let invalid = |why: String| {
         let rows: Vec<String> = roster.members.iter().map(describe_member).collect();
         format!(
@@ -120,10 +121,9 @@ fn assign(
     };
     let own = roster.members.iter().find(|member| is(member, me));
     if own.is_none()
-        && !config
-            .initial_cluster
-            .iter()
-            .any(|entry| entry.name != me.name && !roster.members.iter().any(|member| is(member, entry)))
+        && !config.initial_cluster.iter().any(|entry| {
+            entry.name != me.name && !roster.members.iter().any(|member| is(member, entry))
+        })
     {
         // All other entries match, so this member was probably not added, which is the usual
         // mistake.
@@ -182,7 +182,7 @@ fn describe_member(member: &Member) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::startup::ClusterState;
+    use crate::startup::InitialClusterState;
 
     const CLUSTER: ClusterId = ClusterId(0xc1);
 
@@ -215,7 +215,7 @@ mod tests {
             advertise_peer_urls: Vec::new(),
             initial_cluster: cluster.split(',').map(entry).collect(),
             token: String::new(),
-            state: ClusterState::Existing,
+            state: InitialClusterState::Existing,
             uses_discovery: false,
         };
         assign(&config, 1, config.own_entry().expect("named"), roster, &Names::default())

@@ -28,14 +28,14 @@ mod tests;
 pub use force::force_new_cluster;
 pub use inspect::Location;
 pub use names::Names;
-pub use options::{ClusterOptions, ClusterState, InitialMember, Options, joined};
+pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
 pub use table::{Action, Refusal, RefusalKind};
 pub use takeover::CONVERTING;
 
 use crate::io::{BoxFutureRef, Disk, Io};
 use crate::node::shell::Running;
 use crate::node::start::{self, OpenError};
-use crate::node::{BootConfig, BootError, Founding, RestoreError, boot, initial_state};
+use crate::node::{BootConfig, BootError, Bootstrap, RestoreError, boot, initial_state};
 use crate::transport::handshake::Fingerprint;
 use crate::types::{ClusterId, Incarnation, NodeId, StorageError};
 use std::path::{Path, PathBuf};
@@ -161,19 +161,19 @@ async fn identify(
     let found = boot::whose(&io.disk, &boot.data_dir, boot.wal_dir.as_deref())
         .map_err(|error| StartError::boot(error, &boot.data_dir))?;
     let mut inherited = None;
-    (boot.core.cluster, boot.core.node, boot.founding) = match found {
+    (boot.core.cluster, boot.core.node, boot.bootstrap) = match found {
         Some((found, root)) => {
             if !is_checked {
                 identity::check(io, options, found.cluster, found.node, &root).await?;
             }
-            (found.cluster, found.node, Founding::Never)
+            (found.cluster, found.node, Bootstrap::Never)
         }
-        None if cluster.state == ClusterState::Existing => {
+        None if cluster.state == InitialClusterState::Existing => {
             let assignment = join::find_assignment(io, cluster, boot.core.learners_max)
                 .await
                 .map_err(StartError::Join)?;
             inherited = assignment.fingerprint;
-            (assignment.cluster, assignment.node, Founding::Join)
+            (assignment.cluster, assignment.node, Bootstrap::Join)
         }
         None => new_cluster(io, cluster).await.map_err(StartError::Options)?,
     };
@@ -189,7 +189,7 @@ async fn identify(
 async fn new_cluster(
     io: &Io,
     cluster: &ClusterOptions,
-) -> Result<(ClusterId, NodeId, Founding), String> {
+) -> Result<(ClusterId, NodeId, Bootstrap), String> {
     let own = cluster.own_entry()?;
     let mut names = Names::default();
     if own.peer_urls != cluster.advertise_peer_urls {
@@ -200,7 +200,7 @@ async fn new_cluster(
     // URLs.
     let members = cluster.members();
     let node = members.iter().find(|member| member.name == own.name).expect("it has an entry").id;
-    Ok((cluster.cluster_id(), node, Founding::New { members, groups: Vec::new() }))
+    Ok((cluster.cluster_id(), node, Bootstrap::New { members, groups: Vec::new() }))
 }
 
 fn nonzero(io: &Io) -> u64 {

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub struct Options {
     pub cluster: ClusterOptions,
-    /// The directories and all tuning parameters. `start` overwrites `founding`, and the name, IDs
+    /// The directories and all tuning parameters. `start` overwrites `bootstrap`, and the name, IDs
     /// and random values in `core`.
     pub boot: BootConfig,
     /// etcd's default data directory, if `--data-dir` is not set (`Location::fallback_data_dir`).
@@ -35,7 +35,7 @@ impl Options {
 
 /// Whether a member without data bootstraps a cluster or joins one (`--initial-cluster-state`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ClusterState {
+pub enum InitialClusterState {
     New,
     Existing,
 }
@@ -57,7 +57,7 @@ pub struct ClusterOptions {
     pub advertise_peer_urls: Vec<Url>,
     pub initial_cluster: Vec<InitialMember>,
     pub token: String,
-    pub state: ClusterState,
+    pub state: InitialClusterState,
     /// Whether the initial members come from discovery. If so, `initial_cluster` is complete only
     /// at the first start.
     pub uses_discovery: bool,

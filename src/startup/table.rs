@@ -170,8 +170,9 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                     last.unwrap_or_default()
                 ),
                 format!(
-                    "set --wal-dir to the value used for the restore or the last start, and mount \
-                     its volume. If the WAL is lost, {REPLACE}. As a last resort, run quorate utl \
+                    "set --wal-dir to the directory that this member last used or was restored \
+                     with, and check that its volume is mounted. If the WAL is lost, {REPLACE}. \
+                     As a last resort, run quorate utl \
                      snapshot restore --skip-hash-check on {dir}/member/snap/db; that file lacks \
                      the latest writes"
                 ),
@@ -215,13 +216,15 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
         (true, Some(other)) => refuse(
             RefusalKind::WalElsewhere,
             format!("both {wal} and {} hold an etcd WAL", other.path.display()),
-            "keep the WAL that belongs to this database, and move the other WAL elsewhere",
+            "keep the WAL that etcd last used with this data directory (see etcd's --wal-dir \
+             setting), and move the other WAL elsewhere",
         ),
         (false, None) => refuse(
             RefusalKind::WalMissing,
             format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
             format!(
-                "set --wal-dir to the value that etcd or its restore used. Alternatively, restore \
+                "set --wal-dir to the WAL directory that etcd ran with or was restored with. \
+                 Alternatively, restore \
                  {dir}/member/snap/db into a new directory with quorate utl snapshot restore \
                  --skip-hash-check"
             ),
@@ -238,8 +241,8 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
         | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
         Ok(EtcdMember { is_alone: true, .. }) => (
             format!(
-                "{dir} is an etcd data directory whose database may lack the last writes, which \
-                 may be only in etcd's WAL"
+                "{dir} is an etcd data directory whose database may lack the last writes, because \
+                 etcd may have saved them only in its WAL"
             ),
             "to flush those writes, start etcd on the directory again, put any key, and stop etcd \
              with SIGTERM",
@@ -281,8 +284,8 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}. Alternatively, empty the directory {} and move the member's current WAL files \
-         there",
+        "{flag}. To use {} as the WAL directory instead, empty it and move the member's current \
+         WAL files into it",
         found.wal.path.display()
     )
 }
@@ -294,8 +297,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         describe(&found.wal),
         found.data_dir.display()
     );
-    let remedy = "correct --wal-dir. If that WAL is left from before a restore, move the WAL \
-                  elsewhere and restore again into empty directories";
+    let remedy = "correct --wal-dir. If you have just restored this member and the WAL is from \
+     before the restore, move the WAL elsewhere and restore again into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

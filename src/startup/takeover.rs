@@ -17,7 +17,7 @@
 use super::{Options, StartError, identity};
 use crate::backup::EtcdDirectory;
 use crate::io::{Disk, Io};
-use crate::multiraft::RootState;
+use crate::multiraft::ClusterState;
 use crate::node::{RestoreConfig, RestoreError, RestoreSource as _, restore};
 use crate::types::{Incarnation, StorageError};
 use std::path::{Path, PathBuf};
@@ -52,7 +52,7 @@ pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<
     // meanwhile.
     let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
     let etcd = open(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
-    let root = RootState::founded(etcd.members.clone());
+    let root = ClusterState::founded(etcd.members.clone());
     identity::check(io, options, etcd.cluster, etcd.node, &root).await?;
     convert(io, options, etcd, is_resumed).map_err(failed)
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 /// A summary of a presented certificate. It is empty if none was presented or it is malformed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shown {
+pub struct CertificateSummary {
     /// The subject in RFC 4514 form: `CN=root,O=acme`.
     pub subject: String,
     /// The issuer in RFC 4514 form.
@@ -20,10 +20,10 @@ pub struct Shown {
     pub addresses: Vec<IpAddr>,
 }
 
-impl Shown {
+impl CertificateSummary {
     /// Summarizes a parsed certificate.
-    pub fn of(certificate: &Certificate) -> Shown {
-        Shown {
+    pub fn of(certificate: &Certificate) -> CertificateSummary {
+        CertificateSummary {
             subject: certificate.subject.text.clone(),
             issuer: certificate.issuer.text.clone(),
             common_name: certificate.subject.common_name.clone(),
@@ -34,8 +34,10 @@ impl Shown {
     }
 
     /// Summarizes a DER certificate. The summary is empty if the certificate is malformed.
-    pub fn read(der: &[u8]) -> Shown {
-        Certificate::parse(der).map(|certificate| Shown::of(&certificate)).unwrap_or_default()
+    pub fn read(der: &[u8]) -> CertificateSummary {
+        Certificate::parse(der)
+            .map(|certificate| CertificateSummary::of(&certificate))
+            .unwrap_or_default()
     }
 
     /// Builds the error for this certificate not being valid for the host `wanted`.

@@ -1,15 +1,12 @@
 //! Prepares an accepted connection for use. A port may serve plain text, TLS or both, and the first
 //! bytes show which of them the client speaks.
-#![allow(
-    clippy::disallowed_methods,
-    reason = "the handshake timeout uses the real clock"
-)]
+#![allow(clippy::disallowed_methods, reason = "the handshake timeout uses the real clock")]
 
-use super::certificate::Shown;
-use super::side::{Port, Side, linger, reject};
-use super::stream::{Ahead, Guest, Stream};
-use crate::io::Lines;
-use crate::io::sockets::{Loose, Origin, Socket};
+use super::certificate::CertificateSummary;
+use super::side::{Port, TlsContext, linger, reject};
+use super::stream::{AcceptedConnection, Peekable, Stream};
+use crate::io::LogLimiter;
+use crate::io::sockets::{AcceptedSocket, Origin, Socket};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
@@ -27,29 +24,34 @@ fn is_handshake(seen: &[u8]) -> Option<bool> {
 
 /// The per-port acceptor that detects TLS on new connections and runs the handshake.
 #[derive(Debug)]
-pub struct Door {
+pub struct PortAcceptor {
     port: Port,
     /// Whether plain-text connections are served.
     plain: bool,
-    secure: Option<Arc<Side>>,
+    secure: Option<Arc<TlsContext>>,
     /// Timeout for the first bytes and the whole TLS handshake together.
     timeout: Duration,
-    lines: Lines,
+    lines: LogLimiter,
 }
 
-impl Door {
+impl PortAcceptor {
     /// Creates an acceptor that serves plain text if `plain` is set, and TLS if `secure` is given.
     /// Panics if it would serve neither. The timeout covers the first bytes and the TLS handshake.
-    pub fn new(port: Port, plain: bool, secure: Option<Arc<Side>>, timeout: Duration) -> Door {
+    pub fn new(
+        port: Port,
+        plain: bool,
+        secure: Option<Arc<TlsContext>>,
+        timeout: Duration,
+    ) -> PortAcceptor {
         assert!(plain || secure.is_some(), "a port must serve plain text, TLS or both");
-        Door { port, plain, secure, timeout, lines: Lines::default() }
+        PortAcceptor { port, plain, secure, timeout, lines: LogLimiter::default() }
     }
 
     /// Detects the protocol of a new connection and completes any TLS handshake. Returns `None` if
     /// the client disconnects or is rejected. A rejection is logged.
-    pub async fn receive(&self, loose: Loose) -> Option<Guest> {
+    pub async fn receive(&self, loose: AcceptedSocket) -> Option<AcceptedConnection> {
         let from = loose.from;
-        let socket = Ahead::new(loose.watch().ok()?);
+        let socket = Peekable::new(loose.watch().ok()?);
         match tokio::time::timeout(self.timeout, self.negotiate(socket, from)).await {
             Ok(guest) => guest,
             Err(_) => {
@@ -59,11 +61,15 @@ impl Door {
         }
     }
 
-    async fn negotiate(&self, mut socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
+    async fn negotiate(
+        &self,
+        mut socket: Peekable<Socket>,
+        from: Origin,
+    ) -> Option<AcceptedConnection> {
         let is_secure = loop {
             let before = socket.seen().len();
             // A client that disconnects without sending anything is only probing the port.
-            let seen = socket.look().await.ok()?;
+            let seen = socket.peek().await.ok()?;
             if seen.len() == before {
                 return None;
             }
@@ -81,9 +87,11 @@ impl Door {
                 );
                 None
             }
-            (false, _) if self.plain => {
-                Some(Guest { stream: Stream::Plain(socket), common_name: None, server_name: None })
-            }
+            (false, _) if self.plain => Some(AcceptedConnection {
+                stream: Stream::Plain(socket),
+                common_name: None,
+                server_name: None,
+            }),
             (false, _) => {
                 if socket.seen()[0].is_ascii_uppercase() && !socket.seen().starts_with(b"PRI") {
                     self.reject(from, "client sent an HTTP request to an HTTPS server");
@@ -110,6 +118,6 @@ impl Door {
 
     /// Logs that a connection without a certificate was rejected, with rate limiting.
     pub fn reject(&self, from: Origin, error: &str) {
-        reject(&self.lines, self.port, from, &Shown::default(), error);
+        reject(&self.lines, self.port, from, &CertificateSummary::default(), error);
     }
 }

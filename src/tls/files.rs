@@ -11,11 +11,11 @@
 )]
 
 use super::TlsOptions;
-use super::certificate::Shown;
+use super::certificate::CertificateSummary;
 use super::handshake::HandshakeKey;
 use super::keys::PrivateKey;
 use super::pem::Pem;
-use super::side::InForce;
+use super::side::ActiveConfig;
 use super::x509::{self, Certificate};
 use rustls::crypto::CryptoProvider;
 use rustls::sign::CertifiedKey;
@@ -65,7 +65,7 @@ pub struct Files {
 #[derive(Debug)]
 struct State {
     stamp: Stamp,
-    active: Arc<InForce>,
+    active: Arc<ActiveConfig>,
     /// The stamp of the files that last failed to load, so that the failure is logged only once.
     bad: Option<Stamp>,
 }
@@ -74,13 +74,13 @@ impl Files {
     /// Loads all files for the first time. An error names the file.
     pub fn open(options: &TlsOptions, provider: &Arc<CryptoProvider>) -> Result<Files, String> {
         let stamp = stamp(options);
-        let active = Arc::new(InForce::new(options, provider, read(options)?)?);
+        let active = Arc::new(ActiveConfig::new(options, provider, read(options)?)?);
         let state = Mutex::new(State { stamp, active, bad: None });
         Ok(Files { options: options.clone(), provider: provider.clone(), state })
     }
 
     /// Returns the current TLS configuration, after reloading the files if they have changed.
-    pub fn current(&self) -> Arc<InForce> {
+    pub fn current(&self) -> Arc<ActiveConfig> {
         let stamp = stamp(&self.options);
         // Ignore poisoning: each update is a single assignment, so the state is always consistent.
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
@@ -88,10 +88,12 @@ impl Files {
             return state.active.clone();
         }
         let (options, provider) = (&self.options, &self.provider);
-        match read(options).and_then(|read| InForce::new(options, provider, read)) {
+        match read(options).and_then(|read| ActiveConfig::new(options, provider, read)) {
             Ok(active) => {
                 let pair = active.rules.material().server.as_ref();
-                let summary = pair.and_then(|pair| pair.cert.first()).map(|der| Shown::read(der));
+                let summary = pair
+                    .and_then(|pair| pair.cert.first())
+                    .map(|der| CertificateSummary::read(der));
                 let summary = summary.unwrap_or_default();
                 tracing::info!(
                     subject = summary.subject,

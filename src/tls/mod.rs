@@ -31,11 +31,11 @@ mod tests;
 mod verify;
 mod x509;
 
-pub use door::Door;
+pub use door::PortAcceptor;
 pub use net::PeerNet;
 pub use origin::ReverseDns;
-pub use side::{Port, Side};
-pub use stream::Guest;
+pub use side::{Port, TlsContext};
+pub use stream::AcceptedConnection;
 
 use std::path::{Path, PathBuf};
 
@@ -80,7 +80,7 @@ pub struct TlsOptions {
 
 impl TlsOptions {
     /// Whether TLS is enabled.
-    pub fn is_on(&self) -> bool {
+    pub fn is_enabled(&self) -> bool {
         self.auto || self.cert_file.is_some()
     }
 

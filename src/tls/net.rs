@@ -15,12 +15,12 @@
     reason = "this module implements io's network traits on real sockets"
 )]
 
-use super::door::Door;
-use super::side::{Port, Side};
-use super::stream::{Guest, Stream};
+use super::door::PortAcceptor;
+use super::side::{Port, TlsContext};
+use super::stream::{AcceptedConnection, Stream};
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::io::descriptors::PEERS;
-use crate::io::sockets::{self, Acceptor, Bound, Loose, Place, SocketOptions};
+use crate::io::sockets::{self, AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
 use crate::io::tokio_backend::connection;
 use crate::io::{BoxFuture, BoxFutureRef, Connection, Listener, Net, biased_select};
 use crate::types::limits;
@@ -40,28 +40,28 @@ const PENDING_MAX: usize = 256;
 const PENDING_PER_IP_MAX: usize = 32;
 
 /// Passes HTTP connections that arrive on a peer port to the API server.
-pub type Guests = mpsc::Sender<Guest>;
+pub type HttpSender = mpsc::Sender<AcceptedConnection>;
 /// Maximum number of HTTP connections queued for the API server. Any more are closed.
 const GUESTS_MAX: usize = 64;
 
 /// Creates the channel that passes HTTP connections from the peer ports to the API server.
-pub fn guests() -> (Guests, mpsc::Receiver<Guest>) {
+pub fn http_channel() -> (HttpSender, mpsc::Receiver<AcceptedConnection>) {
     mpsc::channel(GUESTS_MAX)
 }
 
 /// The network over which members listen for and dial each other.
 pub struct PeerNet {
-    secure: Option<Arc<Side>>,
-    guests: Option<Guests>,
+    secure: Option<Arc<TlsContext>>,
+    http_channel: Option<HttpSender>,
     /// Sockets that `bind` has bound and `listen` has not yet taken over, by address.
     bound: Mutex<BTreeMap<String, Bound>>,
 }
 
 impl PeerNet {
     /// Creates the network. `secure` is required for `https://` and `unixs://` addresses. HTTP
-    /// connections are sent to `guests`, or closed if it is `None`.
-    pub fn new(secure: Option<Arc<Side>>, guests: Option<Guests>) -> PeerNet {
-        PeerNet { secure, guests, bound: Mutex::default() }
+    /// connections are sent to `http_channel`, or closed if it is `None`.
+    pub fn new(secure: Option<Arc<TlsContext>>, http_channel: Option<HttpSender>) -> PeerNet {
+        PeerNet { secure, http_channel, bound: Mutex::default() }
     }
 
     /// Binds `address` immediately, so that a port in use is detected early in startup. A later
@@ -76,18 +76,20 @@ impl PeerNet {
         self.bound.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn side(&self) -> io::Result<Arc<Side>> {
+    fn side(&self) -> io::Result<Arc<TlsContext>> {
         let missing = "https needs certificates: set --peer-cert-file and --peer-key-file";
         self.secure.clone().ok_or_else(|| io::Error::other(missing))
     }
 }
 
 /// Parses an address into its socket address and whether it uses TLS.
-fn place(address: &str) -> (Place, bool) {
+fn place(address: &str) -> (SocketAddress, bool) {
     match address.split_once("://") {
-        Some((scheme @ ("unix" | "unixs"), path)) => (Place::Unix(path.into()), scheme == "unixs"),
-        Some((scheme, authority)) => (Place::Tcp(authority.into()), scheme == "https"),
-        None => (Place::Tcp(address.into()), false),
+        Some((scheme @ ("unix" | "unixs"), path)) => {
+            (SocketAddress::Unix(path.into()), scheme == "unixs")
+        }
+        Some((scheme, authority)) => (SocketAddress::Tcp(authority.into()), scheme == "https"),
+        None => (SocketAddress::Tcp(address.into()), false),
     }
 }
 
@@ -99,11 +101,11 @@ impl Net for PeerNet {
             None => sockets::bind(&place, SocketOptions::default()),
         };
         let side = if is_secure { self.side().map(Some) } else { Ok(None) };
-        let guests = self.guests.clone();
+        let http_channel = self.http_channel.clone();
         Box::pin(async move {
-            let door = Door::new(Port::Peers, !is_secure, side?, HANDSHAKE_TIMEOUT);
+            let door = PortAcceptor::new(Port::Peers, !is_secure, side?, HANDSHAKE_TIMEOUT);
             let acceptor = bound?.watch(&PEERS)?;
-            let admission = Arc::new(Admission { door, guests, pending: Mutex::default() });
+            let admission = Arc::new(Admission { door, http_channel, pending: Mutex::default() });
             Ok(Box::new(PeerListener { acceptor, admission, arriving: JoinSet::new() })
                 as Box<dyn Listener>)
         })
@@ -127,12 +129,12 @@ impl Net for PeerNet {
 }
 
 /// Returns the host name that the dialed server's certificate must be valid for.
-fn host(place: &Place) -> String {
-    let (Place::Tcp(text) | Place::Unix(text)) = place;
+fn host(place: &SocketAddress) -> String {
+    let (SocketAddress::Tcp(text) | SocketAddress::Unix(text)) = place;
     let host = text.rsplit_once(':').map_or(text.as_str(), |(host, _)| host);
     match place {
         // A socket path is not a host name, unless it has the form `host:port`.
-        Place::Unix(_) if host.contains('/') => "localhost".to_string(),
+        SocketAddress::Unix(_) if host.contains('/') => "localhost".to_string(),
         _ => host.trim_matches(['[', ']']).to_string(),
     }
 }
@@ -169,8 +171,8 @@ impl Listener for PeerListener {
 }
 
 struct Admission {
-    door: Door,
-    guests: Option<Guests>,
+    door: PortAcceptor,
+    http_channel: Option<HttpSender>,
     /// Number of pending connections per IP address. All Unix sockets share the key `None`.
     pending: Mutex<BTreeMap<Option<IpAddr>, usize>>,
 }
@@ -180,7 +182,7 @@ impl Admission {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: Arc<Admission>, loose: &Loose) -> Option<Pending> {
+    fn admit(self: Arc<Admission>, loose: &AcceptedSocket) -> Option<Pending> {
         let ip = loose.from.ip();
         let mut pending = self.pending();
         let all: usize = pending.values().sum();
@@ -221,7 +223,7 @@ impl Drop for Pending {
 }
 
 impl Pending {
-    async fn receive(self, loose: Loose) -> Option<Connection> {
+    async fn receive(self, loose: AcceptedSocket) -> Option<Connection> {
         let from = loose.from;
         let door = &self.admission.door;
         let mut guest = door.receive(loose).await?;
@@ -229,8 +231,8 @@ impl Pending {
             Ok(Preamble::Frame) => Some(connection(guest.stream, from.to_string())),
             Ok(Preamble::Http) => {
                 // Close the connection if there is no API server or its queue is full.
-                if let Some(guests) = &self.admission.guests {
-                    let _ = guests.try_send(guest);
+                if let Some(http_channel) = &self.admission.http_channel {
+                    let _ = http_channel.try_send(guest);
                 }
                 None
             }
@@ -264,7 +266,7 @@ async fn read_preamble(stream: &mut Stream) -> Preamble {
             return first;
         }
         let before = stream.seen().len();
-        match stream.look().await {
+        match stream.peek().await {
             Ok(seen) if seen.len() > before => {}
             _ => return Preamble::Nothing,
         }
@@ -307,9 +309,12 @@ mod tests {
 
     #[test]
     fn an_address_says_where_and_how() {
-        assert_eq!(place("a:1"), (Place::Tcp("a:1".into()), false));
-        assert_eq!(place(&address_of("https://[::1]:2/")), (Place::Tcp("[::1]:2".into()), true));
-        assert_eq!(place("unixs:///x"), (Place::Unix("/x".into()), true));
+        assert_eq!(place("a:1"), (SocketAddress::Tcp("a:1".into()), false));
+        assert_eq!(
+            place(&address_of("https://[::1]:2/")),
+            (SocketAddress::Tcp("[::1]:2".into()), true)
+        );
+        assert_eq!(place("unixs:///x"), (SocketAddress::Unix("/x".into()), true));
         assert_eq!(host(&place("https://[::1]:2").0), "::1");
         assert_eq!(host(&place("unixs://localhost:1").0), "localhost");
         assert_eq!(host(&place("unixs:///a/b").0), "localhost");

@@ -5,7 +5,7 @@
 //! a Kubernetes pod has one for each headless Service that selects it.
 #![allow(clippy::disallowed_methods, reason = "names are looked up by the operating system")]
 
-use super::certificate::{Shown, RejectReason};
+use super::certificate::{CertificateSummary, RejectReason};
 use crate::io::BoxFuture;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use tokio::task::JoinSet;
@@ -14,7 +14,11 @@ use tokio::task::JoinSet;
 /// one, so the program supplies a DNS client.
 pub type ReverseDns = fn(IpAddr) -> BoxFuture<Vec<String>>;
 
-pub async fn check(summary: &Shown, from: IpAddr, dns: Option<ReverseDns>) -> Result<(), RejectReason> {
+pub async fn check(
+    summary: &CertificateSummary,
+    from: IpAddr,
+    dns: Option<ReverseDns>,
+) -> Result<(), RejectReason> {
     let is_covered = (summary.addresses.is_empty() && summary.dns_names.is_empty())
         || summary.addresses.iter().any(|address| address.to_canonical() == from.to_canonical())
         || (!summary.dns_names.is_empty() && resolves(&summary.dns_names, from, dns).await);

@@ -2,13 +2,13 @@
 #![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
 
 use super::TlsOptions;
-use super::certificate::{Shown, RejectReason};
+use super::certificate::{CertificateSummary, RejectReason};
 use super::files::{Files, Material};
-use super::stream::{Ahead, Guest, Secure, Stream, as_go_says};
+use super::stream::{AcceptedConnection, Peekable, Secure, Stream, with_go_wording};
 use super::verify::{Rejection, Rules, Verifier};
 use super::x509::Usage;
 use super::{ReverseDns, origin, suites};
-use crate::io::Lines;
+use crate::io::LogLimiter;
 use crate::io::sockets::{Origin, Socket};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::{ServerName, UnixTime};
@@ -40,7 +40,7 @@ pub enum Port {
 
 /// The TLS state built from one version of the certificate files. A reload replaces it.
 #[derive(Debug)]
-pub struct InForce {
+pub struct ActiveConfig {
     /// The certificates and the rules for verifying the other end.
     pub rules: Arc<Rules>,
     /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
@@ -48,14 +48,14 @@ pub struct InForce {
     sessions: Arc<dyn StoresServerSessions>,
 }
 
-impl InForce {
+impl ActiveConfig {
     /// Builds the state from loaded files, with new ticket keys and an empty session cache.
     pub fn new(
         options: &TlsOptions,
         _provider: &Arc<CryptoProvider>,
         material: Material,
-    ) -> Result<InForce, String> {
-        Ok(InForce {
+    ) -> Result<ActiveConfig, String> {
+        Ok(ActiveConfig {
             rules: Arc::new(Rules::new(options, material)),
             // If tickets are unavailable, only the session cache can avoid full handshakes.
             tickets: ring::Ticketer::new().ok(),
@@ -67,21 +67,21 @@ impl InForce {
 /// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and
 /// reloads the certificate files when they change.
 #[derive(Debug)]
-pub struct Side {
+pub struct TlsContext {
     port: Port,
     options: TlsOptions,
     provider: Arc<CryptoProvider>,
     versions: Vec<&'static SupportedProtocolVersion>,
     files: Files,
-    lines: Lines,
+    lines: LogLimiter,
     reverse_dns: Option<ReverseDns>,
 }
 
-impl Side {
+impl TlsContext {
     /// Validates `options` and loads the certificates. An error is one line that names the file or
     /// flag.
-    pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<Side>, String> {
-        Side::open_with_reverse_dns(options, port, None)
+    pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<TlsContext>, String> {
+        TlsContext::open_with_reverse_dns(options, port, None)
     }
 
     /// Like `open`. `reverse_dns` lets the check of a peer's address try all of its DNS names
@@ -90,7 +90,7 @@ impl Side {
         options: &TlsOptions,
         port: Port,
         reverse_dns: Option<ReverseDns>,
-    ) -> Result<Arc<Side>, String> {
+    ) -> Result<Arc<TlsContext>, String> {
         let versions = suites::versions(options)?;
         let provider = suites::provider(options)?;
         if !options.allowed_cns.is_empty() && !options.allowed_hostnames.is_empty() {
@@ -108,19 +108,23 @@ impl Side {
             ));
         }
         let files = Files::open(options, &provider)?;
-        let lines = Lines::default();
+        let lines = LogLimiter::default();
         let options = options.clone();
-        Ok(Arc::new(Side { port, options, provider, versions, files, lines, reverse_dns }))
+        Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
     }
 
     /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
-    pub async fn accept(&self, socket: Ahead<Socket>, from: Origin) -> Option<Guest> {
+    pub async fn accept(
+        &self,
+        socket: Peekable<Socket>,
+        from: Origin,
+    ) -> Option<AcceptedConnection> {
         let active = self.files.current();
         let verifier = Verifier::new(active.rules.clone(), "");
         let config = match self.server_config(&active, verifier.clone()) {
             Ok(config) => TlsAcceptor::from(Arc::new(config)),
             Err(error) => {
-                self.reject(from, &Shown::default(), &error);
+                self.reject(from, &CertificateSummary::default(), &error);
                 return None;
             }
         };
@@ -128,10 +132,16 @@ impl Side {
             Ok(stream) => stream,
             Err((error, socket)) => {
                 match verifier.refused() {
-                    Some(Rejection { summary, why }) => self.reject(from, summary, &why.to_string()),
+                    Some(Rejection { summary, why }) => {
+                        self.reject(from, summary, &why.to_string())
+                    }
                     // The client only probed whether the port is open.
                     None if error.kind() == io::ErrorKind::UnexpectedEof => {}
-                    None => self.reject(from, &Shown::default(), &describe_handshake_error(error)),
+                    None => self.reject(
+                        from,
+                        &CertificateSummary::default(),
+                        &describe_handshake_error(error),
+                    ),
                 }
                 linger(socket).await;
                 return None;
@@ -149,7 +159,7 @@ impl Side {
             }
             None => Ok(None),
         };
-        let summary = leaf.as_ref().ok().and_then(Option::as_deref).map(Shown::of);
+        let summary = leaf.as_ref().ok().and_then(Option::as_deref).map(CertificateSummary::of);
         let mut verdict = leaf.map(drop);
         if self.port == Port::Peers
             && !self.options.skip_client_san_verification
@@ -163,16 +173,16 @@ impl Side {
             linger(stream).await;
             return None;
         }
-        let stream = Stream::Secure(Box::new(Ahead::new(Secure::from(stream))));
+        let stream = Stream::Secure(Box::new(Peekable::new(Secure::from(stream))));
         // As in etcd, the common name identifies a user only with `--client-cert-auth`.
         let names = self.port == Port::Clients && self.options.client_cert_auth;
         let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
-        Some(Guest { stream, common_name, server_name })
+        Some(AcceptedConnection { stream, common_name, server_name })
     }
 
     fn server_config(
         &self,
-        active: &InForce,
+        active: &ActiveConfig,
         verifier: Arc<Verifier>,
     ) -> Result<ServerConfig, String> {
         let pair = active.rules.material().server.clone();
@@ -214,15 +224,15 @@ impl Side {
             config.alpn_protocols = vec![b"h2".to_vec()];
         }
         let connected =
-            TlsConnector::from(Arc::new(config)).connect(name, Ahead::new(socket)).await;
+            TlsConnector::from(Arc::new(config)).connect(name, Peekable::new(socket)).await;
         let error = match connected {
             Ok(stream) => {
-                return Ok(Stream::Secure(Box::new(Ahead::new(Secure::from(stream)))));
+                return Ok(Stream::Secure(Box::new(Peekable::new(Secure::from(stream)))));
             }
             Err(error) => error,
         };
         let Some(Rejection { summary, why }) = verifier.refused() else {
-            return Err(as_go_says(error));
+            return Err(with_go_wording(error));
         };
         let why = why.to_string();
         if let Some(left_out) = self.lines.due(&format!("{host} {why}")) {
@@ -240,14 +250,20 @@ impl Side {
     }
 
     /// Logs a rejected connection, with rate limiting.
-    pub fn reject(&self, from: Origin, summary: &Shown, error: &str) {
+    pub fn reject(&self, from: Origin, summary: &CertificateSummary, error: &str) {
         reject(&self.lines, self.port, from, summary, error);
     }
 }
 
 /// Logs a rejected connection. `lines` rate-limits messages that have the same IP address,
 /// certificate serial number and error.
-pub fn reject(lines: &Lines, port: Port, from: Origin, summary: &Shown, error: &str) {
+pub fn reject(
+    lines: &LogLimiter,
+    port: Port,
+    from: Origin,
+    summary: &CertificateSummary,
+    error: &str,
+) {
     let ip = from.ip().map_or(String::new(), |ip| ip.to_string());
     let Some(left_out) = lines.due(&format!("{ip} {} {error}", summary.serial)) else { return };
     let message = match port {
@@ -275,7 +291,7 @@ fn describe_handshake_error(error: io::Error) -> String {
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     match inner {
         Some(rustls::Error::NoCertificatesPresented) => RejectReason::NoCertificate.to_string(),
-        _ => as_go_says(error).to_string(),
+        _ => with_go_wording(error).to_string(),
     }
 }
 

@@ -9,7 +9,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, DuplexStream, ReadBuf}
 
 /// A stream that supports peeking. Reads return the peeked bytes first.
 #[derive(Debug)]
-pub struct Ahead<S> {
+pub struct Peekable<S> {
     seen: BytesMut,
     stream: S,
 }
@@ -17,15 +17,15 @@ pub struct Ahead<S> {
 /// Buffer space reserved for each peek, which usually receives the client's first request.
 const PEEK_BYTES: usize = 4 << 10;
 
-impl<S: AsyncRead + Unpin> Ahead<S> {
+impl<S: AsyncRead + Unpin> Peekable<S> {
     /// Wraps `stream`, with nothing peeked yet.
-    pub fn new(stream: S) -> Ahead<S> {
-        Ahead { seen: BytesMut::new(), stream }
+    pub fn new(stream: S) -> Peekable<S> {
+        Peekable { seen: BytesMut::new(), stream }
     }
 
     /// Waits for more bytes, and returns all bytes that have been peeked but not yet read. At the
     /// end of the stream, the result is no longer than before.
-    pub async fn look(&mut self) -> io::Result<&[u8]> {
+    pub async fn peek(&mut self) -> io::Result<&[u8]> {
         self.seen.reserve(PEEK_BYTES);
         self.stream.read_buf(&mut self.seen).await?;
         Ok(&self.seen)
@@ -37,7 +37,7 @@ impl<S: AsyncRead + Unpin> Ahead<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Ahead<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for Peekable<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -57,7 +57,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Ahead<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Ahead<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for Peekable<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -87,23 +87,23 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Ahead<S> {
 #[derive(Debug)]
 pub enum Stream {
     /// A plain-text socket.
-    Plain(Ahead<Socket>),
+    Plain(Peekable<Socket>),
     /// A TLS connection whose handshake is complete.
-    Secure(Box<Ahead<Secure>>),
+    Secure(Box<Peekable<Secure>>),
     /// An in-memory stream that is tunnelled through another connection.
-    Inside(Ahead<DuplexStream>),
+    Inside(Peekable<DuplexStream>),
 }
 
 /// The client or server end of a TLS connection.
-pub type Secure = tokio_rustls::TlsStream<Ahead<Socket>>;
+pub type Secure = tokio_rustls::TlsStream<Peekable<Socket>>;
 
 impl Stream {
-    /// Waits for more bytes without consuming them; see [`Ahead::look`].
-    pub async fn look(&mut self) -> io::Result<&[u8]> {
+    /// Waits for more bytes without consuming them; see [`Peekable::peek`].
+    pub async fn peek(&mut self) -> io::Result<&[u8]> {
         match self {
-            Stream::Plain(stream) => stream.look().await,
-            Stream::Inside(stream) => stream.look().await,
-            Stream::Secure(stream) => stream.look().await,
+            Stream::Plain(stream) => stream.peek().await,
+            Stream::Inside(stream) => stream.peek().await,
+            Stream::Secure(stream) => stream.peek().await,
         }
     }
     /// Returns the bytes that have been peeked but not yet read.
@@ -128,7 +128,7 @@ impl AsyncRead for Stream {
             Stream::Secure(stream) => match ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
                 // Treat a missing close_notify as EOF. Frames and requests carry their own lengths.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
-                other => Poll::Ready(other.map_err(as_go_says)),
+                other => Poll::Ready(other.map_err(with_go_wording)),
             },
         }
     }
@@ -178,7 +178,7 @@ impl AsyncWrite for Stream {
 
 /// An accepted connection, with the names from its TLS handshake.
 #[derive(Debug)]
-pub struct Guest {
+pub struct AcceptedConnection {
     /// The connection's byte stream.
     pub stream: Stream,
     /// The common name of the verified client certificate, if client certificate auth is enabled.
@@ -188,7 +188,7 @@ pub struct Guest {
 }
 
 /// Rewrites a rustls error in plain words, using Go's wording where etcd operators know it.
-pub fn as_go_says(error: io::Error) -> io::Error {
+pub fn with_go_wording(error: io::Error) -> io::Error {
     use rustls::AlertDescription as Alert;
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
     let alert = match inner {

@@ -2,7 +2,7 @@
 //! server, in `tests/it/tls.rs`.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "real sockets and files")]
 
-use super::net::guests;
+use super::net::http_channel;
 use super::*;
 use crate::codec::frame::put_frame;
 use crate::io::sockets::SocketOptions;
@@ -29,10 +29,10 @@ impl Drop for Folder {
 }
 
 /// Returns a peer TLS context with a self-signed certificate.
-fn self_signed(folder: &Folder) -> Arc<Side> {
+fn self_signed(folder: &Folder) -> Arc<TlsContext> {
     let options = TlsOptions { auto: true, self_signed_years: 1, ..TlsOptions::default() };
     let options = options.resolve(&folder.0, &["127.0.0.1".to_string()]).expect("a certificate");
-    Side::open(&options, Port::Peers).expect("it was just made")
+    TlsContext::open(&options, Port::Peers).expect("it was just made")
 }
 
 fn frame() -> Bytes {
@@ -105,7 +105,7 @@ async fn a_port_in_use_is_found_before_it_is_needed() {
 
 #[tokio::test]
 async fn http_is_forwarded_and_idle_connections_block_nothing() {
-    let (sender, mut http_connections) = guests();
+    let (sender, mut http_connections) = http_channel();
     let net = PeerNet::new(None, Some(sender));
     let (mut listener, address) = listen(&net, "").await;
     let connect = async || tokio::net::TcpStream::connect(&address).await.expect("it listens");

@@ -4,7 +4,7 @@
 //! allowed names. The reason for a rejection is saved for log output, because rustls reports only
 //! the kind of error.
 
-use super::certificate::{Shown, RejectReason};
+use super::certificate::{CertificateSummary, RejectReason};
 use super::files::Material;
 use super::x509::{Certificate, Usage, chain};
 use super::{TlsOptions, handshake};
@@ -30,14 +30,14 @@ const ACCEPTED_MAX: usize = 1024;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rejection {
     /// A summary of the certificate.
-    pub summary: Shown,
+    pub summary: CertificateSummary,
     /// The reason for the rejection.
     pub why: RejectReason,
 }
 
 impl Rejection {
     fn new(leaf: Option<&Certificate>, why: RejectReason) -> Box<Rejection> {
-        Box::new(Rejection { summary: leaf.map(Shown::of).unwrap_or_default(), why })
+        Box::new(Rejection { summary: leaf.map(CertificateSummary::of).unwrap_or_default(), why })
     }
 }
 
@@ -98,8 +98,10 @@ impl Rules {
             return Ok(known.leaf.clone());
         }
 
-        let first = presented.first().ok_or_else(|| Rejection::new(None, RejectReason::NoCertificate))?;
-        let leaf = Certificate::parse(first).map_err(|it| Rejection::new(None, RejectReason::Invalid(it)))?;
+        let first =
+            presented.first().ok_or_else(|| Rejection::new(None, RejectReason::NoCertificate))?;
+        let leaf = Certificate::parse(first)
+            .map_err(|it| Rejection::new(None, RejectReason::Invalid(it)))?;
         let period = self.verify(&leaf, &presented[1..], usage, now);
         let period = period.map_err(|why| Rejection::new(Some(&leaf), why))?;
         let leaf = Arc::new(leaf);
@@ -119,8 +121,9 @@ impl Rules {
         now: i64,
     ) -> Result<RangeInclusive<i64>, RejectReason> {
         let rest: Result<Vec<_>, _> = rest.iter().map(|der| Certificate::parse(der)).collect();
-        let rest =
-            rest.map_err(|error| RejectReason::Invalid(format!("the certificate chain has a {error}")))?;
+        let rest = rest.map_err(|error| {
+            RejectReason::Invalid(format!("the certificate chain has a {error}"))
+        })?;
         let presented = || std::iter::once(leaf).chain(&rest);
         leaf.public_key.as_ref().map_err(|error| RejectReason::Invalid(error.clone()))?;
         let largest = presented().filter_map(|it| it.public_key.as_ref().ok()?.rsa_bits()).max();
@@ -179,10 +182,12 @@ impl Verifier {
         };
         Err(Error::from(match refused.why {
             RejectReason::Revoked => CertificateError::Revoked,
-            RejectReason::Expired { .. } | RejectReason::NotYetValid { .. } => CertificateError::Expired,
-            RejectReason::UnknownAuthority | RejectReason::IssuerKeyMismatch { .. } | RejectReason::Issuer { .. } => {
-                CertificateError::UnknownIssuer
+            RejectReason::Expired { .. } | RejectReason::NotYetValid { .. } => {
+                CertificateError::Expired
             }
+            RejectReason::UnknownAuthority
+            | RejectReason::IssuerKeyMismatch { .. }
+            | RejectReason::Issuer { .. } => CertificateError::UnknownIssuer,
             // This produces the alert "bad certificate", which is what Go sends.
             _ => CertificateError::NotValidForName,
         }))
@@ -272,7 +277,7 @@ impl ServerCertVerifier for Verifier {
             checked.and_then(|leaf| match leaf.is_valid_for(&self.host) {
                 true => Ok(leaf),
                 false => {
-                    let why = Shown::of(&leaf).not_valid_for(self.host.clone());
+                    let why = CertificateSummary::of(&leaf).not_valid_for(self.host.clone());
                     Err(Rejection::new(Some(&leaf), why))
                 }
             })

@@ -4,7 +4,9 @@
 use super::allowance;
 use super::dial::{HANDSHAKE_TIMEOUT, Stream, pong, silence_max};
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
-use super::handshake::{Hello, HelloReply, Refusal, Side, StreamKind, Verdict, judge, judge_form};
+use super::handshake::{
+    Hello, HelloReply, Refusal, Side, StreamKind, Verdict, check_hello, precheck_hello,
+};
 use super::peers::{Context, Inner, PeerEvent, RefusedBy};
 use super::roster::Roster;
 use super::tunnel;
@@ -39,7 +41,8 @@ fn start(inner: &Arc<Inner>, connection: Connection) {
     let cancel = Arc::new(Notify::new());
     let Some(number) = inner.inbound().add(cancel.clone()) else {
         let (ctx, addr) = (&inner.ctx, connection.peer);
-        if let Some(left_out) = ctx.rejection_log_limit.take(ctx.io.clock.now(), allowance::host(&addr))
+        if let Some(left_out) =
+            ctx.rejection_log_limit.take(ctx.io.clock.now(), allowance::host(&addr))
         {
             tracing::warn!(
                 "remote-peer-addr" = addr,
@@ -66,7 +69,12 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let mut reader = FrameReader::new(reader);
     let clock = &*ctx.io.clock;
     let deadline = clock.now() + HANDSHAKE_TIMEOUT;
-    let outcome = match until(clock, deadline, run_handshake(inner, &addr, &mut reader, &mut *writer)).await
+    let outcome = match until(
+        clock,
+        deadline,
+        run_handshake(inner, &addr, &mut reader, &mut *writer),
+    )
+    .await
     {
         None => Err(StreamError::Silent),
         Some(outcome) => outcome,
@@ -77,7 +85,9 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         // A connection closed without a handshake is just a port probe.
         Err(StreamError::Closed) => return,
         Err(error) => {
-            if let Some(left_out) = ctx.rejection_log_limit.take(clock.now(), allowance::host(&addr)) {
+            if let Some(left_out) =
+                ctx.rejection_log_limit.take(clock.now(), allowance::host(&addr))
+            {
                 tracing::warn!(
                     "remote-peer-addr" = addr,
                     %error,
@@ -90,7 +100,7 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     };
     inner.inbound().claim(number, &hello);
     // The peer's expected data directory may have changed since the handshake was checked.
-    // `Peers::look_again` finds this stream from now on, and this check covers any earlier change.
+    // `Peers::recheck_inbound` finds this stream from now on, and this check covers any earlier change.
     if ctx.book().expected(hello.from).is_some_and(|expected| expected != hello.directory) {
         return;
     }
@@ -148,7 +158,7 @@ async fn run_handshake(
             ));
         }
     };
-    if judge_form(&ctx.local, &hello) == Verdict::Accept {
+    if precheck_hello(&ctx.local, &hello) == Verdict::Accept {
         write(writer, greeting_bytes(&Greeting::Again { nonce }), clock, HANDSHAKE_TIMEOUT).await?;
         hello = match reader.greeting(clock).await? {
             Greeting::Hello(hello) => hello,
@@ -157,9 +167,9 @@ async fn run_handshake(
     }
     let (verdict, reply) = {
         let book = ctx.book();
-        let verdict = judge(&ctx.local, &book, &hello, nonce);
+        let verdict = check_hello(&ctx.local, &book, &hello, nonce);
         let answer = ctx.local.hello(hello.from, hello.kind, nonce);
-        let answer = ctx.local.proven(&book, Side::Acceptor, hello.nonce, answer);
+        let answer = ctx.local.with_proofs(&book, Side::Acceptor, hello.nonce, answer);
         (verdict.clone(), HelloReply { hello: answer, verdict })
     };
     if let Verdict::Refuse(refusal) = verdict {

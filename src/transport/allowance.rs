@@ -13,7 +13,7 @@ const NAMES_MAX: usize = 1024;
 
 /// A fixed-window rate limiter with a total limit and a limit per name.
 #[derive(Debug)]
-pub struct Allowance {
+pub struct RateLimiter {
     span: Duration,
     total: u32,
     each: u32,
@@ -28,11 +28,11 @@ struct State {
     left_out: u64,
 }
 
-impl Allowance {
+impl RateLimiter {
     /// Creates a limiter that allows `total` events per `span`, and at most `each` of them for one
     /// name.
-    pub fn new(span: Duration, total: u32, each: u32) -> Allowance {
-        Allowance { span, total, each, state: Mutex::default() }
+    pub fn new(span: Duration, total: u32, each: u32) -> RateLimiter {
+        RateLimiter { span, total, each, state: Mutex::default() }
     }
 
     /// Returns `None` if this event exceeds a limit. Otherwise returns the number of events refused
@@ -68,12 +68,12 @@ mod tests {
 
     #[test]
     fn each_name_and_all_together_have_a_bound() {
-        let allowance = Allowance::new(Duration::from_nanos(100), 3, 2);
+        let allowance = RateLimiter::new(Duration::from_nanos(100), 3, 2);
         let take = |at, name: &str| allowance.take(Mono(at), name);
         assert_eq!([take(0, "a"), take(1, "a"), take(2, "a")], [Some(0), Some(0), None]);
         assert_eq!([take(3, "b"), take(4, "b")], [Some(1), None], "three in all");
         assert_eq!([take(99, "c"), take(100, "c")], [None, Some(2)]);
-        let many = Allowance::new(Duration::from_secs(1), u32::MAX, 1);
+        let many = RateLimiter::new(Duration::from_secs(1), u32::MAX, 1);
         for name in 0..3 * NAMES_MAX {
             assert!(many.take(Mono(0), &name.to_string()).is_some());
         }

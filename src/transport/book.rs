@@ -4,7 +4,7 @@
 //! The book records only members of the cluster, so an unknown peer cannot add anything to it. It
 //! holds no addresses to dial, and `handshake` makes the decisions.
 
-use super::handshake::{Hello, Mark};
+use super::handshake::{DirectoryMark, Hello};
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,7 +16,7 @@ struct Known {
     published: Option<Incarnation>,
     /// The directory seen when the peer was first dialed, which is used until it publishes an
     /// incarnation.
-    pinned: Option<Mark>,
+    pinned: Option<DirectoryMark>,
 }
 
 /// The build that a peer runs.
@@ -148,14 +148,14 @@ impl PeerBook {
 
     /// Returns the mark of the data directory that the peer must have, if it is published or
     /// pinned.
-    pub fn expected(&self, id: NodeId) -> Option<Mark> {
+    pub fn expected(&self, id: NodeId) -> Option<DirectoryMark> {
         let known = self.known.get(&id)?;
-        known.published.map(Mark::of).or(known.pinned)
+        known.published.map(DirectoryMark::of).or(known.pinned)
     }
 
     /// Records the directory of a member that has replied at its own peer URL, unless its directory
     /// is already known.
-    pub fn pin(&mut self, id: NodeId, directory: Mark) {
+    pub fn pin(&mut self, id: NodeId, directory: DirectoryMark) {
         if let Some(known) = self.known.get_mut(&id)
             && known.published.is_none()
         {
@@ -194,14 +194,18 @@ mod tests {
     fn a_directory_is_held_to_until_the_log_says_otherwise() {
         let (peer, [first, second]) = (NodeId(2), [Incarnation(5), Incarnation(6)]);
         let mut book = book([2]);
-        book.pin(peer, Mark::of(first));
-        book.pin(peer, Mark::of(second));
-        assert_eq!(book.expected(peer), Some(Mark::of(first)), "the first word counts");
+        book.pin(peer, DirectoryMark::of(first));
+        book.pin(peer, DirectoryMark::of(second));
+        assert_eq!(book.expected(peer), Some(DirectoryMark::of(first)), "the first word counts");
         book.add(peer, None);
-        assert_eq!(book.expected(peer), Some(Mark::of(first)), "told again that it is a member");
+        assert_eq!(
+            book.expected(peer),
+            Some(DirectoryMark::of(first)),
+            "told again that it is a member"
+        );
         book.add(peer, Some(second));
-        book.pin(peer, Mark::of(first));
-        assert_eq!(book.expected(peer), Some(Mark::of(second)));
+        book.pin(peer, DirectoryMark::of(first));
+        assert_eq!(book.expected(peer), Some(DirectoryMark::of(second)));
         book.remove(peer);
         assert!(book.is_removed(peer));
         book.add(peer, None);

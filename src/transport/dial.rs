@@ -2,11 +2,11 @@
 //! retries with backoff.
 
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
-use super::handshake::{Refusal, Side, StreamKind, Verdict, judge_reply};
+use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
 use super::peers::{Context, Peer, PeerEvent, RefusedBy};
 use super::wire::{FrameReader, StreamError, greeting_bytes, put_peer_frame, write};
-use crate::io::{Mono, Seldom, Told, WriteHalf, biased_select, until};
+use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
 use crate::types::limits;
 use crate::types::prng::Prng;
 use bytes::BytesMut;
@@ -68,14 +68,14 @@ pub(super) enum DialError {
 /// ignores the first second, in which the peer may still be starting.
 struct UnreachableWarning {
     since: Mono,
-    throttle: Seldom,
+    throttle: LogThrottle,
 }
 
 impl UnreachableWarning {
     fn log(&self, peer: &Peer, addr: &str, error: &StreamError, now: Mono) {
         let down = now.since(self.since);
         if down >= WARN_UNREACHABLE_AFTER
-            && let Some(Told { left_out }) = self.throttle.again(now)
+            && let Some(LogPermit { left_out }) = self.throttle.record(now)
         {
             tracing::warn!(
                 "remote-peer-id" = %peer.id,
@@ -100,7 +100,8 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
     let stream_queue = peer.stream_queue(kind);
     let mut backoff = Backoff { next: BACKOFF_MIN, prng: Prng::new(ctx.io.entropy.u64()) };
     let mut attempt = 0;
-    let mut warning = UnreachableWarning { since: ctx.io.clock.now(), throttle: Seldom::new() };
+    let mut warning =
+        UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
     loop {
         stream_queue.outbox.open();
         if kind == StreamKind::Bulk {
@@ -136,7 +137,8 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
                 if ctx.io.clock.now().since(since) >= STABLE_AFTER {
                     backoff.reset();
                 }
-                warning = UnreachableWarning { since: ctx.io.clock.now(), throttle: Seldom::new() };
+                warning =
+                    UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
                 // Retry the address that worked first.
                 attempt -= 1;
             }
@@ -225,7 +227,7 @@ async fn run_handshake(
     let hello = ctx.local.hello(peer.id, kind, nonce);
     let mut answer = exchange(ctx, stream, Greeting::Hello(hello.clone())).await?;
     if let Greeting::Again { nonce: peer_nonce } = answer {
-        let hello = ctx.local.proven(&ctx.book(), Side::Dialer, peer_nonce, hello);
+        let hello = ctx.local.with_proofs(&ctx.book(), Side::Dialer, peer_nonce, hello);
         answer = exchange(ctx, stream, Greeting::Hello(hello)).await?;
     }
     let Greeting::Reply(reply) = answer else {
@@ -233,7 +235,7 @@ async fn run_handshake(
             "unexpected reply in the peer handshake",
         )));
     };
-    let verdict = judge_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
+    let verdict = check_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
     let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
     if verdict == Verdict::Accept || is_too_old && reply.hello.from == peer.id {
         ctx.book().note_release(&reply.hello);
@@ -298,7 +300,12 @@ async fn exchange(
 }
 
 /// Writes queued messages and reads pongs until the stream fails. Returns the cause.
-async fn run_stream(ctx: &Context, peer: &Peer, kind: StreamKind, mut stream: Stream) -> StreamError {
+async fn run_stream(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    mut stream: Stream,
+) -> StreamError {
     let stream_queue = peer.stream_queue(kind);
     if kind == StreamKind::Messages {
         tracing::info!(
@@ -342,7 +349,7 @@ async fn read_pongs(
             Ok(PeerFrame::Pong { .. }) => {}
             Ok(_) => {
                 return StreamError::Ended(
-                    "received a message other than a ping response on an outbound stream",
+                    "a peer sent an unexpected message on an outbound stream, where only ping responses are allowed",
                 );
             }
             Err(error) => return error,
@@ -364,10 +371,10 @@ async fn write_messages(
     // Clear the losses from before this stream connected, so that they are not logged as an
     // overload.
     report_lost(ctx, peer, kind);
-    let overloaded = Seldom::new();
+    let overloaded = LogThrottle::new();
     loop {
         if report_lost(ctx, peer, kind)
-            && let Some(Told { left_out }) = overloaded.again(clock.now())
+            && let Some(LogPermit { left_out }) = overloaded.record(clock.now())
         {
             tracing::warn!(
                 "remote-peer-id" = %peer.id,

@@ -61,16 +61,16 @@ pub enum StreamKind {
 /// A one-way hash of an incarnation. It identifies a data directory without revealing the
 /// incarnation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Mark(pub u64);
+pub struct DirectoryMark(pub u64);
 
-impl Mark {
+impl DirectoryMark {
     /// Computes the mark of an incarnation.
-    pub fn of(incarnation: Incarnation) -> Mark {
-        Mark(keyed(incarnation, &[]))
+    pub fn of(incarnation: Incarnation) -> DirectoryMark {
+        DirectoryMark(keyed(incarnation, &[]))
     }
 }
 
-impl fmt::Display for Mark {
+impl fmt::Display for DirectoryMark {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}", self.0)
     }
@@ -129,7 +129,7 @@ pub struct Hello {
     /// The member that the sender expects at the other end.
     pub to: NodeId,
     /// The mark of the sender's data directory.
-    pub directory: Mark,
+    pub directory: DirectoryMark,
     /// A random number for this stream, which the other side's proofs must cover.
     pub nonce: u64,
     /// The sender's proofs. They are empty in the dialer's first hello.
@@ -174,7 +174,7 @@ impl LocalIdentity {
             cluster: self.cluster,
             from: self.node,
             to,
-            directory: Mark::of(self.incarnation),
+            directory: DirectoryMark::of(self.incarnation),
             nonce,
             proofs: Proofs::default(),
             kind,
@@ -184,7 +184,7 @@ impl LocalIdentity {
     }
 
     /// Adds this member's proofs to `hello`. `peer_nonce` is the other side's nonce.
-    pub fn proven(&self, book: &PeerBook, side: Side, peer_nonce: u64, hello: Hello) -> Hello {
+    pub fn with_proofs(&self, book: &PeerBook, side: Side, peer_nonce: u64, hello: Hello) -> Hello {
         let yours = book.published(hello.to);
         let proofs = Proofs {
             own: proof(self.incarnation, Known::Own, side, &hello, peer_nonce),
@@ -299,9 +299,9 @@ pub enum Refusal {
         /// The claimed ID.
         id: NodeId,
         /// The mark of that member's known data directory.
-        expected: Mark,
+        expected: DirectoryMark,
         /// The mark that the other side sent.
-        found: Mark,
+        found: DirectoryMark,
     },
     /// The other side claims a member's ID, but did not prove that it knows that member's
     /// incarnation.
@@ -316,8 +316,7 @@ pub enum Refusal {
     /// The other side has not published its incarnation, so it must first be dialed at its peer
     /// URL.
     #[error(
-        "member {id} is new, so its connections are refused until the receiving member has \
-         reached it at its peer URL"
+        "member {id} is new, so its connections are refused until the receiving member has connected to the new member's peer URL; check that URL if this persists"
     )]
     NotMet {
         /// The new member.
@@ -342,7 +341,7 @@ pub enum Refusal {
 
 /// Runs the checks that need no proofs. The cluster ID comes first, because a wrong one explains
 /// any other mismatch, and operators search for that error.
-pub fn judge_form(local: &LocalIdentity, hello: &Hello) -> Verdict {
+pub fn precheck_hello(local: &LocalIdentity, hello: &Hello) -> Verdict {
     Verdict::Refuse(if hello.cluster != local.cluster {
         Refusal::ClusterIdMismatch { local: local.cluster, remote: hello.cluster }
     } else if hello.protocol_version < PROTOCOL_VERSION_MIN {
@@ -357,7 +356,7 @@ pub fn judge_form(local: &LocalIdentity, hello: &Hello) -> Verdict {
 }
 
 /// Decides whether to accept a dialer. `nonce` is the one that this member chose for the stream.
-pub fn judge(local: &LocalIdentity, book: &PeerBook, hello: &Hello, nonce: u64) -> Verdict {
+pub fn check_hello(local: &LocalIdentity, book: &PeerBook, hello: &Hello, nonce: u64) -> Verdict {
     check_peer(local, book, Side::Dialer, hello, nonce)
 }
 
@@ -368,7 +367,7 @@ fn check_peer(
     hello: &Hello,
     nonce: u64,
 ) -> Verdict {
-    if let refused @ Verdict::Refuse(_) = judge_form(local, hello) {
+    if let refused @ Verdict::Refuse(_) = precheck_hello(local, hello) {
         return refused;
     }
     let (id, found) = (hello.from, hello.directory);
@@ -407,7 +406,7 @@ fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusa
 /// Decides whether the dialer accepts a reply. It must come from the dialed member, with proofs
 /// that cover the dialer's `nonce`. A member that has not published its incarnation is trusted,
 /// because it was dialed at the address in the membership.
-pub fn judge_reply(
+pub fn check_reply(
     local: &LocalIdentity,
     book: &PeerBook,
     dialed: NodeId,
@@ -445,7 +444,7 @@ pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
     let protocol_version = r.u32_le("protocol version")?;
     let cluster = ClusterId(r.u64_le("cluster id")?);
     let (from, to) = (NodeId(r.u64_le("dialer's id")?), NodeId(r.u64_le("acceptor's id")?));
-    let (directory, nonce) = (Mark(r.u64_le("directory")?), r.u64_le("nonce")?);
+    let (directory, nonce) = (DirectoryMark(r.u64_le("directory")?), r.u64_le("nonce")?);
     let proofs = Proofs { own: r.u64_le("proof")?, yours: r.u64_le("second proof")? };
     let unknown = r.error("known kind of stream");
     let kind = match r.u8("kind of stream")? {
@@ -517,8 +516,8 @@ pub fn decode_hello_reply(r: &mut Reader<'_>) -> Result<HelloReply, DecodeError>
         6 => Refusal::UnknownMember { id: node(r)? },
         7 => Refusal::IncarnationMismatch {
             id: node(r)?,
-            expected: Mark(r.varint("directory")?),
-            found: Mark(r.varint("directory")?),
+            expected: DirectoryMark(r.varint("directory")?),
+            found: DirectoryMark(r.varint("directory")?),
         },
         8 => Refusal::Unproven { id: node(r)? },
         9 => Refusal::NotMet { id: node(r)? },
@@ -565,7 +564,7 @@ mod tests {
     fn hello_from(side: Side, from: NodeId, dir: Incarnation, knows_us: bool) -> Hello {
         let speaker = identity(from, dir);
         let book = book(US, knows_us.then_some(Incarnation(11)));
-        speaker.proven(&book, side, NONCE, speaker.hello(US, StreamKind::Messages, 9))
+        speaker.with_proofs(&book, side, NONCE, speaker.hello(US, StreamKind::Messages, 9))
     }
 
     /// Returns a valid hello from a known member.
@@ -574,7 +573,7 @@ mod tests {
     }
 
     fn judged(book: &PeerBook, hello: &Hello) -> Verdict {
-        judge(&local(), book, hello, NONCE)
+        check_hello(&local(), book, hello, NONCE)
     }
 
     #[test]
@@ -601,7 +600,7 @@ mod tests {
         );
         assert_eq!(refused(Hello { from: US, ..hello() }), Refusal::OwnId { id: US });
         let wiped = hello_from(Side::Dialer, PEER, Incarnation(78), true);
-        let (expected, found) = (Mark::of(DIR), Mark::of(Incarnation(78)));
+        let (expected, found) = (DirectoryMark::of(DIR), DirectoryMark::of(Incarnation(78)));
         assert_eq!(refused(wiped), Refusal::IncarnationMismatch { id: PEER, expected, found });
         // A newer peer decides for itself whether it can talk to an older one.
         let newer = Hello { protocol_version: PROTOCOL_VERSION + 1, ..hello() };
@@ -624,8 +623,16 @@ mod tests {
         let unproven = Verdict::Refuse(Refusal::Unproven { id: PEER });
         let bare = identity(PEER, DIR).hello(US, StreamKind::Messages, 9);
         assert_eq!(judged(&known, &bare), unproven, "everybody may know the mark");
-        assert_eq!(judge(&local(), &known, &hello(), NONCE + 1), unproven, "another stream's");
-        assert_eq!(judged(&known, &hello_from(Side::Acceptor, PEER, DIR, true)), unproven, "an answer's");
+        assert_eq!(
+            check_hello(&local(), &known, &hello(), NONCE + 1),
+            unproven,
+            "another stream's"
+        );
+        assert_eq!(
+            judged(&known, &hello_from(Side::Acceptor, PEER, DIR, true)),
+            unproven,
+            "an answer's"
+        );
         assert_eq!(judged(&known, &Hello { nonce: 8, ..hello() }), unproven);
     }
 
@@ -639,7 +646,7 @@ mod tests {
         open.admit_unknown(true);
         let anybody = hello_from(Side::Dialer, stranger, DIR, false);
         assert_eq!(judged(&open, &anybody), Verdict::Accept);
-        open.pin(stranger, Mark::of(DIR));
+        open.pin(stranger, DirectoryMark::of(DIR));
         assert_eq!(open.expected(stranger), None, "strangers are not remembered");
         open.remove(stranger);
         let removed = Verdict::Refuse(Refusal::RemovedMember { id: stranger });
@@ -654,15 +661,15 @@ mod tests {
             hello: hello_from(Side::Acceptor, PEER, dir, false),
             verdict: Verdict::Accept,
         };
-        assert_eq!(judge_reply(&local(), &book, PEER, NONCE, &reply(DIR)), Verdict::Accept);
-        book.pin(PEER, Mark::of(DIR));
+        assert_eq!(check_reply(&local(), &book, PEER, NONCE, &reply(DIR)), Verdict::Accept);
+        book.pin(PEER, DirectoryMark::of(DIR));
         assert_eq!(judged(&book, &hello()), Verdict::Accept);
         let wiped = hello_from(Side::Dialer, PEER, Incarnation(5), false);
         let mismatch = |verdict| {
             matches!(verdict, Verdict::Refuse(Refusal::IncarnationMismatch { id: PEER, .. }))
         };
         assert!(mismatch(judged(&book, &wiped)));
-        assert!(mismatch(judge_reply(&local(), &book, PEER, NONCE, &reply(Incarnation(5)))));
+        assert!(mismatch(check_reply(&local(), &book, PEER, NONCE, &reply(Incarnation(5)))));
         book.add(PEER, Some(Incarnation(5)));
         assert_eq!(judged(&book, &wiped), Verdict::Accept, "what is published wins");
     }
@@ -675,13 +682,15 @@ mod tests {
         };
         let verdicts = |ours, theirs| {
             let local = LocalIdentity { server_version: version(ours), ..local() };
-            let from =
-                |side| Hello { server_version: version(theirs), ..hello_from(side, PEER, DIR, false) };
+            let from = |side| Hello {
+                server_version: version(theirs),
+                ..hello_from(side, PEER, DIR, false)
+            };
             let reply = HelloReply { hello: from(Side::Acceptor), verdict: Verdict::Accept };
             let book = book(PEER, Some(DIR));
             [
-                judge(&local, &book, &from(Side::Dialer), NONCE),
-                judge_reply(&local, &book, PEER, NONCE, &reply),
+                check_hello(&local, &book, &from(Side::Dialer), NONCE),
+                check_reply(&local, &book, PEER, NONCE, &reply),
             ]
         };
         let refused = Refusal::InitialStateMismatch { id: PEER, local: a, remote: b };
@@ -697,7 +706,7 @@ mod tests {
         book.add(NodeId(3), None);
         let judged = |hello| {
             let reply = HelloReply { hello, verdict: Verdict::Accept };
-            judge_reply(&local(), &book, PEER, NONCE, &reply)
+            check_reply(&local(), &book, PEER, NONCE, &reply)
         };
         assert_eq!(judged(hello_from(Side::Acceptor, PEER, DIR, false)), Verdict::Accept);
         assert_eq!(
@@ -723,8 +732,8 @@ mod tests {
             id().prop_map(|a| Refusal::UnknownMember { id: NodeId(a) }),
             (id(), id(), id()).prop_map(|(a, b, c)| Refusal::IncarnationMismatch {
                 id: NodeId(a),
-                expected: Mark(b),
-                found: Mark(c)
+                expected: DirectoryMark(b),
+                found: DirectoryMark(c)
             }),
             id().prop_map(|a| Refusal::Unproven { id: NodeId(a) }),
             id().prop_map(|a| Refusal::NotMet { id: NodeId(a) }),

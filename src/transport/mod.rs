@@ -42,7 +42,9 @@ mod wire;
 
 pub use book::PeerBook;
 pub use frame::PeerFrame;
-pub use handshake::{Hello, LocalIdentity, Mark, Refusal, StreamKind, Verdict, judge};
+pub use handshake::{
+    DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind, Verdict, check_hello,
+};
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
 pub use tunnel::Tunnel;

@@ -120,8 +120,8 @@ impl Outbox {
                 queue.normal_bytes -= item.cost();
                 item
             } else {
-                queue.urgent.shrink_to(limits::QUEUE_ROOM_KEPT);
-                queue.normal.shrink_to(limits::QUEUE_ROOM_KEPT);
+                queue.urgent.shrink_to(limits::QUEUE_CAPACITY_KEPT);
+                queue.normal.shrink_to(limits::QUEUE_CAPACITY_KEPT);
                 return;
             };
             bytes += item.cost();
@@ -197,6 +197,6 @@ pub fn encode_items(items: &mut Vec<Item>, out: &mut BytesMut) -> u64 {
     if let Some(start) = open {
         end_frame(out, start);
     }
-    items.shrink_to(limits::QUEUE_ROOM_KEPT);
+    items.shrink_to(limits::QUEUE_CAPACITY_KEPT);
     too_large
 }

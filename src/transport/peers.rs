@@ -1,11 +1,11 @@
 //! `Peers`, the handle through which the node uses all of its peer connections.
 
 use super::accept;
-use super::allowance::Allowance;
+use super::allowance::RateLimiter;
 use super::book::PeerBook;
 use super::dial;
 use super::frame::PeerFrame;
-use super::handshake::{Hello, LocalIdentity, Mark, Refusal, StreamKind};
+use super::handshake::{DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind};
 use super::outbox::Outbox;
 use super::tunnel::{self, Tunnel};
 use crate::io::{Io, TaskHandle, TaskKind};
@@ -141,9 +141,9 @@ pub(super) struct Context {
     pub book: Arc<Mutex<PeerBook>>,
     pub sink: Sink,
     /// Rate limit for answering member list requests.
-    pub roster_limit: Allowance,
+    pub roster_limit: RateLimiter,
     /// Rate limit for log lines about rejected connections.
-    pub rejection_log_limit: Allowance,
+    pub rejection_log_limit: RateLimiter,
 }
 
 impl Context {
@@ -164,7 +164,11 @@ pub(super) struct StreamQueue {
 
 impl StreamQueue {
     fn new(bytes_max: usize) -> StreamQueue {
-        StreamQueue { outbox: Outbox::new(bytes_max), changed: Notify::new(), dial_now: Notify::new() }
+        StreamQueue {
+            outbox: Outbox::new(bytes_max),
+            changed: Notify::new(),
+            dial_now: Notify::new(),
+        }
     }
 }
 
@@ -221,7 +225,7 @@ pub(super) struct Inbound {
 struct InboundStream {
     cancel: Arc<Notify>,
     /// The stream's peer, kind and data directory, once the handshake has succeeded.
-    from: Option<(NodeId, StreamKind, Mark)>,
+    from: Option<(NodeId, StreamKind, DirectoryMark)>,
 }
 
 impl Inbound {
@@ -261,7 +265,7 @@ impl Inbound {
     }
 
     /// Cancels the streams whose peer and data directory satisfy `should_cancel`.
-    fn cancel(&self, should_cancel: impl Fn(NodeId, Mark) -> bool) {
+    fn cancel(&self, should_cancel: impl Fn(NodeId, DirectoryMark) -> bool) {
         for stream in self.streams.values() {
             if stream.from.is_some_and(|(id, _, directory)| should_cancel(id, directory)) {
                 stream.cancel.notify_one();
@@ -335,8 +339,12 @@ impl Peers {
                     local,
                     book,
                     sink,
-                    roster_limit: Allowance::new(SECOND, ROSTER_REQUESTS_MAX, ROSTER_REQUESTS_PER_HOST_MAX),
-                    rejection_log_limit: Allowance::new(10 * SECOND, 20, 5),
+                    roster_limit: RateLimiter::new(
+                        SECOND,
+                        ROSTER_REQUESTS_MAX,
+                        ROSTER_REQUESTS_PER_HOST_MAX,
+                    ),
+                    rejection_log_limit: RateLimiter::new(10 * SECOND, 20, 5),
                 }),
                 peers: Mutex::default(),
                 inbound: Mutex::default(),
@@ -442,7 +450,7 @@ impl Peers {
 
     /// Ends the inbound streams whose data directory differs from the one that the `PeerBook`
     /// expects. Call it after changing the book.
-    pub fn look_again(&self) {
+    pub fn recheck_inbound(&self) {
         let book = self.inner.ctx.book().clone();
         let should_cancel = |id, found| book.expected(id).is_some_and(|expected| expected != found);
         self.inner.inbound().cancel(should_cancel);

@@ -247,8 +247,8 @@ async fn a_wiped_disk_is_told_so() {
     b.peers.set_peer(A, vec![a.addr()]);
     let expected = Refusal::IncarnationMismatch {
         id: B,
-        expected: Mark::of(incarnation(B)),
-        found: Mark::of(Incarnation(1)),
+        expected: DirectoryMark::of(incarnation(B)),
+        found: DirectoryMark::of(Incarnation(1)),
     };
     assert_eq!(b.refusal().await, (A, CLUSTER, RefusedBy::Peer, expected.clone()));
     assert_eq!(a.refusal().await, (B, CLUSTER, RefusedBy::Us, expected));

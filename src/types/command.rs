@@ -9,7 +9,7 @@ use super::auth::{AuthCommand, Caller};
 use super::ids::{GroupId, Incarnation, LeaseId, LogIndex, NodeId, RequestId, Term};
 use super::keyspace::Phase;
 use super::keyspace::{Limit, LoadId};
-use super::load::Piece;
+use super::load::LoadChunk;
 use super::range::KeyRange;
 use super::version::ClusterVersion;
 use bytes::Bytes;
@@ -88,7 +88,7 @@ pub enum Command {
     },
     Alarm(AlarmRequest),
     Auth(AuthCommand),
-    Load(Box<Piece>),
+    Load(Box<LoadChunk>),
 }
 
 impl Command {

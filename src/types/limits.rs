@@ -94,7 +94,7 @@ pub const PEER_QUEUE_BYTES_MAX: usize = 32 << 20;
 /// Maximum number of messages queued for one peer, however small they are.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 16_384;
 /// Capacity, in items, that an empty queue keeps. Any more that a burst allocated is freed.
-pub const QUEUE_ROOM_KEPT: usize = 512;
+pub const QUEUE_CAPACITY_KEPT: usize = 512;
 /// Maximum bytes of snapshot chunks and other bulk data queued for one peer.
 pub const PEER_BULK_BYTES_MAX: usize = 8 << 20;
 /// Target size of one write to a peer: large enough to be efficient, but small enough that a

@@ -5,7 +5,7 @@ use super::ids::{LeaseId, Revision};
 use bytes::Bytes;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Piece {
+pub struct LoadChunk {
     /// The chunk's sequence number, from 0 without gaps. A repeated chunk is ignored.
     pub number: u64,
     /// Key versions, in revision order across all chunks.

@@ -6,7 +6,7 @@ use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum replica count of a placed keyspace. More voters make a group slower and no safer.
-pub const COPIES_MAX: u64 = 7;
+pub const REPLICAS_MAX: u64 = 7;
 
 /// A set of members.
 pub type Members = BTreeSet<NodeId>;
@@ -99,7 +99,7 @@ pub enum Reason {
 
 impl Reason {
     /// Returns a description for operators.
-    pub fn words(self) -> &'static str {
+    pub fn description(self) -> &'static str {
         match self {
             Reason::Created => "initial placement",
             Reason::Lost => "a member was lost",

@@ -6,7 +6,7 @@
 
 use super::index::Slot;
 use super::record::{
-    Kind, DecodedRecord, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
+    DecodedRecord, Kind, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
     put_run_table, record_head, u32_at, u64_at,
 };
 use crate::types::{Entry, GroupId};
@@ -214,7 +214,7 @@ impl<'a> ValidBatch<'a> {
             return Err(invalid(at, "no batch header"));
         };
         if found != number {
-            return Err(invalid(at, "a batch with the wrong sequence number"));
+            return Err(invalid(at, "a batch of WAL records with the wrong sequence number"));
         }
         let length = usize::try_from(length).unwrap_or(usize::MAX);
         let smallest = HEAD_BYTES + COMMIT_BYTES;
@@ -233,7 +233,8 @@ impl<'a> ValidBatch<'a> {
                     if sum.finalize() != expected {
                         return Err(invalid(
                             next,
-                            "a commit record whose checksum does not match its batch",
+                            "a batch of WAL records that does not match the checksum in its \
+                             commit record",
                         ));
                     }
                     if end - raw.end() >= ALIGN {

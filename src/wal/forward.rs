@@ -101,7 +101,8 @@ impl Wal {
             };
             // Take the first consecutive entries of the range that are still in the segment.
             let indexes = (first.0..=last.0).map(LogIndex);
-            let mut remaining = indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);
+            let mut remaining =
+                indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);
             let Some(first) = remaining.next() else { continue };
             let until = remaining.last().unwrap_or(first);
             let entries = self.read(group, first, until, left)?;

@@ -235,8 +235,8 @@ impl GroupIndex {
     ) -> Result<(), &'static str> {
         if self.last().0.checked_add(1) != Some(first.0) {
             return Err(
-                "entries that do not continue the log: their first index does not follow the \
-                 log's last index",
+                "entries that do not continue the log: the index of the first entry does not \
+                 follow the Raft log's last index",
             );
         }
         if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
@@ -258,7 +258,10 @@ impl GroupIndex {
         live: &mut Live,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
-            return Err("a relocated log entry whose index is outside the Raft log");
+            return Err(
+                "a log entry, copied from an older WAL segment, whose index is outside the \
+                 Raft log",
+            );
         }
         live.add(slot);
         let old = if index <= self.base {
@@ -266,7 +269,8 @@ impl GroupIndex {
         } else {
             if self.term(index) != Some(term) {
                 return Err(
-                    "a relocated log entry whose term differs from the original entry's term",
+                    "a log entry, copied from an older WAL segment, whose term differs from the \
+                     original's",
                 );
             }
             let at = (index.0 - self.base.0 - 1) as usize;
@@ -303,8 +307,8 @@ impl GroupIndex {
         }
         if self.term(index).is_some_and(|known| known != term) {
             return Err(
-                "a log compaction record whose term does not match that of the log entry at its \
-                 index",
+                "a log compaction record whose term differs from the term of the last compacted \
+                 entry",
             );
         }
         let needed = self.kept.split_off(&index.next());

@@ -247,7 +247,7 @@ impl<'a> DecodedRecord<'a> {
             }
             Kind::Commit => {
                 if payload.len() != 4 {
-                    return Err("a commit record of the wrong length");
+                    return Err("a WAL batch whose closing (commit) record has the wrong length");
                 }
                 DecodedRecord::Commit { sum: u32_at(payload, 0) }
             }
@@ -288,9 +288,10 @@ impl<'a> Run<'a> {
         for row in rows {
             let bytes = u32_at(row, 1) as usize;
             EntryKind::of_number(row[0]).ok_or("an entry of unknown kind")?;
-            left = left
-                .checked_sub(bytes)
-                .ok_or("a list of log entries with less data than its entry sizes add up to")?;
+            left = left.checked_sub(bytes).ok_or(
+                "a list of log entries that is shorter than the sum of its recorded entry \
+                 sizes",
+            )?;
             if bytes > ENTRY_DATA_BYTES_MAX {
                 return Err("an oversized entry");
             }
@@ -298,7 +299,7 @@ impl<'a> Run<'a> {
         if left == 0 {
             Ok(run)
         } else {
-            Err("a list of log entries with more data than its entry sizes add up to")
+            Err("a list of log entries that is longer than the sum of its recorded entry sizes")
         }
     }
 

@@ -62,7 +62,7 @@ impl Scan {
     }
 
     /// Returns true if the disk has space for the copy of the newest segment that `open` makes.
-    pub fn has_room(&self) -> bool {
+    pub fn has_space(&self) -> bool {
         self.wal.space().free_bytes >= self.wal.current().length
     }
 
@@ -186,7 +186,8 @@ fn check_identity(
     found: &WalIdentity,
     expected: &WalIdentity,
 ) -> Result<(), StorageError> {
-    let mismatch_error = |what, expected: String, found: String| Err(mismatch(path, what, expected, found));
+    let mismatch_error =
+        |what, expected: String, found: String| Err(mismatch(path, what, expected, found));
     if found.cluster != expected.cluster {
         return mismatch_error("cluster", expected.cluster.to_string(), found.cluster.to_string());
     }
@@ -237,7 +238,8 @@ impl Loaded {
                 if let DecodedRecord::Release { oldest: later } = record {
                     if later < oldest || later > self.header.sequence {
                         let expected = format!(
-                            "a segment-release record with a segment number from {oldest} to {}",
+                            "a record that marks old WAL segments as unused, with a segment \
+                             number from {oldest} to {}",
                             self.header.sequence
                         );
                         return Err(self.damaged(offset, expected, &later.to_string()));
@@ -329,7 +331,7 @@ impl Replay {
                 (loaded.segment.end, false)
             }
             End::Invalid(invalid) => {
-                let what = "a valid batch or an end-of-segment record";
+                let what = "a valid batch of WAL records, or the record that ends the WAL segment";
                 return Err(loaded.damaged(invalid.offset, what, invalid.what));
             }
         };
@@ -406,7 +408,7 @@ impl Replay {
         }
         Err(loaded.damaged(
             0,
-            "a header that matches the end of the previous segment",
+            "a segment header that continues from the end of the previous WAL segment",
             "a mismatch",
         ))
     }
@@ -435,7 +437,7 @@ impl Replay {
                 if next != loaded.segment.sequence + 1 {
                     return Err(loaded.damaged(
                         offset,
-                        "an end-of-segment record that names the next segment",
+                        "a record at the end of this WAL segment that names the next segment",
                         "a different segment number",
                     ));
                 }

@@ -133,7 +133,7 @@ impl Header {
             return Err(damage(
                 path,
                 80,
-                "a header that fits in the file",
+                "a WAL segment header that is no longer than the file",
                 format!("{rows} groups"),
             ));
         }
@@ -205,7 +205,7 @@ impl Header {
             path,
             0,
             "a consistent segment header",
-            "header fields that are out of range or out of order",
+            "a WAL segment header whose fields are out of range or out of order",
         ))
     }
 }

@@ -57,7 +57,9 @@ pub fn sequence(scenario: Scenario, ops: usize) -> Gen<Vec<Op>> {
         Scenario::Leases => prop_oneof![5 => lease::op(), 4 => kv::op()].boxed(),
         Scenario::Watches => prop_oneof![5 => watch::op(), 9 => kv::op(), 1 => lease::op()].boxed(),
         Scenario::Maintenance => prop_oneof![3 => maintenance::op(), 5 => kv::op()].boxed(),
-        Scenario::Recipes => prop_oneof![4 => recipes::op(), 1 => lease::op(), 1 => kv::op()].boxed(),
+        Scenario::Recipes => {
+            prop_oneof![4 => recipes::op(), 1 => lease::op(), 1 => kv::op()].boxed()
+        }
         Scenario::Cluster => prop_oneof![2 => cluster::op(), 1 => kv::op()].boxed(),
         Scenario::Gateway => {
             let some = prop_oneof![5 => kv::op(), 1 => lease::op(), 2 => recipes::op()];
@@ -79,7 +81,10 @@ fn by_json(op: Op) -> Op {
 
 /// Generates a value from `some` with probability `chance`, and otherwise the default value (0 or
 /// empty).
-pub fn or_default<T: Default + Clone + std::fmt::Debug + 'static>(chance: f64, some: Gen<T>) -> Gen<T> {
+pub fn or_default<T: Default + Clone + std::fmt::Debug + 'static>(
+    chance: f64,
+    some: Gen<T>,
+) -> Gen<T> {
     prop::option::weighted(chance, some).prop_map(Option::unwrap_or_default).boxed()
 }
 

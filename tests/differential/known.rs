@@ -20,7 +20,9 @@ const KNOWN: &[Known] = &[
         rpc: "KV/",
         what: "a sort order outside the enum",
         why: "3.6 refuses it; 3.5 takes it for no order",
-        matches_difference: |_, ours| is_refused(ours, Code::InvalidArgument, "etcdserver: invalid sort option"),
+        matches_difference: |_, ours| {
+            is_refused(ours, Code::InvalidArgument, "etcdserver: invalid sort option")
+        },
     },
     Known {
         rpc: "KV/Txn",
@@ -41,7 +43,8 @@ const KNOWN: &[Known] = &[
         matches_difference: |etcd, ours| {
             let is_bad_token =
                 is_refused(ours, Code::Unauthenticated, "etcdserver: invalid auth token");
-            is_bad_token && matches!(etcd, Answer::Refused(code, _) if *code != Code::Unauthenticated)
+            is_bad_token
+                && matches!(etcd, Answer::Refused(code, _) if *code != Code::Unauthenticated)
         },
     },
     Known {
@@ -194,7 +197,8 @@ impl Differences {
             && etcd.iter().zip(ours).all(|(etcd, ours)| {
                 etcd == ours
                     || KNOWN.iter().zip(&mut self.matched).any(|(known, matched)| {
-                        let matches_difference = path.contains(known.rpc) && (known.matches_difference)(etcd, ours);
+                        let matches_difference =
+                            path.contains(known.rpc) && (known.matches_difference)(etcd, ours);
                         *matched += usize::from(matches_difference);
                         matches_difference
                     })

@@ -133,13 +133,19 @@ fn generated(seed: u64) -> Vec<Op> {
     bytes[..8].copy_from_slice(&seed.to_le_bytes());
     let rng = TestRng::from_seed(RngAlgorithm::ChaCha, &bytes);
     let mut runner = TestRunner::new_with_rng(Config::default(), rng);
-    let tree =
-        sequence(scenario(seed), OPS_MAX).new_tree(&mut runner).expect("the generator never rejects");
+    let tree = sequence(scenario(seed), OPS_MAX)
+        .new_tree(&mut runner)
+        .expect("the generator never rejects");
     tree.current()
 }
 
 /// Formats a failure report with the seed and operations needed to reproduce the difference.
-fn failure_report(seed: u64, is_reproducible: bool, ops: &[Op], difference: &play::Difference) -> String {
+fn failure_report(
+    seed: u64,
+    is_reproducible: bool,
+    ops: &[Op],
+    difference: &play::Difference,
+) -> String {
     let mut text = format!("seed {seed}: etcd and Quorate differ\n");
     if !is_reproducible {
         text.push_str("(fresh servers agree on it: it depends on an earlier sequence)\n");

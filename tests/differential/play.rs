@@ -190,7 +190,12 @@ impl<'a> Runner<'a> {
         }
     }
 
-    async fn watch(&mut self, at: usize, stream: usize, ask: WatchRequest) -> Result<(), Difference> {
+    async fn watch(
+        &mut self,
+        at: usize,
+        stream: usize,
+        ask: WatchRequest,
+    ) -> Result<(), Difference> {
         let Revisions { now, compacted } = self.revisions;
         let request = format!("{ask:?}");
         let credentials = self.credentials();

@@ -84,7 +84,7 @@ impl Pair {
     pub fn has_etcd_crashed(&mut self) -> bool {
         let etcd = &mut self.etcd_cluster.members[0];
         // The request fails shortly before the process exits, so wait for the exit.
-        etcd.ends_within(Duration::from_secs(1)).is_some()
+        etcd.exits_within(Duration::from_secs(1)).is_some()
             && etcd.log_text().contains("range failed to find revision pair")
     }
 

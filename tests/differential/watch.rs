@@ -203,7 +203,10 @@ impl Stream {
                 last_revision.insert(message.watch_id, last.unwrap_or(0));
             }
             if message.canceled && !message.created {
-                if matches!(notifications.last(), Some(Notification::Canceled { compact_revision: 1.., .. })) {
+                if matches!(
+                    notifications.last(),
+                    Some(Notification::Canceled { compact_revision: 1.., .. })
+                ) {
                     // Skip etcd's response to `release_compacted`, which is the intended difference
                     // `known::ENDED_WATCH`.
                     continue;

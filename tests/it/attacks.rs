@@ -86,7 +86,12 @@ fn everything() -> pb::RangeRequest {
 
 /// Sends puts and keepalives on separate connections until `stop` is set. Signals `ready` once the leases
 /// are granted, and sends at least one put after that.
-async fn run_bystander(address: String, ttl: i64, ready: Sender<()>, stop: Arc<AtomicBool>) -> BystanderReport {
+async fn run_bystander(
+    address: String,
+    ttl: i64,
+    ready: Sender<()>,
+    stop: Arc<AtomicBool>,
+) -> BystanderReport {
     let mut seen = BystanderReport::default();
     let mut leases = LeaseClient::new(channel(&address));
     let mut ids = Vec::new();

@@ -159,7 +159,10 @@ async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static
     };
     record("/v3electionpb.Election/Observe", observed().await);
     let request = v3electionpb::ResignRequest { leader: leader() };
-    record("/v3electionpb.Election/Resign", election.resign(with_token(request, token)).await.map(drop));
+    record(
+        "/v3electionpb.Election/Resign",
+        election.resign(with_token(request, token)).await.map(drop),
+    );
     record("/etcdserverpb.Watch/Watch", watch(channel, "secret", "", token).await);
     refused
 }
@@ -291,7 +294,8 @@ async fn who_is_refused_leaves_no_lease_behind() {
     // Alice may write this key but is not the leader, so the lease is granted and then revoked.
     let leader = v3electionpb::LeaderKey { key: "a1".into(), rev: 77, ..Default::default() };
     let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
-    let refused = election.proclaim(with_token(request, Some(&alice))).await.expect_err("no leader");
+    let refused =
+        election.proclaim(with_token(request, Some(&alice))).await.expect_err("no leader");
     assert_eq!(refused.message(), "election: not leader");
     for _ in 0..500 {
         let list = with_token(pb::LeaseLeasesRequest {}, Some(&root));

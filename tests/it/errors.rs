@@ -281,7 +281,8 @@ async fn users(seen: &mut SeenErrors, channel: &Channel) {
     auth.auth_enable(pb::AuthEnableRequest {}).await.expect("enabled");
     record(seen, auth.authenticate(credentials("root", "wrong")).await);
     record(seen, auth.authenticate(credentials("cn", "any")).await);
-    let token = auth.authenticate(credentials("u", "secret")).await.expect("right").into_inner().token;
+    let token =
+        auth.authenticate(credentials("u", "secret")).await.expect("right").into_inner().token;
     let mut kv = KvClient::new(channel.clone());
     for token in [&token, "nonsense.1"] {
         let mut request = Request::new(put("k"));

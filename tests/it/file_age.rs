@@ -15,7 +15,8 @@ fn metric(member: &Member, name: &str) -> f64 {
 async fn a_copy_taken_during_steady_writes_restores_them() {
     let cluster = Cluster::start("file-age", 1, &[]);
     let (member, client) = (&cluster.members[0], Client::new(&cluster.endpoints()));
-    let checkpoint_bytes = || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
+    let checkpoint_bytes =
+        || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
     // Keep the member busy until two checkpoints have finished after the 20th write. The second one
     // must have begun after that write.
     let (began, mut written) = (Instant::now(), 0);

@@ -375,7 +375,8 @@ fn metadata_reaches_the_service() {
     let require_leader = web.with("Grpc-Metadata-Hasleader", "true");
     let serializable = r#"{"key":"YQ==","serializable":true}"#;
     require_leader.ok("/v3/kv/range", serializable);
-    let mut stream = require_leader.open("POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
+    let mut stream =
+        require_leader.open("POST", "/v3/watch", r#"{"create_request":{"key":"YQ=="}}"#);
     assert_eq!(result(&mut stream)["created"], true);
     cluster.members[1..].iter_mut().for_each(Member::kill);
     // Once the member has lost its leader, the stream ends with an error line.
@@ -386,7 +387,12 @@ fn metadata_reaches_the_service() {
     require_leader.assert_response("/v3/kv/range", serializable, 503, leaderless);
     web.ok("/v3/kv/range", serializable);
     let watch = r#"{"create_request":{"key":"YQ=="}}"#;
-    require_leader.assert_response("/v3/watch", watch, 503, &format!("{{\"error\":{leaderless}}}\n"));
+    require_leader.assert_response(
+        "/v3/watch",
+        watch,
+        503,
+        &format!("{{\"error\":{leaderless}}}\n"),
+    );
 }
 
 /// A response that is too large to buffer is streamed, and must still be valid JSON.

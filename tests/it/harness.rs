@@ -187,7 +187,7 @@ impl Member {
         self.args.push(flag.to_string());
     }
     /// Waits up to `limit` for the process to exit. Returns `None` if it is still running.
-    pub fn ends_within(&mut self, limit: Duration) -> Option<ExitStatus> {
+    pub fn exits_within(&mut self, limit: Duration) -> Option<ExitStatus> {
         let child = self.child.as_mut().expect("the member runs");
         let begun = Instant::now();
         while begun.elapsed() < limit {
@@ -201,7 +201,7 @@ impl Member {
     }
     /// Waits for the process to exit, and panics if that takes longer than `limit`.
     pub fn wait_for_exit(&mut self, limit: Duration) -> ExitStatus {
-        self.ends_within(limit).unwrap_or_else(|| {
+        self.exits_within(limit).unwrap_or_else(|| {
             panic!("{} did not end within {limit:?}\n{}", self.name, self.log_text())
         })
     }
@@ -257,14 +257,14 @@ impl Member {
         }
     }
     /// Sends SIGTERM without waiting for the process to exit.
-    pub fn ask_to_end(&self) {
+    pub fn send_sigterm(&self) {
         let sent = Command::new("kill").arg("-TERM").arg(self.pid().to_string()).status();
         assert!(sent.is_ok_and(|s| s.success()), "the signal was not sent");
     }
     /// Sends SIGTERM and waits. Returns the exit status and how long the shutdown took.
     pub fn terminate(&mut self) -> (ExitStatus, Duration) {
         let begun = Instant::now();
-        self.ask_to_end();
+        self.send_sigterm();
         (self.wait_for_exit(Duration::from_secs(20)), begun.elapsed())
     }
     pub fn log_text(&self) -> String {
@@ -275,7 +275,11 @@ impl Member {
         let begun = Instant::now();
         let is_it = |line: &str| parts.iter().all(|part| line.contains(part));
         while !self.log_text().lines().any(is_it) {
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "no line with {parts:?} in\n{}", self.log_text());
+            assert!(
+                begun.elapsed() < WAIT_TIMEOUT,
+                "no line with {parts:?} in\n{}",
+                self.log_text()
+            );
             std::thread::sleep(Duration::from_millis(20));
         }
     }
@@ -406,15 +410,15 @@ fn decode_chunked(mut rest: &str) -> Result<String, String> {
 
 /// The output and exit code of a finished command.
 #[derive(Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     pub stdout: String,
     pub stderr: String,
     pub code: i32,
 }
 
-impl From<Output> for Ran {
-    fn from(output: Output) -> Ran {
-        Ran {
+impl From<Output> for CommandOutput {
+    fn from(output: Output) -> CommandOutput {
+        CommandOutput {
             stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
             stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
             code: output.status.code().unwrap_or(-1),
@@ -422,7 +426,7 @@ impl From<Output> for Ran {
     }
 }
 
-impl Ran {
+impl CommandOutput {
     /// Asserts that the command failed and that its stderr contains `text`.
     #[track_caller]
     pub fn fails(&self, text: &str) {
@@ -453,10 +457,10 @@ impl Etcdctl {
         command.env("ETCDCTL_API", "3").arg("--endpoints").arg(&self.endpoints).args(args);
         command
     }
-    pub fn run(&self, args: &[&str]) -> Ran {
+    pub fn run(&self, args: &[&str]) -> CommandOutput {
         self.run_with_input(args, "")
     }
-    pub fn run_with_input(&self, args: &[&str], input: &str) -> Ran {
+    pub fn run_with_input(&self, args: &[&str], input: &str) -> CommandOutput {
         let mut child = self
             .command(args)
             .stdin(Stdio::piped())

@@ -61,7 +61,8 @@ fn health_and_its_options() {
         web.ok("/v3/maintenance/alarm", &body.to_string());
     };
     alarm("ACTIVATE", "NOSPACE");
-    let unhealthy = |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
+    let unhealthy =
+        |reason: &str| (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"));
     assert_eq!(page("/health"), unhealthy("ALARM NOSPACE"));
     assert_eq!(page("/health?exclude=NOSPACE"), ok(r#"{"health":"true","reason":""}"#));
     assert_eq!(page("/readyz"), ok("ok\n"));

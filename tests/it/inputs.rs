@@ -2,7 +2,8 @@
 //! that always run; `tests/differential/inputs` compares many more with etcd itself.
 
 use crate::harness::{
-    Cluster, WAIT_TIMEOUT, Ran, TempDir, etcd_server, http, server_binary, tools, wait_serving,
+    Cluster, CommandOutput, TempDir, WAIT_TIMEOUT, etcd_server, http, server_binary, tools,
+    wait_serving,
 };
 use quorate_requires::requires;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -11,17 +12,17 @@ use std::os::unix::net::{SocketAddr, UnixDatagram};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-fn run(dir: &Path, tool: &str, line: &str) -> Ran {
+fn run(dir: &Path, tool: &str, line: &str) -> CommandOutput {
     let mut command = Command::new(tools().join(tool));
     command.args(line.split(' ')).current_dir(dir).env("TMPDIR", dir).output().expect("runs").into()
 }
 
-fn ctl(cluster: &Cluster, line: &str) -> Ran {
+fn ctl(cluster: &Cluster, line: &str) -> CommandOutput {
     run(cluster.dir.path(), "quoratectl", &format!("--endpoints={} {line}", cluster.endpoints()))
 }
 
 #[track_caller]
-fn output(ran: Ran) -> String {
+fn output(ran: CommandOutput) -> String {
     assert_eq!(ran.code, 0, "{ran:?}");
     ran.stdout
 }
@@ -64,7 +65,7 @@ fn files_past_the_limits_are_refused_and_bad_values_are_escaped() {
         let mut command = Command::new("sh");
         command.args(["-c", "ulimit -v 2000000 && exec \"$0\" --config-file=config"]);
         let ran = command.arg(server_binary()).current_dir(dir.path()).output();
-        Ran::from(ran.expect("it runs")).fails(message);
+        CommandOutput::from(ran.expect("it runs")).fails(message);
     }
 }
 
@@ -239,7 +240,7 @@ fn locking_memory_does_not_fill_it() {
     member.start();
     // Without the privilege to lock memory, the start is refused.
     while wait_serving(&member.client(), std::time::Duration::ZERO).is_err() {
-        if member.ends_within(std::time::Duration::from_millis(20)).is_some() {
+        if member.exits_within(std::time::Duration::from_millis(20)).is_some() {
             return assert!(member.log_text().contains("ulimit -l"), "{}", member.log_text());
         }
     }

@@ -2,7 +2,7 @@
 //! packaging names the same version. `tests/install/run.sh` checks `cargo install` and the Debian
 //! package.
 
-use crate::harness::{Cluster, Ran, TempDir, free_port, repository};
+use crate::harness::{Cluster, CommandOutput, TempDir, free_port, repository};
 use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
 use std::path::Path;
 use std::process::Command;
@@ -15,7 +15,9 @@ fn run_alone(binary: &str, args: &[&str]) -> String {
     std::fs::create_dir_all(dir.path()).expect("the directory is created");
     let program = dir.path().join("renamed");
     std::fs::hard_link(binary, &program).expect("the binary is linked");
-    let ran = Ran::from(Command::new(program).args(args).env_clear().output().expect("it starts"));
+    let ran = CommandOutput::from(
+        Command::new(program).args(args).env_clear().output().expect("it starts"),
+    );
     assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
     ran.stdout
 }
@@ -109,7 +111,8 @@ fn the_published_packages_hold_what_their_builds_read() {
     ] {
         let mut cargo = Command::new(env!("CARGO"));
         cargo.args(["package", "--list", "--allow-dirty", "--offline", "--package", package]);
-        let ran = Ran::from(cargo.current_dir(repository()).output().expect("cargo starts"));
+        let ran =
+            CommandOutput::from(cargo.current_dir(repository()).output().expect("cargo starts"));
         assert_eq!(ran.code, 0, "{ran:?}");
         for file in files.into_iter().chain(["LICENSE", "README.md", "build.rs"]) {
             assert!(ran.stdout.lines().any(|line| line == file), "{package} lacks {file}");

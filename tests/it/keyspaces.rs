@@ -2,19 +2,19 @@
 //! them.
 
 use crate::certificates::{CertificateAuthority, Subject, connect_as, request};
-use crate::harness::{Cluster, Member, Ran, free_port, http_get, tools, wait_serving};
+use crate::harness::{Cluster, CommandOutput, Member, free_port, http_get, tools, wait_serving};
 use quorate::api::proto::etcdserverpb as pb;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-pub fn tool(name: &str, args: &[&str]) -> Ran {
+pub fn tool(name: &str, args: &[&str]) -> CommandOutput {
     Command::new(tools().join(name)).args(args).output().expect("it runs").into()
 }
 
 /// Runs `quoratectl` against a member.
-pub fn ctl(member: &Member, args: &[&str]) -> Ran {
+pub fn ctl(member: &Member, args: &[&str]) -> CommandOutput {
     let endpoints = format!("--endpoints={}", member.client());
     tool("quoratectl", &[&[endpoints.as_str()], args].concat())
 }
@@ -54,7 +54,10 @@ fn a_keyspace_keeps_as_much_history_as_it_is_told() {
         let body = format!(r#"{{"name":"long","limits":{limits}}}"#);
         post_with_host(&member.client(), "x", "/v3/keyspace/change", &body).1
     };
-    assert!(!change(r#"{"history_revisions":0}"#).contains("history"), "zero clears both history limits");
+    assert!(
+        !change(r#"{"history_revisions":0}"#).contains("history"),
+        "zero clears both history limits"
+    );
     limit("long", "1h");
     assert!(change(r#"{"history_ms":1,"history_revisions":1}"#).contains("not both"));
     assert!(
@@ -163,6 +166,7 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
 
     // A deleted keyspace can be resumed until it is permanently removed.
     ok(member, &["keyspace", "delete", "team-7"]);
+    ctl(member, &["keyspace", "create", "team-7"]).fails("team-7 is scheduled for deletion");
     ctl(member, &["--keyspace=team-7", "get", "k"]).fails("quorate: keyspace not found");
     ok(member, &["keyspace", "resume", "team-7"]);
     assert_eq!(list("team-7"), "of team 7\n");
@@ -269,6 +273,13 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
     ok(member, &["put", "k", &value]);
     assert_eq!(ok(member, &["alarm", "list"]), "");
     assert!(ok(member, &["--keyspace=small", "alarm", "list"]).contains("NOSPACE"));
+    let until = Instant::now() + Duration::from_secs(30);
+    while !ctl(member, &["keyspace", "list"]).stderr.contains("small has an active alarm") {
+        assert!(Instant::now() < until, "the list does not warn about the alarm");
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    ctl(member, &["keyspace", "quota", "default", "1GiB"]).fails("--quota-backend-bytes");
+    ctl(member, &["keyspace", "limit", "small", "--keys=-1"]).fails("or 0 for no limit");
     ok(member, &["keyspace", "quota", "small", "64MiB"]);
     let until = Instant::now() + Duration::from_secs(30);
     while ctl(member, &["--keyspace=small", "put", "more", &value]).code != 0 {
@@ -294,7 +305,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         line.split_once('=').map(|(name, value)| (name.to_string(), value.to_string()))
     };
     let env: Vec<(String, String)> = created.lines().filter_map(entry).collect();
-    let put = |env: &[(String, String)]| -> Ran {
+    let put = |env: &[(String, String)]| -> CommandOutput {
         let mut put = Command::new(tools().join("quoratectl"));
         put.arg(format!("--endpoints={}", member.client()));
         put.args(["put", "k", "v"]).envs(env.iter().cloned()).output().expect("it runs").into()
@@ -520,8 +531,8 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     ok(member, &["snapshot", "save", &file]);
     ok(member, &["keyspace", "suspend", "a"]);
 
-    late.ask_to_end();
-    late.ends_within(Duration::from_secs(30)).expect("it ends");
+    late.send_sigterm();
+    late.exits_within(Duration::from_secs(30)).expect("it ends");
     ok(member, &["keyspace", "restore", "b", &file, "--from=a"]);
     ok(member, &["keyspace", "clone", "a", "c", "--rev=6", "--bump-revision=1000"]);
     late.start();

@@ -111,8 +111,10 @@ fn layers() -> Vec<(String, u32)> {
             let number = number.parse().expect("a layer's number");
             assert!(layer < Some(number), "lib.rs: layer {number} is out of order");
             layer = Some(number);
-        } else if let Some(module) = line.strip_prefix("pub mod ").and_then(|l| l.strip_suffix(';')) {
-            modules.push((module.to_string(), layer.expect("a layer comment before the first mod")));
+        } else if let Some(module) = line.strip_prefix("pub mod ").and_then(|l| l.strip_suffix(';'))
+        {
+            modules
+                .push((module.to_string(), layer.expect("a layer comment before the first mod")));
         }
     }
     modules
@@ -167,7 +169,8 @@ fn report(broken: &[String], rule: &str) {
 #[test]
 fn a_room_names_only_rooms_below_it() {
     let layers = layers();
-    let layer = |module: &str| layers.iter().find(|(name, _)| name == module).map(|(_, layer)| *layer);
+    let layer =
+        |module: &str| layers.iter().find(|(name, _)| name == module).map(|(_, layer)| *layer);
     let mut broken = Vec::new();
     for source in sources() {
         let Some(own) = layer(source.module()) else {

@@ -456,17 +456,30 @@ fn a_downgrade_is_checked_kept_and_cancelled() {
     cluster.wait_ready();
     runtime().block_on(async {
         let client = Client::new(&cluster.members[2].client());
-        let info = client.status().await.expect("a status").downgrade_info.expect("downgrade_info is always set");
+        let info = client
+            .status()
+            .await
+            .expect("a status")
+            .downgrade_info
+            .expect("downgrade_info is always set");
         assert!(info.enabled);
         assert_eq!(client.downgrade(Cancel, "").await.expect("cancelled"), "3.6");
-        let info = client.status().await.expect("a status").downgrade_info.expect("downgrade_info is always set");
+        let info = client
+            .status()
+            .await
+            .expect("a status")
+            .downgrade_info
+            .expect("downgrade_info is always set");
         assert_eq!((info.enabled, info.target_version.as_str()), (false, ""));
         // Status reflects each change as soon as the Downgrade RPC has returned.
         for _ in 0..40 {
             for (action, version, enabled) in [(Enable, "3.5", true), (Cancel, "", false)] {
                 client.downgrade(action, version).await.expect("taken");
                 let status = client.status().await.expect("a status");
-                assert_eq!(status.downgrade_info.expect("downgrade_info is always set").enabled, enabled);
+                assert_eq!(
+                    status.downgrade_info.expect("downgrade_info is always set").enabled,
+                    enabled
+                );
             }
         }
         assert_eq!(client.downgrade(Validate, "3.5").await.expect("one down"), "3.6");

@@ -67,7 +67,10 @@ fn an_incident_is_told_by_the_log_alone() {
     };
 
     let first = reader.expect_line("info", &["starting an etcd server"]);
-    assert_fields(&first, &["quorate-version", "etcd-version", "data-dir", "initial-cluster", "name"]);
+    assert_fields(
+        &first,
+        &["quorate-version", "etcd-version", "data-dir", "initial-cluster", "name"],
+    );
     let elected = reader.expect_line("info", &["elected leader"]);
     assert!(elected["msg"].as_str().is_some_and(|msg| msg.starts_with("raft.node: ")), "{elected}");
     reader.expect_line("info", &["ready to serve client requests"]);
@@ -185,7 +188,8 @@ fn what_took_long_is_named_and_counted() {
     });
     let read = reader.expect_line("warn", &["apply request took too long", "read-only range "]);
     assert_fields(&read, &["took", "expected-duration", "request"]);
-    let slow = LogReader { log: &cluster.members[0].log, at: 0 }.expect_line("warn", &["request stats"]);
+    let slow =
+        LogReader { log: &cluster.members[0].log, at: 0 }.expect_line("warn", &["request stats"]);
     assert_fields(&slow, &["time spent", "response type"]);
     let (_, page) = web.get("/metrics");
     for line in [

@@ -4,7 +4,7 @@
 //! addresses, once without TLS and once with it.
 
 use crate::certificates::{CertificateAuthority, Pair, Subject};
-use crate::harness::{Cluster, Member, Ran, TempDir, free_port, is_quorate, tools};
+use crate::harness::{Cluster, CommandOutput, Member, TempDir, free_port, is_quorate, tools};
 use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -120,16 +120,16 @@ impl Hosts {
         }
     }
 
-    fn run(&self, mut command: Command, args: &[&str]) -> Ran {
+    fn run(&self, mut command: Command, args: &[&str]) -> CommandOutput {
         let endpoints: Vec<&str> = self.hosts.iter().map(|host| host.client.as_str()).collect();
         command.env("ETCDCTL_API", "3").arg(format!("--endpoints={}", endpoints.join(",")));
         command.args(self.pki.as_ref().map_or(Vec::new(), Pki::client_flags)).args(args);
         ran(command.stdin(Stdio::null()).output())
     }
-    fn stock(&self, args: &[&str]) -> Ran {
+    fn stock(&self, args: &[&str]) -> CommandOutput {
         self.run(Command::new("etcdctl"), args)
     }
-    fn ours(&self, args: &[&str]) -> Ran {
+    fn ours(&self, args: &[&str]) -> CommandOutput {
         self.run(Command::new(linked("etcdctl")), args)
     }
     /// Runs the command with stock etcdctl and with Quorate's, asserts that their output matches,
@@ -182,7 +182,7 @@ impl Hosts {
     }
 }
 
-fn ran(output: std::io::Result<Output>) -> Ran {
+fn ran(output: std::io::Result<Output>) -> CommandOutput {
     output.expect("the tool starts").into()
 }
 

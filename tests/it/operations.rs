@@ -195,7 +195,13 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
     );
     let ctl_with_tls = |args: &[&str]| ctl.ok(&[&[&*ca, &*cert, &*key], args].concat());
     let second = plane("node2", "127.0.0.3");
-    ctl_with_tls(&["member", "add", "node2", "--learner", &format!("--peer-urls={}", second.peer_url())]);
+    ctl_with_tls(&[
+        "member",
+        "add",
+        "node2",
+        "--learner",
+        &format!("--peer-urls={}", second.peer_url()),
+    ]);
     cluster.push(format!("node2={}", second.peer_url()));
     let joined = second.start(dir.path(), &pki, newer, &cluster);
     joined.wait_for_log(&["ready to serve client requests"]);

@@ -40,7 +40,8 @@ pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
     // Send the output to a file, because members that outlive a failed script would hold a pipe
     // open.
     let output_path = dir.path().join("output");
-    let file = || Stdio::from(std::fs::File::options().append(true).open(&output_path).expect("opened"));
+    let file =
+        || Stdio::from(std::fs::File::options().append(true).open(&output_path).expect("opened"));
     std::fs::write(&output_path, "").expect("written");
     let mut bash = Command::new("timeout");
     bash.args(["100", "bash", "-xc", &script]).current_dir(dir.path());

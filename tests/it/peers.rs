@@ -11,7 +11,7 @@ use quorate::transport::frame::{Greeting, decode_greeting, encode_greeting, enco
 use quorate::transport::handshake::{HelloReply, PROTOCOL_VERSION, Side};
 use quorate::transport::roster::Roster;
 use quorate::transport::{
-    Hello, LocalIdentity, Mark, PeerBook, PeerFrame, Refusal, StreamKind, Verdict,
+    DirectoryMark, Hello, LocalIdentity, PeerBook, PeerFrame, Refusal, StreamKind, Verdict,
 };
 use quorate::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId, Term,
@@ -38,7 +38,9 @@ impl PeerConnection {
         PeerConnection { socket, buf: BytesMut::new() }
     }
     fn to(member: &Member) -> PeerConnection {
-        PeerConnection::over(TcpStream::connect(("127.0.0.1", member.peer_port)).expect("it listens"))
+        PeerConnection::over(
+            TcpStream::connect(("127.0.0.1", member.peer_port)).expect("it listens"),
+        )
     }
     fn send_greeting(&mut self, greeting: &Greeting) {
         let mut payload = BytesMut::new();
@@ -116,7 +118,12 @@ fn dial(
     connection.send_greeting(&Greeting::Hello(hello.clone()));
     let mut answer = connection.greeting();
     if let Some(Greeting::Again { nonce }) = answer {
-        connection.send_greeting(&Greeting::Hello(dialer.proven(book, Side::Dialer, nonce, hello)));
+        connection.send_greeting(&Greeting::Hello(dialer.with_proofs(
+            book,
+            Side::Dialer,
+            nonce,
+            hello,
+        )));
         answer = connection.greeting();
     }
     let verdict = match answer {
@@ -158,7 +165,8 @@ fn no_voice_makes_a_term_leap() {
         (ids[0], Refusal::OwnId { id: ids[0] }),
     ] {
         let unknown_peer = impostor(roster.cluster, name, 1);
-        let (mut connection, verdict) = dial(&cluster.members[0], ids[0], &unknown_peer, &PeerBook::new());
+        let (mut connection, verdict) =
+            dial(&cluster.members[0], ids[0], &unknown_peer, &PeerBook::new());
         assert_eq!(verdict, Some(Verdict::Refuse(refused)));
         send_term(&mut connection, name, ids[0], (1 << 62) - 1);
         assert_eq!(connection.receive(), None, "the member closes the connection");
@@ -172,8 +180,9 @@ fn no_voice_makes_a_term_leap() {
 
     // A malicious peer that has a real member's credentials passes the handshake.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-    let (own, root) =
-        whose(&disk, &cluster.members[2].data_dir, None).expect("it reads").expect("it is bootstrapped");
+    let (own, root) = whose(&disk, &cluster.members[2].data_dir, None)
+        .expect("it reads")
+        .expect("it is bootstrapped");
     let mut liar = impostor(roster.cluster, own.node, cluster.members[2].peer_port);
     liar.incarnation = own.incarnation;
     let mut book = PeerBook::new();
@@ -221,11 +230,18 @@ fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
         };
         let refusal = match dialed % 2 {
             0 => Refusal::RemovedMember { id },
-            _ => Refusal::IncarnationMismatch { id, expected: Mark(1), found: Mark(2) },
+            _ => Refusal::IncarnationMismatch {
+                id,
+                expected: DirectoryMark(1),
+                found: DirectoryMark(2),
+            },
         };
         let hello = me.hello(id, StreamKind::Messages, 7);
-        let hello = me.proven(&PeerBook::new(), Side::Acceptor, nonce, hello);
-        connection.send_greeting(&Greeting::Reply(HelloReply { hello, verdict: Verdict::Refuse(refusal) }));
+        let hello = me.with_proofs(&PeerBook::new(), Side::Acceptor, nonce, hello);
+        connection.send_greeting(&Greeting::Reply(HelloReply {
+            hello,
+            verdict: Verdict::Refuse(refusal),
+        }));
     }
     dialed
 }
@@ -378,8 +394,10 @@ fn a_member_that_is_known_to_be_corrupt_does_not_serve() {
         assert!(log.contains("initial corruption checking passed; no corruption"), "{log}");
     }
     put(&cluster.members[0], "before");
-    let id =
-        id_of(&roster(&cluster.members[0]).expect("the member sends its roster"), &cluster.members[2]);
+    let id = id_of(
+        &roster(&cluster.members[0]).expect("the member sends its roster"),
+        &cluster.members[2],
+    );
     runtime().block_on(async {
         let clients = Client::of(&cluster);
         clients[0].raise_corrupt_alarm(id.0).await.expect("an alarm is raised");

@@ -4,7 +4,7 @@
 pub mod health;
 
 use crate::harness::{Cluster, Member, channel, http_get};
-use crate::keyspaces::{post_with_host, ctl, ok};
+use crate::keyspaces::{ctl, ok, post_with_host};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
@@ -153,7 +153,7 @@ fn a_member_answers_for_what_it_does_not_have() {
     let flags = ["--keyspace-domain=kv.test", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start("relay", 3, &flags);
     let [here, _, there] = &mut cluster.members[..] else { unreachable!("there are three") };
-    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("invalid replica count");
+    ctl(here, &["keyspace", "create", "t", "--copies=4"]).fails("invalid replica count 4: each");
     ok(here, &["keyspace", "create", "all"]);
     ctl(here, &["keyspace", "place", "all", "--copies=1"]).fails("replicated on every member");
     for (name, on) in [("t", &there.name), ("own", &here.name)] {

@@ -2,7 +2,7 @@
 //! single-member cluster, and must give the same output, errors and exit codes. Differences in
 //! etcdctl 3.6 are noted below.
 
-use crate::harness::{Cluster, Ran, etcd_server, is_quorate, tools};
+use crate::harness::{Cluster, CommandOutput, etcd_server, is_quorate, tools};
 use quorate_requires::requires;
 use std::io::Write as _;
 use std::path::Path;
@@ -123,7 +123,7 @@ fn words(line: &str) -> Vec<String> {
     words.split_whitespace().map(|word| word.replace('\u{0}', " ").replace("''", "")).collect()
 }
 
-fn run(program: &Path, endpoint: &str, line: &str) -> Ran {
+fn run(program: &Path, endpoint: &str, line: &str) -> CommandOutput {
     let (args, typed) = line.split_once(" < ").unwrap_or((line, ""));
     let mut command = Command::new(program);
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoint}")).args(words(args));
@@ -132,7 +132,7 @@ fn run(program: &Path, endpoint: &str, line: &str) -> Ran {
     // A command that reads no input may have exited already.
     let _ = child.stdin.take().expect("piped").write_all(typed.replace(';', "\n").as_bytes());
     let out = child.wait_with_output().expect("it ends");
-    Ran {
+    CommandOutput {
         code: out.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&out.stdout).into_owned(),
         stderr: String::from_utf8_lossy(&out.stderr).into_owned(),
@@ -175,7 +175,7 @@ fn says_what_etcdctl_says() {
     for line in COMMANDS.lines().filter(|line| !line.is_empty()) {
         let theirs = run(&etcdctl, &stock.endpoints(), line);
         let mine = run(&quoratectl, &ours.endpoints(), line);
-        let seen = |ran: &Ran| (ran.code, normalize(&ran.stdout), normalize(&ran.stderr));
+        let seen = |ran: &CommandOutput| (ran.code, normalize(&ran.stdout), normalize(&ran.stderr));
         assert_eq!(seen(&mine), seen(&theirs), "{line}\n{mine:?}\n{theirs:?}");
     }
 }

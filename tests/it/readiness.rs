@@ -121,7 +121,8 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
         assert!(metrics.contains("\nquorate_server_is_current 0\n"));
         assert!(metrics.contains("quorate_replicas_catching_up{cause=\"unclean_shutdown\"} 1\n"));
     }
-    member.wait_for_log(&["keyspaces are not served until they have caught up", "it has no leader"]);
+    member
+        .wait_for_log(&["keyspaces are not served until they have caught up", "it has no leader"]);
     cluster.members[1].start();
     let (_, answer) = first_answer(&cluster.members[0], "default", "/v3/kv/range", LOCAL_READ);
     assert_eq!(revision(&answer), last);
@@ -138,8 +139,11 @@ fn after_a_graceful_stop_serializable_reads_need_no_quorum() {
         }
     }
     // Stop all members at once, so that a leader has no peer to transfer leadership to.
-    cluster.members.iter().for_each(Member::ask_to_end);
-    cluster.members.iter_mut().for_each(|member| assert!(member.wait_for_exit(WAIT_TIMEOUT).success()));
+    cluster.members.iter().for_each(Member::send_sigterm);
+    cluster
+        .members
+        .iter_mut()
+        .for_each(|member| assert!(member.wait_for_exit(WAIT_TIMEOUT).success()));
     for member in &mut cluster.members {
         for _ in 0..2 {
             member.start();

@@ -100,7 +100,8 @@ async fn an_election_has_one_leader_whom_everybody_can_follow() {
     let mut observed = client().observe(name()).await.expect("a stream").into_inner();
     let mut next = async || {
         let response = tokio::time::timeout(Duration::from_secs(10), observed.message()).await;
-        let kv = response.expect("in time").expect("no error").expect("no end").kv.expect("a value");
+        let kv =
+            response.expect("in time").expect("no error").expect("no end").kv.expect("a value");
         String::from_utf8(kv.value.to_vec()).expect("text")
     };
     let campaign = |lease: i64, value: &'static str| {

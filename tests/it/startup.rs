@@ -1,7 +1,7 @@
 //! Starts of real processes on restored, incomplete and foreign directories. The decision table
 //! itself is tested on disks in memory, in `src/startup/tests`.
 
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, etcd_server, free_port};
+use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
 use crate::membership::leader;
 use crate::notebook::linked;
@@ -32,7 +32,7 @@ fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
     if member.args.iter().any(|arg| arg == "--data-dir") {
         command.arg("--data-dir").arg(&member.data_dir);
     }
-    let ran = Ran::from(command.output().expect("the tool starts"));
+    let ran = CommandOutput::from(command.output().expect("the tool starts"));
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 

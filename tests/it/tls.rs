@@ -212,7 +212,8 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
         write(&cluster.members[at], "Yg==");
     }
     // A certificate with a member's name is refused if another CA issued it.
-    let forged = CertificateAuthority::new(cluster.dir.path(), "forged").issue(&Subject::new("m1", 9));
+    let forged =
+        CertificateAuthority::new(cluster.dir.path(), "forged").issue(&Subject::new("m1", 9));
     let peers = format!("127.0.0.1:{}", cluster.members[0].peer_port);
     assert!(get(&peers, &authority.file, Some(&forged), "/members").is_err());
     let (status, text) =

@@ -8,10 +8,15 @@ use std::time::Instant;
 
 /// The cells of the table that a command prints on a terminal, headers first.
 fn on_terminal(member: &Member, args: &str) -> Vec<Vec<String>> {
+    cells(&terminal_text(member, args))
+}
+
+/// Everything that a command prints on a terminal.
+fn terminal_text(member: &Member, args: &str) -> String {
     let tool = tools().join("quoratectl");
     let line = format!("{} --endpoints={} {args}", tool.display(), member.client());
     let output = Command::new("script").args(["-qec", &line, "/dev/null"]).output();
-    cells(&String::from_utf8_lossy(&output.expect("util-linux has script").stdout))
+    String::from_utf8_lossy(&output.expect("util-linux has script").stdout).into_owned()
 }
 
 fn cells(table: &str) -> Vec<Vec<String>> {
@@ -55,7 +60,11 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
     assert_eq!(list[0].join(","), "NAME,STATE,KEYS,REVISION,SIZE,QUOTA,REPLICAS,CLUSTER ID,LIMITS");
     assert_eq!([&list[1][5], &list[1][6], &list[1][8]], ["none", "all", "none"]);
     assert_eq!([&list[2][5], &list[2][6], &list[2][8]], ["2.0 GiB", "1", "bytes-per-second=20MB"]);
-    assert!(list[2][4].ends_with('B'), "{list:?}");
+    assert!(list[2][4].ends_with("iB") || list[2][4].ends_with(" B"), "{list:?}");
+    assert!(terminal_text(first, "get k -w yaml").contains("expected simple, json"));
+    let history = terminal_text(first, "--keyspace=shop history k");
+    assert!(history.contains("REVISION  CHANGE"), "{history}");
+    assert!(!run(first, "--keyspace=shop history k").contains("REVISION"));
     let placement = on_terminal(first, "keyspace placement");
     assert_eq!(placement[0].join(","), "NAME,REPLICAS,MEMBERS,LEADER,MOVING TO,REASON");
     assert_eq!([&placement[1][..3], &placement[2][..3]], [["all"; 3], ["shop", "1", "m3"]]);
@@ -77,6 +86,9 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
     let members = eventually(|| on_terminal(first, "keyspace members"), is_down);
     assert_eq!(members[0].join(","), "ID,NAME,ZONE,REPLICAS,STATE");
     assert!(run(first, "keyspace list shop").starts_with("shop, no-replicas, -, -, -, "));
+    let top = terminal_text(first, "top --once --interval=10ms");
+    assert!(cells(&top).iter().any(|row| row[2] == "unreachable"), "{top}");
+    assert!(top.contains(" is unreachable: "), "{top}");
 }
 
 #[test]

@@ -121,8 +121,9 @@ async fn range_with_a_deadline(address: &str) -> (Option<h2::Reason>, usize) {
             }
         }
     };
-    let end =
-        tokio::time::timeout(WAIT_TIMEOUT, end).await.expect("the stream is neither ended nor reset");
+    let end = tokio::time::timeout(WAIT_TIMEOUT, end)
+        .await
+        .expect("the stream is neither ended nor reset");
     let reason = end.and_then(Result::err).and_then(|error| error.reason());
     connection.abort();
     (reason, taken)

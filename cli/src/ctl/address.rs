@@ -1,6 +1,6 @@
 //! Parses an endpoint in any of the forms that etcd's client accepts.
 
-use quorate::io::sockets::Place;
+use quorate::io::sockets::SocketAddress;
 use tonic::codegen::http::uri::Authority;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -12,7 +12,7 @@ pub enum Scheme {
 }
 
 pub struct Address {
-    pub place: Place,
+    pub place: SocketAddress,
     pub scheme: Scheme,
     /// The name that the server's certificate must have.
     pub server_name: String,
@@ -32,7 +32,7 @@ impl Address {
             }
             let authority = if path.parse::<Authority>().is_ok() { path } else { "localhost" };
             return Ok(Address {
-                place: Place::Unix(path.into()),
+                place: SocketAddress::Unix(path.into()),
                 scheme: if scheme == "unixs" { Scheme::Tls } else { Scheme::Unstated },
                 server_name: "localhost".into(),
                 authority: authority.into(),
@@ -65,7 +65,7 @@ impl Address {
         // Strip the zone of an IPv6 address, which is meaningful only on this machine.
         let name = host.split('%').next().unwrap_or_default();
         Ok(Address {
-            place: Place::Tcp(format!("{}:{port}", bracketed(host))),
+            place: SocketAddress::Tcp(format!("{}:{port}", bracketed(host))),
             scheme,
             server_name: name.into(),
             authority: bracketed(name),
@@ -89,7 +89,7 @@ mod tests {
             ("unix:a/b", "a/b", Scheme::Unstated, "localhost"),
         ] {
             let address = Address::parse(endpoint).expect(endpoint);
-            let (Place::Tcp(place) | Place::Unix(place)) = &address.place;
+            let (SocketAddress::Tcp(place) | SocketAddress::Unix(place)) = &address.place;
             assert_eq!(
                 (&place[..], address.scheme, &address.authority[..]),
                 (dialed, scheme, authority)

@@ -1,8 +1,8 @@
 //! The `auth`, `user` and `role` commands.
 
-use super::page::{Renderings, Printer};
+use super::page::{Printer, Renderings};
 use super::password::{self, Input};
-use super::{ClientChannel, Ctl, CommandResult, Failure, ByteArg, prefix_end};
+use super::{ByteArg, ClientChannel, CommandResult, Ctl, Failure, prefix_end};
 use crate::go_text;
 use clap::{ArgAction, Subcommand};
 use quorate::api::proto::authpb::permission::Type;
@@ -354,7 +354,10 @@ impl Role {
                     [0] => format!("range [{key}, <open ended>"),
                     end => format!("range [{key}, {})", String::from_utf8_lossy(end)),
                 };
-                ctl.print_ack(&reply, format_args!("Permission of {what} is revoked from role {role}"))
+                ctl.print_ack(
+                    &reply,
+                    format_args!("Permission of {what} is revoked from role {role}"),
+                )
             }
         }
     }
@@ -372,7 +375,11 @@ fn revoke_usage() -> Failure {
 }
 
 /// Returns the key and range end of a permission. The range end is empty for a single key.
-fn permitted(args: &[ByteArg], prefix: bool, from_key: bool) -> Result<(Vec<u8>, Vec<u8>), Failure> {
+fn permitted(
+    args: &[ByteArg],
+    prefix: bool,
+    from_key: bool,
+) -> Result<(Vec<u8>, Vec<u8>), Failure> {
     if prefix && from_key {
         return Err(Failure::usage("--from-key and --prefix flags are mutually exclusive"));
     }

@@ -1,6 +1,6 @@
 //! The `check perf` and `check datascale` commands, which load-test a cluster.
 
-use super::{Ctl, CommandResult, Failure, INVALID_INPUT, UNSUPPORTED, keys};
+use super::{CommandResult, Ctl, Failure, INVALID_INPUT, UNSUPPORTED, keys};
 use crate::go_text;
 use crate::progress::Progress;
 use clap::{Args, Subcommand};
@@ -116,7 +116,9 @@ impl<const WHAT: char> Load<WHAT> {
             running.spawn(async move {
                 let mut report = Report::default();
                 loop {
-                    let Some(key_number) = key_numbers.lock().await.recv().await else { return report };
+                    let Some(key_number) = key_numbers.lock().await.recv().await else {
+                        return report;
+                    };
                     // Hash the number, so that the keys are spread evenly.
                     let name = key_number.wrapping_mul(0x9e37_79b9_7f4a_7c15);
                     let key = format!("{prefix}{name:0key_bytes$x}");

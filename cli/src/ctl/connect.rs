@@ -15,9 +15,9 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::quorate::KeyspaceListRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::io::sockets::{self, Place};
-use quorate::tls::stream::{Ahead, Stream};
-use quorate::tls::{Port, Side, TlsOptions};
+use quorate::io::sockets::{self, SocketAddress};
+use quorate::tls::stream::{Peekable, Stream};
+use quorate::tls::{Port, TlsContext, TlsOptions};
 use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use std::fmt;
 use std::future::Future;
@@ -280,7 +280,12 @@ impl Connection {
     /// Like `channel`, but makes only one connection attempt, for callers that report a member's
     /// current state.
     pub async fn channel_without_retry(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
-        self.connect_first_until(&[endpoint.to_string()], Some(self.command_timeout), Instant::now()).await
+        self.connect_first_until(
+            &[endpoint.to_string()],
+            Some(self.command_timeout),
+            Instant::now(),
+        )
+        .await
     }
 
     /// Connects to any endpoint. Requests on the channel time out after `--command-timeout`.
@@ -307,7 +312,8 @@ impl Connection {
         endpoints: &[String],
         request_timeout: Option<Duration>,
     ) -> Result<ClientChannel, Failure> {
-        self.connect_first_until(endpoints, request_timeout, Instant::now() + self.command_timeout).await
+        self.connect_first_until(endpoints, request_timeout, Instant::now() + self.command_timeout)
+            .await
     }
 
     async fn connect_first_until(
@@ -349,7 +355,8 @@ impl Connection {
         let keyspace = self.keyspace.as_deref().map(value).transpose()?;
         let client_channel = ClientChannel { channel, token: None, keyspace };
         self.check_keyspaces_exist(&client_channel).await?;
-        let token = |text: &str| Ok(ClientChannel { token: Some(value(text)?), ..client_channel.clone() });
+        let token =
+            |text: &str| Ok(ClientChannel { token: Some(value(text)?), ..client_channel.clone() });
         if let Some(Secret(signed)) = &self.auth_jwt_token {
             return token(signed);
         }
@@ -363,7 +370,9 @@ impl Connection {
         match AuthClient::new(client_channel.clone()).authenticate(request).await {
             Ok(response) => token(&response.into_inner().token),
             // Credentials are ignored while auth is disabled.
-            Err(status) if status.message().contains("authentication is not enabled") => Ok(client_channel),
+            Err(status) if status.message().contains("authentication is not enabled") => {
+                Ok(client_channel)
+            }
             Err(status) => Err(Failure::new(BAD_CONNECTION, text(status))),
         }
     }
@@ -410,8 +419,8 @@ impl Connection {
         // Allow a fallback to plaintext only where the user does not expect an authenticated server
         // on a network: for a local socket, or for --insecure-skip-tls-verify alone, which means
         // plaintext to etcdctl 3.5 and TLS to 3.6.
-        let may_be_plain =
-            scheme == Scheme::Unstated && (matches!(place, Place::Unix(_)) || !asks_for_tls);
+        let may_be_plain = scheme == Scheme::Unstated
+            && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
         // This URI only sets the request headers. The connector decides which address is dialed.
         let mut builder = Endpoint::from_shared(format!("http://{authority}"))
@@ -430,7 +439,7 @@ impl Connection {
         Ok((builder, Connect { place, host, side, may_be_plain }))
     }
 
-    fn side(&self, port: Port) -> Result<Arc<Side>, String> {
+    fn side(&self, port: Port) -> Result<Arc<TlsContext>, String> {
         let options = TlsOptions {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
@@ -440,7 +449,7 @@ impl Connection {
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
-        Side::open(&options, port)
+        TlsContext::open(&options, port)
     }
 
     /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
@@ -493,10 +502,10 @@ fn root_cause(error: &dyn std::error::Error) -> String {
 
 #[derive(Clone)]
 struct Connect {
-    place: Place,
+    place: SocketAddress,
     /// The host name that the member's certificate must be valid for.
     host: String,
-    side: Option<Arc<Side>>,
+    side: Option<Arc<TlsContext>>,
     /// Whether to fall back to plaintext if the server does not speak TLS.
     may_be_plain: bool,
 }
@@ -520,7 +529,7 @@ impl Service<Uri> for Connect {
                     outcome => return outcome.map(TokioIo::new),
                 }
             }
-            Ok(TokioIo::new(Stream::Plain(Ahead::new(sockets::dial(&place).await?))))
+            Ok(TokioIo::new(Stream::Plain(Peekable::new(sockets::dial(&place).await?))))
         })
     }
 }

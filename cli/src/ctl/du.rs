@@ -2,9 +2,9 @@
 
 use super::keys::Pages;
 use super::page::Format;
-use super::{Ctl, CommandResult, ByteArg};
+use super::{ByteArg, CommandResult, Ctl};
 use crate::go_text;
-use crate::print::{human_bytes, table};
+use crate::print::{human_size, table};
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -20,7 +20,7 @@ pub struct Du {
     /// Character that separates the segments of a key
     #[arg(long, default_value = "/")]
     delimiter: char,
-    /// Group keys by this many segments after PREFIX, like the directory depth of Unix du
+    /// Number of key segments after PREFIX by which keys are grouped, like --max-depth of Unix du
     #[arg(long, default_value_t = 2)]
     depth: usize,
     /// Maximum number of prefixes to show, largest first
@@ -75,7 +75,7 @@ impl Du {
         let row = |(name, used): &(String, Used)| {
             let share = used.bytes * 100 / total.bytes.max(1);
             let keys = used.keys.to_string();
-            vec![name.clone(), keys, human_bytes(used.bytes), format!("{share}%")]
+            vec![name.clone(), keys, human_size(used.bytes, 0), format!("{share}%")]
         };
         let rows: Vec<Vec<String>> = all.iter().map(row).collect();
         say!("{}", table(&["PREFIX", "KEYS", "SIZE", "SHARE"], &rows).trim_end());

@@ -1,7 +1,7 @@
 //! The `endpoint` commands, which report each member's health, status or hash.
 
 use super::page::{Printable as _, Renderings, Table, json_text, list, object};
-use super::{ClientChannel, Ctl, CommandResult, Failure};
+use super::{ClientChannel, CommandResult, Ctl, Failure};
 use crate::print::human_bytes;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
@@ -145,7 +145,10 @@ pub fn alarm_name(alarm: i32) -> String {
     pb::AlarmType::try_from(alarm).map_or("UNKNOWN", |alarm| alarm.as_str_name()).to_string()
 }
 
-fn status(ctl: &Ctl, (results, failed): (Vec<(String, pb::StatusResponse)>, Option<Failure>)) -> CommandResult {
+fn status(
+    ctl: &Ctl,
+    (results, failed): (Vec<(String, pb::StatusResponse)>, Option<Failure>),
+) -> CommandResult {
     let row = |(endpoint, status): &(String, pb::StatusResponse)| {
         let id = status.header.unwrap_or_default().member_id;
         let downgrade = status.downgrade_info.clone().unwrap_or_default();
@@ -222,11 +225,15 @@ fn status(ctl: &Ctl, (results, failed): (Vec<(String, pb::StatusResponse)>, Opti
     failed.map_or(Ok(()), |failure| Err(Failure::silent(failure.code)))
 }
 
-fn hashes(ctl: &Ctl, (results, failed): (Vec<(String, pb::HashKvResponse)>, Option<Failure>)) -> CommandResult {
+fn hashes(
+    ctl: &Ctl,
+    (results, failed): (Vec<(String, pb::HashKvResponse)>, Option<Failure>),
+) -> CommandResult {
     let row = |(endpoint, reply): &(String, pb::HashKvResponse)| {
         vec![endpoint.clone(), reply.hash.to_string(), reply.hash_revision.to_string()]
     };
-    let table: Table<'_> = (&["ENDPOINT", "HASH", "HASH REVISION"], results.iter().map(row).collect());
+    let table: Table<'_> =
+        (&["ENDPOINT", "HASH", "HASH REVISION"], results.iter().map(row).collect());
     let json = |(endpoint, reply): &(String, pb::HashKvResponse)| {
         object(&[("Endpoint", json_text(endpoint)), ("HashKV", reply.json())])
     };

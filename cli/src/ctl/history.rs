@@ -1,8 +1,8 @@
 //! The `history` command, which shows every change to a key since the last compaction.
 
-use super::page::{Printable as _, Format, json_text, list, object};
+use super::page::{Format, Printable as _, json_text, list, object};
 use super::watch::{Watches, kind};
-use super::{Ctl, CommandResult, Failure, ByteArg};
+use super::{ByteArg, CommandResult, Ctl, Failure};
 use crate::go_text;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
@@ -36,13 +36,19 @@ impl History {
         let is_json = ctl.format == Format::Json;
         // JSON is printed as one object at the end.
         let (mut events, mut compact_revision) = (Vec::new(), 0);
-        let mut report = |kind: &str, kv: &KeyValue| match kind {
-            _ if is_json => {
-                events.push(object(&[("type", json_text(kind)), ("kv", kv.json())]));
-                Ok(())
+        let mut needs_header = !is_json && crate::terminal::stdout_is_terminal();
+        let mut report = |kind: &str, kv: &KeyValue| -> CommandResult {
+            if std::mem::take(&mut needs_header) {
+                super::say_line(format_args!("    REVISION  CHANGE"))?;
             }
-            "DELETE" => super::say_line(format_args!("{:>12}  deleted", kv.mod_revision)),
-            _ => self.say(kv),
+            match kind {
+                _ if is_json => {
+                    events.push(object(&[("type", json_text(kind)), ("kv", kv.json())]));
+                    Ok(())
+                }
+                "DELETE" => super::say_line(format_args!("{:>12}  deleted", kv.mod_revision)),
+                _ => self.say(kv),
+            }
         };
         let from = |start_revision| pb::WatchCreateRequest {
             key: self.key.0.clone().into(),
@@ -70,8 +76,10 @@ impl History {
                 }
                 let (key, revision) = (self.key.0.clone().into(), response.compact_revision);
                 let then = pb::RangeRequest { key, revision, ..Default::default() };
-                let then =
-                    ctl.call_kv(then, async |kv, request| kv.range(request).await).await?.into_inner();
+                let then = ctl
+                    .call_kv(then, async |kv, request| kv.range(request).await)
+                    .await?
+                    .into_inner();
                 // A value that was written before the compaction and survived it has no watch
                 // event.
                 then.kvs

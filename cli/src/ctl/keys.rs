@@ -2,7 +2,9 @@
 
 use super::kubernetes::Form;
 use super::page::Renderings;
-use super::{ClientChannel, Ctl, CommandResult, Failure, ByteArg, UNSUPPORTED, lease_id, number, prefix_end};
+use super::{
+    ByteArg, ClientChannel, CommandResult, Ctl, Failure, UNSUPPORTED, lease_id, number, prefix_end,
+};
 use crate::go_text;
 use crate::progress::Progress;
 use bytes::Bytes;
@@ -363,7 +365,8 @@ const PAGE_KEYS: i64 = 1_000;
 impl Pages {
     pub async fn new(ctl: &Ctl, what: &'static str, prefix: ByteArg) -> Result<Pages, Failure> {
         let (key, range_end) = range(&[prefix], true, false)?;
-        let next = Some(pb::RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() });
+        let next =
+            Some(pb::RangeRequest { key, range_end, limit: PAGE_KEYS, ..Default::default() });
         Ok(Pages {
             client: ctl.kv().await?,
             next,

@@ -113,7 +113,10 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
         );
     }
     let mut value = match value.strip_prefix(PROTOBUF) {
-        Some(stored) => object(stored).ok_or("the Kubernetes object has an unknown kind or field")?,
+        Some(stored) => object(stored).ok_or(
+            "cannot decode the Kubernetes object: it has an \
+             unknown kind or field",
+        )?,
         None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
             (Ok(value), _) => value,
             (_, Ok(text)) => Value::from(text),
@@ -320,8 +323,8 @@ mod tests {
 
     #[test]
     fn objects_are_what_an_api_server_shows() {
-        let vectors: Value =
-            serde_json::from_str(include_str!("kubernetes/vectors.json")).expect("the embedded file is valid");
+        let vectors: Value = serde_json::from_str(include_str!("kubernetes/vectors.json"))
+            .expect("the embedded file is valid");
         for vector in vectors.as_array().expect("a list") {
             let stored = vector["kept"].as_str().expect("text");
             let stored = base64::engine::general_purpose::STANDARD.decode(stored).expect("base64");

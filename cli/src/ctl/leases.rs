@@ -1,8 +1,8 @@
 //! The `lease` commands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
 use super::connect::RETRY_DELAY;
-use super::page::{Renderings, Printer, list, object};
-use super::{ClientChannel, BAD_CONNECTION, Ctl, CommandResult, Failure, number};
+use super::page::{Printer, Renderings, list, object};
+use super::{BAD_CONNECTION, ClientChannel, CommandResult, Ctl, Failure, number};
 use base64::Engine as _;
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb as pb;
@@ -236,7 +236,8 @@ impl Ctl {
     /// Renews the lease once. A TTL of 0 in the response means that the lease no longer exists.
     pub async fn renew(&self, id: i64) -> Result<pb::LeaseKeepAliveResponse, Failure> {
         let requests = tokio_stream::once(pb::LeaseKeepAliveRequest { id });
-        let response = self.leases().await?.lease_keep_alive(requests).await.map_err(unreachable)?;
+        let response =
+            self.leases().await?.lease_keep_alive(requests).await.map_err(unreachable)?;
         let mut response = response.into_inner();
         let reply = tokio::time::timeout(self.connection.command_timeout, response.next());
         let reply = reply.await.map_err(|_| "context deadline exceeded".to_string())?;

@@ -3,7 +3,7 @@
 
 use super::connect::RETRY_DELAY;
 use super::page::Renderings;
-use super::{ClientChannel, Ctl, CommandResult, Failure, interrupted};
+use super::{ClientChannel, CommandResult, Ctl, Failure, interrupted};
 use bytes::Bytes;
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
@@ -137,7 +137,13 @@ impl Lock {
         done
     }
 
-    async fn hold(&self, ctl: &Ctl, session: &Session, name: &str, exec: &[String]) -> CommandResult {
+    async fn hold(
+        &self,
+        ctl: &Ctl,
+        session: &Session,
+        name: &str,
+        exec: &[String],
+    ) -> CommandResult {
         let request = LockRequest { name: name.to_string().into(), lease: session.lease };
         let mut client = LockClient::new(session.member.clone());
         let locked = biased_select! {
@@ -213,8 +219,12 @@ async fn observe(ctl: &Ctl, name: &str) -> CommandResult {
     while let Some(response) = leaders.next().await {
         let response = response?;
         let kvs: Vec<_> = response.kv.into_iter().collect();
-        let reply =
-            pb::RangeResponse { header: response.header, count: kvs.len() as i64, kvs, more: false };
+        let reply = pb::RangeResponse {
+            header: response.header,
+            count: kvs.len() as i64,
+            kvs,
+            more: false,
+        };
         print(ctl, &reply)?;
     }
     Err(Failure::new(1, "elect: observer lost"))

@@ -2,7 +2,7 @@
 
 use super::endpoints::alarm_name;
 use super::page::Renderings;
-use super::{ClientChannel, Ctl, CommandResult, Failure};
+use super::{ClientChannel, CommandResult, Ctl, Failure};
 use crate::progress::Progress;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;

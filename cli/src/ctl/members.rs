@@ -1,8 +1,8 @@
 //! The `member` and `move-leader` commands.
 
 use super::keys::is_serializable;
-use super::page::{Printable, Renderings, Printer, Table};
-use super::{ClientChannel, Ctl, CommandResult, Failure, member_id};
+use super::page::{Printable, Printer, Renderings, Table};
+use super::{ClientChannel, CommandResult, Ctl, Failure, member_id};
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;

@@ -5,7 +5,7 @@ use super::connect::{Connection, Secret};
 use super::keys::{self, Pages};
 use super::password::Input;
 use super::watch::{COMPACTED, Watches};
-use super::{ClientChannel, Ctl, CommandResult, Failure};
+use super::{ClientChannel, CommandResult, Ctl, Failure};
 use bytes::Bytes;
 use clap::{ArgAction, Args};
 use quorate::api::proto::etcdserverpb as pb;
@@ -131,7 +131,12 @@ impl MakeMirror {
         Ok(pages.revision)
     }
 
-    async fn follow(&self, ctl: &Ctl, mirror: &mut Mirror<'_>, start_revision: i64) -> CommandResult {
+    async fn follow(
+        &self,
+        ctl: &Ctl,
+        mirror: &mut Mirror<'_>,
+        start_revision: i64,
+    ) -> CommandResult {
         let (key, range_end) = keys::range(&[self.prefix.clone().into()], true, false)?;
         let mut watches = Watches::new(ctl);
         watches.add(pb::WatchCreateRequest {

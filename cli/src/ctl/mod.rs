@@ -43,7 +43,7 @@ use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connect::{ClientChannel, Connection};
-use page::{Printable, Format, Renderings};
+use page::{Format, Printable, Renderings};
 use password::Input;
 use quorate::io::biased_select;
 use std::ffi::{OsStr, OsString};

@@ -29,7 +29,17 @@ impl Format {
             "json" => Format::Json,
             "protobuf" => Format::Protobuf,
             "table" => Format::Table,
-            _ => return Err(Failure::new(UNSUPPORTED, "unsupported output format")),
+            // Scripts get exactly etcdctl's error.
+            _ if !crate::terminal::stdout_is_terminal() => {
+                return Err(Failure::new(UNSUPPORTED, "unsupported output format"));
+            }
+            _ => {
+                let why = format!(
+                    "unsupported output format {name:?}: expected simple, json, table, fields or \
+                     protobuf"
+                );
+                return Err(Failure::new(UNSUPPORTED, why));
+            }
         })
     }
     /// Rejects every format except `simple` and `table`, for commands whose output is only for
@@ -75,7 +85,9 @@ impl<'a> Renderings<'a> {
             (Format::Simple, _) => (self.simple)(&mut printer),
             (Format::Fields, Renderings { fields: Some(fields), .. }) => fields(&mut printer),
             (Format::Json, Renderings { json: Some(json), .. }) => printer.json(json),
-            (Format::Json, Renderings { message: Some(message), .. }) => printer.json(&message.json()),
+            (Format::Json, Renderings { message: Some(message), .. }) => {
+                printer.json(&message.json())
+            }
             (Format::Protobuf, Renderings { message: Some(message), json: None, .. }) => {
                 printer.out = message.protobuf();
             }
@@ -106,7 +118,9 @@ pub trait Printable {
 impl<M: Message + Name> Printable for M {
     /// Encodes the message as Go's JSON encoder does: 64-bit integers are numbers, not strings.
     fn json(&self) -> String {
-        let kind = descriptors().get_message_by_name(&M::full_name()).expect("every message has a descriptor");
+        let kind = descriptors()
+            .get_message_by_name(&M::full_name())
+            .expect("every message has a descriptor");
         let message = DynamicMessage::decode(kind, self.encode_to_vec().as_slice());
         let options = SerializeOptions::new()
             .stringify_64_bit_integers(false)
@@ -147,7 +161,8 @@ pub struct Printer {
 
 impl Printer {
     pub fn line(&mut self, text: Arguments<'_>) {
-        writeln!(self.out, "{}", terminal::for_output(text.to_string())).expect("writing to memory cannot fail");
+        writeln!(self.out, "{}", terminal::for_output(text.to_string()))
+            .expect("writing to memory cannot fail");
     }
     fn json(&mut self, text: &str) {
         // Go's JSON encoder escapes these characters, so that its output is safe in HTML.
@@ -159,9 +174,9 @@ impl Printer {
     /// byte.
     pub fn bytes(&mut self, bytes: &[u8]) {
         match self.is_hex {
-            true => bytes
-                .iter()
-                .for_each(|byte| write!(self.out, "\\x{byte:02x}").expect("writing to memory cannot fail")),
+            true => bytes.iter().for_each(|byte| {
+                write!(self.out, "\\x{byte:02x}").expect("writing to memory cannot fail")
+            }),
             false => self.out.extend_from_slice(bytes),
         }
         self.out.push(b'\n');
@@ -200,7 +215,11 @@ impl Printer {
     }
     pub fn rows(&mut self, (_, rows): &Table<'_>) {
         for row in rows.iter().map(|row| row.join(", ")) {
-            let row = if terminal::stdout_is_terminal() { go_text::escape_controls(&row, &[]) } else { row };
+            let row = if terminal::stdout_is_terminal() {
+                go_text::escape_controls(&row, &[])
+            } else {
+                row
+            };
             self.line(format_args!("{row}"));
         }
     }

@@ -19,9 +19,10 @@ pub fn ask(prompt: &str, input: Input) -> io::Result<String> {
     if io::stdin().read_line(&mut line)? == 0 {
         return match has_terminal() {
             true => rpassword::prompt_password(prompt),
-            false => {
-                Err(io::Error::other("there is no terminal and no password on standard input"))
-            }
+            false => Err(io::Error::other(
+                "cannot ask for a password: there is no terminal and no \
+                 password on standard input",
+            )),
         };
     }
     // etcdctl prints its prompt in this case too, and scripts skip that line.

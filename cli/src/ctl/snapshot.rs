@@ -2,9 +2,9 @@
 //! lacks keyspaces, the file is kept but the command fails.
 
 use super::connect::ClientChannel;
-use super::{Ctl, CommandResult, Failure, INTERRUPTED, text};
-use crate::with_suffix;
+use super::{CommandResult, Ctl, Failure, INTERRUPTED, text};
 use crate::progress::Progress;
+use crate::with_suffix;
 use clap::Subcommand;
 use quorate::api::naming::LEFT_OUT_HEADER;
 use quorate::api::proto::etcdserverpb as pb;
@@ -139,7 +139,8 @@ async fn download(
         None => MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await,
     };
     let (metadata, mut stream, _) = stream.map_err(text)?.into_parts();
-    let left_out = metadata.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
+    let left_out =
+        metadata.get(LEFT_OUT_HEADER).and_then(|count| count.to_str().ok()?.parse().ok());
     let out = OsDisk.open(partial, OpenMode::CreateNew).map_err(|error| error.to_string())?;
     let (mut at, mut sum, mut last) = (0, Context::new(&SHA256), None);
     let (mut version, mut progress) = (String::new(), Progress::of_bytes("snapshot", 0));

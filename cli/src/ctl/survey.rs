@@ -61,7 +61,9 @@ impl EndpointReport {
             Ok((status, read, connection.http_get(&endpoint, "/metrics").await.unwrap_or_default()))
         };
         match probing.await {
-            Ok((status, read, metrics)) => EndpointReport { endpoint, status: Ok(status), read, metrics },
+            Ok((status, read, metrics)) => {
+                EndpointReport { endpoint, status: Ok(status), read, metrics }
+            }
             // A member that cannot authenticate users, or is still catching up, still serves its
             // metrics.
             Err(why) => {
@@ -137,8 +139,11 @@ impl Ctl {
         let is_advertised = |typed: &String| {
             all.iter().any(|url| url.ends_with(&format!("//{typed}")) || url == typed)
         };
-        let others: Vec<String> =
-            named.iter().map(|typed| without_user(typed)).filter(|typed| !is_advertised(typed)).collect();
+        let others: Vec<String> = named
+            .iter()
+            .map(|typed| without_user(typed))
+            .filter(|typed| !is_advertised(typed))
+            .collect();
         all.extend(others);
         let mut probing = JoinSet::new();
         // Shorten the timeout, so that an unresponsive member does not delay the survey for long.
@@ -151,13 +156,14 @@ impl Ctl {
         }
         let mut reports = probing.join_all().await;
         reports.sort_by_key(|(at, _)| *at);
-        let mut endpoints: Vec<EndpointReport> = reports.into_iter().map(|(_, report)| report).collect();
+        let mut endpoints: Vec<EndpointReport> =
+            reports.into_iter().map(|(_, report)| report).collect();
         let mut answered = BTreeSet::new();
         endpoints.retain(|report| report.status.is_err() || answered.insert(report.id()));
         let answered_elsewhere = |report: &EndpointReport| {
-            members
-                .iter()
-                .any(|one| one.client_ur_ls.contains(&report.endpoint) && answered.contains(&one.id))
+            members.iter().any(|one| {
+                one.client_ur_ls.contains(&report.endpoint) && answered.contains(&one.id)
+            })
         };
         endpoints.retain(|report| report.status.is_ok() || !answered_elsewhere(report));
         let is_named = |name: &String| !["", DEFAULT_KEYSPACE].contains(&&name[..]);

@@ -2,9 +2,9 @@
 
 use super::connect::timeout;
 use super::page::Format;
-use super::survey::{Survey, EndpointReport};
-use super::{Ctl, CommandResult, Failure, interrupted};
-use crate::print::{human_bytes, human_limit, table};
+use super::survey::{EndpointReport, Survey};
+use super::{CommandResult, Ctl, Failure, interrupted};
+use crate::print::{human_limit, human_size, table};
 use crate::terminal;
 use clap::Args;
 use quorate::api::proto::etcdserverpb::Member;
@@ -55,8 +55,14 @@ impl Top {
                     // Move the cursor to the top left and clear the screen.
                     write!(std::io::stdout(), "\x1b[H\x1b[J")?;
                 }
-                let cells: Vec<_> = rows.map(|row| row.cells()).collect();
+                let rows: Vec<Row<'_>> = rows.collect();
+                let cells: Vec<_> = rows.iter().map(Row::cells).collect();
                 say!("{}", table(&COLUMNS, &cells).trim_end());
+                for row in &rows {
+                    if let (Err(why), true) = (&row.figures, terminal::stdout_is_terminal()) {
+                        say!("{} is unreachable: {why}", row.endpoint);
+                    }
+                }
             }
             if self.once {
                 let answers = now.endpoints.iter().any(|report| report.status.is_ok());
@@ -98,7 +104,9 @@ impl<'a> Row<'a> {
         let newest = statuses.map(|status| status.raft_index).max().unwrap_or(0);
         let seconds = now.at.duration_since(before.at).as_secs_f64().max(0.001);
         let past = before.endpoints.iter().find(|past| past.endpoint == report.endpoint);
-        let sum = |report: &EndpointReport, metric: &str| (!report.metrics.is_empty()).then(|| report.sum(metric));
+        let sum = |report: &EndpointReport, metric: &str| {
+            (!report.metrics.is_empty()).then(|| report.sum(metric))
+        };
         let rate =
             |metric: &str| Some((sum(report, metric)? - sum(past?, metric)?).max(0.0) / seconds);
         let figures = report.status.as_ref().map_err(String::as_str).map(|status| Figures {
@@ -149,7 +157,11 @@ impl<'a> Row<'a> {
         let it = match &self.figures {
             Ok(figures) => figures,
             Err(why) => {
-                cells.push(format!("unreachable: {why}"));
+                // On a terminal the error goes below the table, where it does not widen a column.
+                cells.push(match terminal::stdout_is_terminal() {
+                    true => "unreachable".to_string(),
+                    false => format!("unreachable: {why}"),
+                });
                 cells.resize(COLUMNS.len(), String::new());
                 return cells;
             }
@@ -166,8 +178,8 @@ impl<'a> Row<'a> {
             it.rpcs_per_second.map(|rate| format!("{rate:.0}")),
             it.read_seconds.map(|seconds| format!("{:.1} ms", seconds * 1e3)),
             it.fsync_p99_seconds.map(|seconds| format!("{:.0} ms", seconds * 1e3)),
-            Some(format!("{}{quota}{alarms}", human_bytes(it.used_bytes))),
-            it.memory_bytes.map(human_bytes),
+            Some(format!("{}{quota}{alarms}", human_size(it.used_bytes, it.quota_bytes))),
+            it.memory_bytes.map(|bytes| human_size(bytes, it.quota_bytes)),
         ];
         cells.extend(figures.map(|figure| figure.unwrap_or_else(|| "n/a".to_string())));
         cells

@@ -2,8 +2,8 @@
 //! standard input, one per line.
 
 use super::keys::{Del, Get, Put};
-use super::page::{Printable, Renderings, Printer, list, object};
-use super::{Ctl, CommandResult, Failure, INVALID_INPUT, lease_id, number, parse};
+use super::page::{Printable, Printer, Renderings, list, object};
+use super::{CommandResult, Ctl, Failure, INVALID_INPUT, lease_id, number, parse};
 use crate::go_text;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;

@@ -2,8 +2,8 @@
 //! raise the cluster version.
 
 use super::connect::ClientChannel;
-use super::page::{Format, Renderings, Printer};
-use super::{Ctl, CommandResult, Failure};
+use super::page::{Format, Printer, Renderings};
+use super::{CommandResult, Ctl, Failure};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::MemberListRequest;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -56,7 +56,9 @@ impl Upgrade {
         let mut endpoints = ctl.connection.resolve_endpoints().await?;
         endpoints.extend(members.into_iter().flat_map(|member| member.client_ur_ls));
         for endpoint in endpoints {
-            let Ok(channel) = ctl.connection.channel_without_retry(&endpoint).await else { continue };
+            let Ok(channel) = ctl.connection.channel_without_retry(&endpoint).await else {
+                continue;
+            };
             match self.send(channel).await {
                 Err(status) if matches!(status.code(), Code::Unimplemented | Code::Unavailable) => {
                 }

@@ -1,8 +1,8 @@
 //! The `watch` command. All watches share one stream, which resumes on another member if the
 //! connection fails.
 
-use super::page::{Printable as _, Renderings, Printer, list, object};
-use super::{Ctl, CommandResult, Failure, INTERRUPTED, INVALID_INPUT, ByteArg, keys, parse};
+use super::page::{Printable as _, Printer, Renderings, list, object};
+use super::{ByteArg, CommandResult, Ctl, Failure, INTERRUPTED, INVALID_INPUT, keys, parse};
 use crate::go_text;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;
@@ -197,7 +197,9 @@ impl Watches<'_> {
         let mut stream_request = Request::new(UnboundedReceiverStream::new(sent));
         // Require a leader, so that a partitioned member fails the stream instead of staying
         // silent.
-        stream_request.metadata_mut().insert("hasleader", "true".parse().expect("a valid header value"));
+        stream_request
+            .metadata_mut()
+            .insert("hasleader", "true".parse().expect("a valid header value"));
         self.stream = Some((requests, client.watch(stream_request).await?.into_inner()));
         self.has_connected = true;
         Ok(())
@@ -273,7 +275,11 @@ fn show(ctl: &Ctl, response: &pb::WatchResponse, exec: &[String]) -> CommandResu
 }
 
 /// Runs the user's command, if any, for one event.
-fn run(exec: &[String], event: &quorate::api::proto::mvccpb::Event, revision: i64) -> CommandResult {
+fn run(
+    exec: &[String],
+    event: &quorate::api::proto::mvccpb::Event,
+    revision: i64,
+) -> CommandResult {
     let [program, args @ ..] = exec else { return Ok(()) };
     let kv = event.kv.clone().unwrap_or_default();
     let ended = Command::new(program)

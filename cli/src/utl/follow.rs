@@ -39,7 +39,8 @@ pub enum Backup {
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Succeed even if some keyspaces are outdated or missing at the selected restore point
+        /// Succeed even if some keyspaces are missing from the backup, or were not backed up as far
+        /// as the selected time or revision
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -52,7 +53,9 @@ pub struct BackupRun {
     place: String,
     #[command(flatten)]
     connection: Connection,
-    /// How long changes are buffered before they are written to the backup, in seconds or as a duration such as 500ms. If the cluster is lost, the backup may lack the changes of this last interval
+    /// How long changes are buffered before they are written to the backup, in seconds or as a
+    /// duration such as 500ms. If the cluster is lost, changes that are still buffered may be
+    /// missing from the backup
     #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
     lag: Duration,
     /// Interval between full snapshots of each keyspace, in hours or as a duration such as 90m
@@ -80,10 +83,14 @@ pub struct StateFlags {
     /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// Name of the history to use, if a continuous backup contains several. A history is one cluster's unbroken sequence of revisions; run `backup list` to see the names
+    /// Name of the history to use, if a continuous backup contains several. A history is one
+    /// timeline of a cluster; a new one begins when the cluster is restored or re-created. Run
+    /// `backup list` to see the names
     #[arg(long)]
     history: Option<String>,
-    /// ID of the cluster whose data to use, if a continuous backup contains several clusters. Selects that cluster's newest history in `backup list`
+    /// ID of the cluster whose data to use, if a continuous backup contains several clusters. If
+    /// that cluster has several histories (separate timelines), the newest is used; see `backup
+    /// list`
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
@@ -330,8 +337,8 @@ impl Observer for Output {
         let Some(file) = &self.metrics_file else { return };
         let partial = with_suffix(file, "part");
         // Write and then rename, so that a concurrent scrape never reads a partial file.
-        let written =
-            std::fs::write(&partial, metrics(status)).and_then(|()| std::fs::rename(&partial, file));
+        let written = std::fs::write(&partial, metrics(status))
+            .and_then(|()| std::fs::rename(&partial, file));
         if let (false, Err(error)) =
             (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)
         {
@@ -356,7 +363,7 @@ fn metrics(status: &Status) -> String {
         ),
         (
             "alive_timestamp_seconds",
-            "Unix time of the last response from the cluster.",
+            "Unix time at which the backup process last received a response from the cluster.",
             (status.alive_ms / 1000) as f64,
         ),
         (

@@ -33,7 +33,8 @@ struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Accepted for compatibility with etcdutl 3.7; has no effect. If the data directory is locked, the command fails without waiting
+    /// In etcdutl 3.7, how long to wait for a locked data directory. Has no effect: Quorate fails
+    /// at once if the directory is locked
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connect::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]

@@ -242,7 +242,8 @@ impl Store {
         if is_last {
             return with_timeout(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
         }
-        let upload = with_timeout(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
+        let upload =
+            with_timeout(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
         let mut guard = Upload { store: self, upload: None };
         let upload = guard.upload.insert(upload);
         while part.content_length() > 0 {
@@ -271,7 +272,9 @@ impl Store {
                     version.clone_from(&answer.meta.e_tag);
                     let mut body = answer.into_stream();
                     loop {
-                        match with_timeout(self.timeout, async { body.next().await.transpose() }).await {
+                        match with_timeout(self.timeout, async { body.next().await.transpose() })
+                            .await
+                        {
                             Ok(Some(chunk)) => {
                                 (offset, attempts) = (offset + chunk.len() as u64, 0);
                                 sink(chunk)?;

@@ -12,11 +12,11 @@ use crate::config::parse_cluster;
 use crate::progress::Progress;
 use crate::{Exit, serve, server_config};
 use clap::Args;
-use quorate::backup::{self, RestoreOptions, RestoreReport, Sum};
+use quorate::backup::{self, Checksum, RestoreOptions, RestoreReport};
 use quorate::continuous;
 use quorate::io::{Disk, OsDisk, tokio_backend};
 use quorate::node::restore::RestoreError;
-use quorate::node::{Founding, RestoreConfig};
+use quorate::node::{Bootstrap, RestoreConfig};
 use rustix::fs::Access;
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -72,7 +72,7 @@ pub struct Restore {
 
 /// Starts verifying the snapshot's checksum on another thread, and returns a function that waits
 /// for the result. Implements `backup::BackgroundHash`.
-fn hash_in_background(sum: Sum) -> Box<dyn FnOnce() -> Result<(), RestoreError>> {
+fn hash_in_background(sum: Checksum) -> Box<dyn FnOnce() -> Result<(), RestoreError>> {
     let own = sum.clone();
     match std::thread::Builder::new().spawn(move || own.check()) {
         Ok(thread) => Box::new(|| thread.join().expect("hashing does not panic")),
@@ -111,7 +111,7 @@ impl Restore {
             runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
         let io = tokio_backend::io(runtime.handle().clone());
         let boot = runtime.block_on(serve::boot_config(&config, &io))?;
-        let Founding::New { members, .. } = boot.founding else {
+        let Bootstrap::New { members, .. } = boot.bootstrap else {
             unreachable!("an empty data directory always bootstraps a new cluster")
         };
         let (node, incarnation) = (boot.core.node, boot.core.incarnation);

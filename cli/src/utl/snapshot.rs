@@ -1,8 +1,8 @@
 //! The `snapshot status`, `snapshot save` and `hashkv` commands of `quorateutl`.
 
 use super::source::{self, WalFlags};
-use crate::ctl::page::{Format, Renderings, Printer, Table};
-use crate::print::human_bytes;
+use crate::ctl::page::{Format, Printer, Renderings, Table};
+use crate::print::{human_bytes, human_limit};
 use crate::progress::Progress;
 use crate::{Exit, with_suffix};
 use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};
@@ -39,7 +39,9 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
     let text = |error: RestoreError| error.to_string();
     let source = wal.open(file).map_err(text)?;
     let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
-    let no_quota = if crate::terminal::stdout_is_terminal() { "none" } else { "-" };
+    let is_terminal = crate::terminal::stdout_is_terminal();
+    let no_quota = if is_terminal { "none" } else { "-" };
+    let size: fn(u64) -> String = if is_terminal { human_limit } else { human_bytes };
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
     for KeyspaceSummary { info, revision, replicas, .. } in &held {
         let phase = format!("{:?}", info.phase).to_lowercase();
@@ -51,8 +53,7 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
             "quotaBytes": info.quota_bytes,
         }));
         let replicas = replicas.map_or("all".into(), |count| count.to_string());
-        let quota =
-            if info.quota_bytes > 0 { human_bytes(info.quota_bytes) } else { no_quota.into() };
+        let quota = if info.quota_bytes > 0 { size(info.quota_bytes) } else { no_quota.into() };
         rows.push(vec![info.name.clone(), phase, revision.to_string(), replicas, quota]);
     }
     for MissingKeyspace { name, reason } in &missing {
@@ -147,7 +148,8 @@ pub fn save(
     let mut err = String::new();
     for (group, &at) in &origins {
         let name = names.get(group).map_or("default", |info| &info.name);
-        let revision = stores[at].view(*group).expect("the keyspace came from this store").revision();
+        let revision =
+            stores[at].view(*group).expect("the keyspace came from this store").revision();
         let from = data_dirs[at].display();
         err += &format!("keyspace {name:?}: revision {revision}, from {from}\n");
     }

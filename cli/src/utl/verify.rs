@@ -6,7 +6,7 @@ use quorate::backup;
 use quorate::btree::{Store, StoreOptions, VerifyReport};
 use quorate::io::Disk;
 use quorate::mvcc::Keyspace;
-use quorate::node::{BootConfig, CoreConfig, Founding, boot};
+use quorate::node::{BootConfig, Bootstrap, CoreConfig, boot};
 use quorate::startup::{self, Action, Location};
 use std::error::Error;
 use std::fmt::Write as _;
@@ -55,7 +55,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     let member = store.identity();
     let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
-    let mut config = BootConfig::new(location.data_dir, core, Founding::Never);
+    let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
     config.wal_dir = location.wal_dir;
     let wal = boot::check(disk, &config)?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
@@ -83,13 +83,15 @@ fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {
         report.pages
     );
     for problem in &report.problems {
-        writeln!(text, "offset {}: {}", problem.offset, problem.what).expect("writing to a String cannot fail");
+        writeln!(text, "offset {}: {}", problem.offset, problem.what)
+            .expect("writing to a String cannot fail");
     }
     if report.is_clean() {
         text.push_str("no damage found\n");
         return Exit::print(text);
     }
-    writeln!(text, "Error: {} problems", report.problem_count).expect("writing to a String cannot fail");
+    writeln!(text, "Error: {} problems", report.problem_count)
+        .expect("writing to a String cannot fail");
     Exit::fail(1, text)
 }
 

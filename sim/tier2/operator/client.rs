@@ -129,7 +129,8 @@ async fn as_root<T, F: Future<Output = Result<T, Status>>>(
     match request(channel.clone()).await {
         Err(status) if is(&status, &ApiError::UserEmpty) => {
             let root = pb::AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
-            let token = AuthClient::new(channel.clone()).authenticate(root).await?.into_inner().token;
+            let token =
+                AuthClient::new(channel.clone()).authenticate(root).await?.into_inner().token;
             Ok((request(channel.with_token(Some(token))).await?, true))
         }
         answer => Ok((answer?, false)),

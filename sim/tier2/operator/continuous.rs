@@ -90,7 +90,9 @@ impl Connector for Client {
     ) -> BoxFutureRef<'a, Result<Connection, String>> {
         let channel = self.channel(endpoint.parse().expect("one of `endpoints`"));
         Box::pin(async move {
-            Ok(Connection::new(keyspace.into_iter().fold(channel, |channel, name| channel.within(name))))
+            Ok(Connection::new(
+                keyspace.into_iter().fold(channel, |channel, name| channel.within(name)),
+            ))
         })
     }
 }
@@ -180,7 +182,8 @@ impl Backup {
         let number = world.process_count.fetch_add(1, Ordering::Relaxed) + 1;
         let node = Handle::current().create_node().name(format!("backup-{number}")).build();
         let costs = Costs { write_us: 0, sync_us: 0 };
-        let sim_process = SimProcess::new(number, 0, costs, recorder.clone(), node, Box::new(|| {}));
+        let sim_process =
+            SimProcess::new(number, 0, costs, recorder.clone(), node, Box::new(|| {}));
         let io = io(&sim_process, &MemDisk::new(number), &world.fabric, &world.plan);
         self.epoch_ms = io.clock.wall_ms() - self.now_us() / MS;
         let location = self.location(io.disk);

@@ -101,7 +101,8 @@ impl Operator {
             ..Default::default()
         };
         let request = &request;
-        let create = |channel| async move { KeyspacesClient::new(channel).create(request.clone()).await };
+        let create =
+            |channel| async move { KeyspacesClient::new(channel).create(request.clone()).await };
         self.client.retry_anywhere("create", create).await;
         keyspace.created.acked_us = Some(self.now_us());
         let index = self.with_history(|history| {
@@ -121,7 +122,8 @@ impl Operator {
         }
         let sent_us = self.now_us();
         let request = &own::KeyspaceDeleteRequest { name, now: true, ..Default::default() };
-        let delete = |channel| async move { KeyspacesClient::new(channel).delete(request.clone()).await };
+        let delete =
+            |channel| async move { KeyspacesClient::new(channel).delete(request.clone()).await };
         self.client.retry_anywhere("delete", delete).await;
         let deleted = Span { sent_us, acked_us: Some(self.now_us()) };
         self.with_history(|history| history.keyspaces[index].deleted = Some(deleted));

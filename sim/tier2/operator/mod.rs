@@ -179,13 +179,7 @@ impl Operator {
             let window = Window { from_us, to_us: self.now_us() };
             let histories = lock(&self.histories);
             let running = &histories[histories.len() - 1..];
-            check_state(
-                &format!("member {host} after {step}"),
-                running,
-                window,
-                &observed,
-                &[],
-            )?;
+            check_state(&format!("member {host} after {step}"), running, window, &observed, &[])?;
         }
         Ok(())
     }

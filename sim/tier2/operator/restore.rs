@@ -15,7 +15,7 @@ use crate::tier2::story::lock;
 use quorate::backup::{self, RestoreOptions, RestoreReport};
 use quorate::btree::{Store, StoreOptions, TreeKind};
 use quorate::io::{Disk, MemDisk, OpenMode};
-use quorate::multiraft::root::{ROOT_TREE, RootState};
+use quorate::multiraft::root::{ClusterState, ROOT_TREE};
 use quorate::node::{RestoreConfig, RestoreError, membership};
 use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::types::{GroupId, Incarnation, Member};
@@ -93,7 +93,7 @@ fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
     let store = store.expect("a restored store opens");
     let root =
-        RootState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE))).expect("it has a root");
+        ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE))).expect("it has a root");
     let observe = |group: GroupId| {
         let view = quorate::mvcc::Keyspace::open(group, &store).expect("it is listed").view();
         let rows = view.range(&everything()).expect("it can be read").kvs;

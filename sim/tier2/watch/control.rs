@@ -46,6 +46,10 @@ fn check_against_model(done: i64, revision: i64, events: &[i64]) -> Checked {
 pub fn self_check() {
     control("watch-future", |corrupt| check_against_model(3, if corrupt { 4 } else { 3 }, &[]));
     control("watch-gap", |corrupt| check_against_model(if corrupt { 2 } else { 3 }, 3, &[]));
-    control("watch-events", |corrupt| check_against_model(1, 3, if corrupt { &[3] } else { &[2, 3] }));
-    control("watch-order", |corrupt| check_against_model(1, 3, if corrupt { &[3, 2] } else { &[2, 3] }));
+    control("watch-events", |corrupt| {
+        check_against_model(1, 3, if corrupt { &[3] } else { &[2, 3] })
+    });
+    control("watch-order", |corrupt| {
+        check_against_model(1, 3, if corrupt { &[3, 2] } else { &[2, 3] })
+    });
 }

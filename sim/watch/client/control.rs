@@ -20,32 +20,34 @@ fn asking() -> Watcher {
     watcher
 }
 
-fn hear(watcher: &mut Watcher, out: WatchOut) -> Checked {
-    watcher.hear(&Model::default(), &out, &mut Vec::new()).map(drop)
+fn receive(watcher: &mut Watcher, out: WatchOut) -> Checked {
+    watcher.receive(&Model::default(), &out, &mut Vec::new()).map(drop)
 }
 
 /// Returns a watcher with one established watch.
 fn watching() -> Watcher {
     let mut watcher = asking();
-    hear(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 }).expect("as asked");
+    receive(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 }).expect("as asked");
     watcher
 }
 
 pub fn self_check() {
     let progress = |revision| WatchOut::Progress { watch_id: -1, revision };
-    control("watch-header", |corrupt| hear(&mut watching(), progress(if corrupt { 4 } else { 5 })));
+    control("watch-header", |corrupt| {
+        receive(&mut watching(), progress(if corrupt { 4 } else { 5 }))
+    });
     control("watch-refused", |corrupt| {
         let mut watcher = asking();
         let other = if corrupt { WatchRefusal::DuplicateId } else { WatchRefusal::EmptyRange };
         watcher.creating = [(Asked::Nonsense(0), Some(other))].into();
-        hear(&mut watcher, WatchOut::Refused { reason: WatchRefusal::EmptyRange, revision: 5 })
+        receive(&mut watcher, WatchOut::Refused { reason: WatchRefusal::EmptyRange, revision: 5 })
     });
     control("watch-created", |corrupt| {
         let mut watcher = asking();
         if corrupt {
             watcher.creating.clear();
         }
-        hear(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 })
+        receive(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 })
     });
     let events = |watch_id, prev_kv| WatchOut::Events {
         watch_id,
@@ -54,12 +56,12 @@ pub fn self_check() {
         prev_kv,
         fragment: false,
     };
-    control("watch-flags", |corrupt| hear(&mut watching(), events(ID, !corrupt)));
-    control("watch-id", |corrupt| hear(&mut watching(), events(ID + i64::from(corrupt), true)));
+    control("watch-flags", |corrupt| receive(&mut watching(), events(ID, !corrupt)));
+    control("watch-id", |corrupt| receive(&mut watching(), events(ID + i64::from(corrupt), true)));
     control("watch-canceled", |corrupt| {
         let mut watcher = watching();
         watcher.by_id(ID).expect("it is there").cancelling = !corrupt;
         let canceled = WatchOut::Canceled { watch_id: ID, compact_revision: None, revision: 5 };
-        hear(&mut watcher, canceled)
+        receive(&mut watcher, canceled)
     });
 }

@@ -12,7 +12,7 @@ const NAMED_MAX = 20;
  * @property {string} name
  * @property {string} state A key of PROBLEMS, or 'healthy'.
  * @property {string} [phase] This and the following are absent if only /metrics could be read.
- * @property {number} [replicas] The replication factor.
+ * @property {number} [replicas] The replica count.
  * @property {number} [reachable]
  * @property {string[]} [hosts] Empty for a keyspace that is on every member.
  * @property {string[]} [unreachable]

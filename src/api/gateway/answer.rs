@@ -42,7 +42,9 @@ type LargeMessageState = Option<(Messages, Writer)>;
 
 /// Returns the next JSON chunk of a large message. The HTTP status has already been sent, so an
 /// error can only close the connection.
-async fn next_chunk(state: LargeMessageState) -> Option<(Result<Bytes, Status>, LargeMessageState)> {
+async fn next_chunk(
+    state: LargeMessageState,
+) -> Option<(Result<Bytes, Status>, LargeMessageState)> {
     let (mut messages, mut writer) = state?;
     loop {
         if let Err(status) = writer.write(&mut messages.buffer) {
@@ -74,7 +76,9 @@ pub async fn stream(
     let first = match line(&mut messages, &kind).await {
         Ok(None) => return buffered_response(200, Bytes::new()),
         Ok(Some(first)) => first,
-        Err(status) => return buffered_response(json::http_status(status.code()), error_line(&status)),
+        Err(status) => {
+            return buffered_response(json::http_status(status.code()), error_line(&status));
+        }
     };
     let state = Some((Some(first), messages, kind));
     let lines = unfold(state, |state| async move {
@@ -104,7 +108,8 @@ fn error_line(status: &Status) -> Bytes {
 
 /// Builds the JSON error response for `status`.
 pub fn refusal(status: &Status) -> Response<TonicBody> {
-    let mut response = buffered_response(json::http_status(status.code()), json::from_status(status).into());
+    let mut response =
+        buffered_response(json::http_status(status.code()), json::from_status(status).into());
     if status.code() == Code::Unauthenticated
         && let Ok(why) = HeaderValue::from_str(status.message())
     {

@@ -55,7 +55,10 @@ pub fn refusal(status: &Status) -> Response<TonicBody> {
     answer::refusal(status)
 }
 
-async fn call_rpc(front: Front, request: Request<TonicBody>) -> Result<Response<TonicBody>, Status> {
+async fn call_rpc(
+    front: Front,
+    request: Request<TonicBody>,
+) -> Result<Response<TonicBody>, Status> {
     let route = paths::find(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
     if request.method() != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));

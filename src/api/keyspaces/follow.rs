@@ -54,7 +54,7 @@ impl KeyspacesService {
             return Ok(remote.probe(request).await?.into_inner());
         }
         let cluster_id = keyspace_id(self.node.cluster_id(), group).0;
-        if let Some(stats) = self.node.figures(group)
+        if let Some(stats) = self.node.stats(group)
             && params.unless_applied > 0
             && params.unless_applied == stats.applied.0
             && !stats.leader.is_none()
@@ -80,14 +80,18 @@ impl KeyspacesService {
             revision: view.revision(),
             compact_revision: view.compact_revision(),
             applied_index,
-            members: if local_replica.is_default() { member_fingerprints(&local_replica) } else { Vec::new() },
+            members: if local_replica.is_default() {
+                member_fingerprints(&local_replica)
+            } else {
+                Vec::new()
+            },
             ..Default::default()
         };
         let failed = |error: StorageError| self.node.read_failed(error.into());
         if let Some(revision) = params.hash_revision {
             let mut read = view.read_hash(revision)?;
             let _place = self.node.place().await?;
-            let hash = self.node.in_turns(move || read.turn(TURN_STEPS).transpose()).await?;
+            let hash = self.node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?;
             response.hash = hash.map_err(failed)?.hash;
         }
         if params.details || !params.lease_ids.is_empty() {
@@ -185,7 +189,7 @@ struct Feed {
 impl Feed {
     async fn next(&mut self) -> Result<WatchResponse, Status> {
         loop {
-            if !self.node.has_state() || self.node.home_of(self.node.group()).is_some() {
+            if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
                 return Err(ApiError::KeyspaceElsewhere.into());
             }
             if self.watch.is_none() && !self.node.is_closed() {

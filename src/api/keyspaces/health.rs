@@ -6,7 +6,7 @@
 
 use crate::api::proto::quorate as pb;
 use crate::api::proto::quorate::KeyspaceState as State;
-use crate::multiraft::RootState;
+use crate::multiraft::ClusterState;
 use crate::node::NodeHandle;
 use crate::node::metrics::{Page, Type};
 use crate::types::placement::Members;
@@ -42,7 +42,7 @@ pub fn label(state: State) -> &'static str {
 
 /// One member's view of the cluster at one moment.
 pub(in crate::api) struct Observer {
-    pub root: Arc<RootState>,
+    pub root: Arc<ClusterState>,
     member: NodeId,
     /// The cluster's voting members, which are the voters of every keyspace without a placement.
     voters: Members,
@@ -66,8 +66,8 @@ impl Observer {
     /// is a voter.
     pub fn health(&self, node: &NodeHandle, group: GroupId) -> pb::KeyspaceHealth {
         let votes = self.voters_of(group).contains(&self.member);
-        let replica = node.figures(group).filter(|figures| votes && figures.applied.0 > 0);
-        self.assess(group, replica.map(|figures| figures.leader))
+        let replica = node.stats(group).filter(|stats| votes && stats.applied.0 > 0);
+        self.assess(group, replica.map(|stats| stats.leader))
     }
 
     /// Computes a keyspace's health. `leader` is the leader that a voting replica reports
@@ -178,8 +178,8 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
     // holds for the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
-        "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are listed, those in \
-         the worst state."
+        "1 for each unhealthy keyspace. If more than {LABELLED_MAX} are unhealthy, only those in \
+         the worst states are listed."
     );
     page.family(UNHEALTHY_METRIC, Type::Gauge, &help);
     for (name, state) in keyspaces.into_iter().take(LABELLED_MAX) {
@@ -190,7 +190,7 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::multiraft::catalogue::Listed;
+    use crate::multiraft::catalogue::CatalogueEntry;
     use crate::types::placement::Placement;
     use crate::types::{KeyspaceInfo, Member};
 
@@ -205,7 +205,7 @@ mod tests {
     fn observer(hosts: &[&str], reachable: &str) -> Observer {
         let voters = ids("12345");
         let mut root =
-            RootState::founded(voters.iter().map(|&id| Member { id, ..Member::default() }));
+            ClusterState::founded(voters.iter().map(|&id| Member { id, ..Member::default() }));
         root.catalogue.has_placed = true;
         for (at, hosts) in hosts.iter().enumerate() {
             let placement = (!hosts.is_empty()).then(|| Placement {
@@ -216,8 +216,11 @@ mod tests {
                 ..Placement::default()
             });
             let keyspace = KeyspaceInfo { name: format!("k{at}"), ..KeyspaceInfo::default() };
-            let listed =
-                Listed { keyspace, placement: placement.map(Box::new), ..Listed::default() };
+            let listed = CatalogueEntry {
+                keyspace,
+                placement: placement.map(Box::new),
+                ..CatalogueEntry::default()
+            };
             root.catalogue.groups.insert(GroupId(GROUP.0 + at as u64), Arc::new(listed));
         }
         Observer { root: Arc::new(root), member: NodeId(1), voters, reachable: ids(reachable) }

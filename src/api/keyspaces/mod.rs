@@ -13,11 +13,11 @@ use super::proto::quorate::keyspaces_server::Keyspaces;
 use super::relay::Relay;
 use super::snapshot;
 use crate::codec::Reader;
-use crate::codec::load::decode_piece;
+use crate::codec::load::decode_chunk;
 use crate::io::Mono;
 use crate::node::NodeHandle;
 use crate::node::membership::keyspace_id;
-use crate::node::slots::Figures;
+use crate::node::slots::GroupStats;
 use crate::types::keyspace::{Limit, LoadId, is_keyspace_name};
 use crate::types::placement::PlaceCommand;
 use crate::types::reply::RootReply;
@@ -48,11 +48,7 @@ impl KeyspacesService {
 
     /// Returns a handle to the local replica of `group`, loading the replica if it was evicted.
     async fn local_replica(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
-        self.node
-            .unfold(group)
-            .await
-            .filter(NodeHandle::has_state)
-            .ok_or(ApiError::KeyspaceElsewhere)
+        self.node.load(group).await.filter(NodeHandle::has_state).ok_or(ApiError::KeyspaceElsewhere)
     }
 
     fn phase(&self, group: GroupId) -> Phase {
@@ -121,9 +117,9 @@ impl KeyspacesService {
         // statistics are omitted.
         let stats = self
             .node
-            .figures(group)
+            .stats(group)
             .filter(|stats| stats.applied.0 > 0 && self.node.is_group_current(group));
-        let Figures { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
+        let GroupStats { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
         Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..replicated })
     }
 }
@@ -251,7 +247,9 @@ impl Keyspaces for KeyspacesService {
             return snapshot::stream(&self.node, &self.node).await;
         }
         let group = self.find(&request.get_ref().name).await?;
-        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, request.get_ref()) {
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
             return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
         }
         let local_replica = self.local_replica(group).await?;
@@ -281,7 +279,9 @@ impl Keyspaces for KeyspacesService {
         request: Request<pb::KeyspaceLoadRequest>,
     ) -> Result<Response<pb::Keyspace>, Status> {
         let group = self.find(&request.get_ref().name).await?;
-        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, request.get_ref()) {
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
             return Ok(Response::new(remote.load(request).await?.into_inner()));
         }
         let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
@@ -289,7 +289,7 @@ impl Keyspaces for KeyspacesService {
         if local_replica.cluster_id().0 != cluster_id {
             return Err(ApiError::KeyspaceNotFound.into());
         }
-        let piece = decode_piece(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
+        let piece = decode_chunk(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
         let is_last = piece.end.is_some();
         let listed = self.node.root().catalogue.groups.get(&group).cloned();
         let listed = listed.ok_or(ApiError::KeyspaceNotFound)?;

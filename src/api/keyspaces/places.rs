@@ -5,7 +5,7 @@ use super::KeyspacesService;
 use crate::api::proto::quorate as pb;
 use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::api::relay;
-use crate::api::server::Via;
+use crate::api::server::ConnectionInfo;
 use crate::types::keyspace::DEFAULT_KEYSPACE;
 use crate::types::placement::{Members, PlaceCommand, Placement};
 use crate::types::reply::RootReply;
@@ -29,9 +29,11 @@ impl KeyspacesService {
         group: GroupId,
         original: &Request<T>,
         message: &M,
-    ) -> Option<(KeyspacesClient<relay::Way>, Request<M>)> {
-        let remote =
-            self.node.home_of(group).filter(|_| !relay::is_told(original.metadata().as_ref()))?;
+    ) -> Option<(KeyspacesClient<relay::RelayChannel>, Request<M>)> {
+        let remote = self
+            .node
+            .host_of(group)
+            .filter(|_| !relay::is_forwarded(original.metadata().as_ref()))?;
         Some(self.forward_to(remote, original, message.clone()))
     }
 
@@ -42,13 +44,16 @@ impl KeyspacesService {
         member: NodeId,
         original: &Request<T>,
         message: M,
-    ) -> (KeyspacesClient<relay::Way>, Request<M>) {
+    ) -> (KeyspacesClient<relay::RelayChannel>, Request<M>) {
         let mut headers = original.metadata().clone().into_headers();
         headers.remove("grpc-encoding");
         headers.remove("grpc-accept-encoding");
         headers.remove(http::header::CONTENT_LENGTH);
-        let via = Via { certificate: original.extensions().get().cloned(), ..Via::default() };
-        relay::tell_way(&mut headers, DEFAULT_KEYSPACE, &via);
+        let via = ConnectionInfo {
+            certificate: original.extensions().get().cloned(),
+            ..ConnectionInfo::default()
+        };
+        relay::write_origin_headers(&mut headers, DEFAULT_KEYSPACE, &via);
         let mut request = Request::new(message);
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         (KeyspacesClient::new(self.relay.to(&self.node, member)), request)
@@ -63,8 +68,11 @@ impl KeyspacesService {
     ) -> Result<pb::Keyspace, ApiError> {
         let local = self.describe_local(group)?;
         let list = pb::KeyspaceListRequest { name: local.name.clone() };
-        let Some((mut remote, list)) = self.forward_if_remote(group, original, &list) else { return Ok(local) };
-        let reported = remote.list(list).await.ok().and_then(|reply| reply.into_inner().keyspaces.pop());
+        let Some((mut remote, list)) = self.forward_if_remote(group, original, &list) else {
+            return Ok(local);
+        };
+        let reported =
+            remote.list(list).await.ok().and_then(|reply| reply.into_inner().keyspaces.pop());
         Ok(reported.filter(|reported| reported.cluster_id == local.cluster_id).unwrap_or(local))
     }
 
@@ -95,6 +103,6 @@ pub(super) fn placement_to_proto(it: &Placement) -> pb::KeyspacePlacement {
         pins: ids(&it.pins),
         homes: ids(&it.homes),
         moving_to: if it.is_moving() { ids(&it.target) } else { Vec::new() },
-        reason: it.reason.words().to_string(),
+        reason: it.reason.description().to_string(),
     }
 }

@@ -49,7 +49,7 @@ impl KeyspacesService {
             return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
         }
         if is_relayed(request) {
-            keyspaces.retain(|group, _| self.node.home_of(*group).is_none());
+            keyspaces.retain(|group, _| self.node.host_of(*group).is_none());
         } else {
             self.add_remote_figures(&observer, &mut keyspaces, request).await;
         }
@@ -135,5 +135,5 @@ impl KeyspacesService {
 }
 
 fn is_relayed<T>(request: &Request<T>) -> bool {
-    relay::is_told(request.metadata().as_ref())
+    relay::is_forwarded(request.metadata().as_ref())
 }

@@ -6,11 +6,11 @@ use std::net::TcpStream as Socket;
 #[derive(Clone)]
 struct Echo(usize);
 
-impl Answer for Echo {
+impl RequestHandler for Echo {
     type Body = tonic::body::Body;
     type Future = Pin<Box<dyn Future<Output = http::Response<Self::Body>> + Send>>;
 
-    fn answer<B>(&self, request: http::Request<B>, _: &Via) -> Self::Future
+    fn answer<B>(&self, request: http::Request<B>, _: &ConnectionInfo) -> Self::Future
     where
         B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
     {
@@ -117,10 +117,10 @@ fn a_port_in_use_is_named() {
 /// Returns the server's end of a connection, its counters, and the client's end.
 async fn connection() -> (CountedStream, Arc<Counters>, Socket) {
     let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let place = Place::Tcp(listener.local_addr().expect("it has one").to_string());
+    let place = SocketAddress::Tcp(listener.local_addr().expect("it has one").to_string());
     let socket = sockets::dial(&place).await.expect("somebody listens");
     let (client, _) = listener.accept().expect("it was dialed");
-    let stream = Stream::Plain(crate::tls::stream::Ahead::new(socket));
+    let stream = Stream::Plain(crate::tls::stream::Peekable::new(socket));
     let counters = Counters::shards(1)[0].clone();
     (CountedStream::new(stream, counters.clone()), counters, client)
 }

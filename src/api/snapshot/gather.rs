@@ -17,7 +17,7 @@ use super::with_timeout;
 use crate::api::errors;
 use crate::backup::{Contents, Image};
 use crate::io::{File, Mono};
-use crate::multiraft::catalogue::Listed;
+use crate::multiraft::catalogue::CatalogueEntry;
 use crate::mvcc::KeyspaceView;
 use crate::node::NodeHandle;
 use crate::types::placement::Members;
@@ -76,7 +76,7 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
         // Fetch remote keyspaces first, because a local view prevents its pages from being reused
         // until the snapshot ends.
         let (local, remote): (Vec<_>, Vec<_>) =
-            std::mem::take(&mut pending).into_iter().partition(|it| node.home_of(*it).is_none());
+            std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
             let listed = |group: &GroupId| &*root.catalogue.groups[group];
             let tried = groups.iter().map(|group| gathering.try_local(*group, listed(group)));
@@ -134,7 +134,7 @@ impl Gathering<'_> {
     /// Returns whether this member reaches a majority of the group's voters and knows its leader.
     fn has_quorum(&self, group: GroupId) -> bool {
         self.reaches_majority(group)
-            && self.node.figures(group).is_some_and(|stats| !stats.leader.is_none())
+            && self.node.stats(group).is_some_and(|stats| !stats.leader.is_none())
     }
 
     fn timeout(&self, has_majority: bool) -> Duration {
@@ -154,8 +154,7 @@ impl Gathering<'_> {
         let node = self.node;
         self.failing.remove(&GroupId::ROOT);
         loop {
-            let (began, timeout) =
-                (node.now(), self.timeout(self.reaches_majority(GroupId::ROOT)));
+            let (began, timeout) = (node.now(), self.timeout(self.reaches_majority(GroupId::ROOT)));
             if with_timeout(node, timeout, node.read_barrier()).await == Some(Ok(())) {
                 return true;
             }
@@ -171,12 +170,12 @@ impl Gathering<'_> {
     async fn try_local(
         &self,
         group: GroupId,
-        listed: &Listed,
+        listed: &CatalogueEntry,
     ) -> Option<Result<KeyspaceView, String>> {
-        if listed.keyspace.phase == Phase::Loading || self.node.home_of(group).is_some() {
+        if listed.keyspace.phase == Phase::Loading || self.node.host_of(group).is_some() {
             return None;
         }
-        let replica = self.node.unfold(group).await.filter(NodeHandle::has_state)?;
+        let replica = self.node.load(group).await.filter(NodeHandle::has_state)?;
         let has_majority = self.reaches_majority(group);
         if !has_majority && !self.is_confirmed {
             return Some(Err("no quorum".into()));
@@ -194,7 +193,7 @@ impl Gathering<'_> {
     async fn resolve(
         &mut self,
         group: GroupId,
-        listed: &Listed,
+        listed: &CatalogueEntry,
         local: Option<Result<KeyspaceView, String>>,
     ) -> Option<Source> {
         let (node, root) = (self.node, self.node.root());
@@ -249,14 +248,14 @@ impl Gathering<'_> {
 
     /// Returns a view of the local replica without a read barrier, unless the replica is still
     /// catching up or the group has a quorum.
-    async fn fallback(&self, group: GroupId, listed: &Listed) -> Option<KeyspaceView> {
+    async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
         let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
-        let replica = self.node.unfold(group).await.filter(|_| is_usable)?;
+        let replica = self.node.load(group).await.filter(|_| is_usable)?;
         complete_view(&replica, listed)
     }
 }
 
-fn complete_view(replica: &NodeHandle, listed: &Listed) -> Option<KeyspaceView> {
+fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
     // Take the view before checking `has_state`, because a removed replica's view is empty.
     let view = replica.view();
     (replica.has_state() && view.is_whole(listed.load.is_some())).then_some(view)

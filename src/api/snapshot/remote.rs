@@ -12,8 +12,8 @@ use crate::api::proto::etcdserverpb::SnapshotResponse;
 use crate::api::proto::quorate::KeyspaceExportRequest;
 use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::api::relay::{self, Relay};
-use crate::api::server::Via;
-use crate::backup::PieceSum;
+use crate::api::server::ConnectionInfo;
+use crate::backup::SnapshotHasher;
 use crate::io::File;
 use crate::node::NodeHandle;
 use crate::types::NodeId;
@@ -54,8 +54,11 @@ impl Fetcher {
         timeout: Duration,
     ) -> Result<Arc<dyn File>, String> {
         let mut headers = http::HeaderMap::new();
-        let via = Via { certificate: self.user.clone().map(CertificateName), ..Via::default() };
-        relay::tell_way(&mut headers, DEFAULT_KEYSPACE, &via);
+        let via = ConnectionInfo {
+            certificate: self.user.clone().map(CertificateName),
+            ..ConnectionInfo::default()
+        };
+        relay::write_origin_headers(&mut headers, DEFAULT_KEYSPACE, &via);
         let mut request = Request::new(KeyspaceExportRequest { name: name.into() });
         *request.metadata_mut() = MetadataMap::from_headers(headers);
         let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));
@@ -66,7 +69,7 @@ impl Fetcher {
         let mut message = self.receive(&mut stream, FIRST_MESSAGE_TIMEOUT).await?;
         let len = message.remaining_bytes.saturating_add(message.blob.len() as u64);
         let mut section = self.with_spool(move |spool| spool.reserve(len)).await?;
-        let mut sum = PieceSum::default();
+        let mut sum = SnapshotHasher::default();
         while section.remaining() > 0 {
             let blob = message.blob;
             sum.add(&blob);

@@ -127,7 +127,8 @@ impl Section {
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.len() as u64 > self.remaining() {
             return Err(
-                "another member sent more keyspace data for the snapshot than it had announced"
+                "cannot build the snapshot: another member sent more keyspace data than it had \
+                 announced"
                     .into(),
             );
         }

@@ -60,7 +60,7 @@ impl Jws {
             let trial = jws.sign(&json!({})).and_then(|token| jws.verify(&token));
             trial.ok_or_else(|| {
                 format!(
-                    "a test {name} token could not be signed with priv-key and verified; check \
+                    "priv-key failed a self-test (signing and verifying a {name} token); check \
                      the key file"
                 )
             })?;

@@ -200,7 +200,8 @@ fn a_store_lacks_the_keyspaces_of_other_members_and_all_stores_together_have_the
         assert_eq!((tenant.replicas, tenant.info.quota_bytes), (Some(1), 5 << 20));
         disk
     });
-    let mut new = start_restored_cluster(&rows, disks.collect(), restore_config(&rows, 0, 0).cluster);
+    let mut new =
+        start_restored_cluster(&rows, disks.collect(), restore_config(&rows, 0, 0).cluster);
     let holders = |new: &Cluster| {
         new.member(rows[0].id).core.root().catalogue.placement(TENANT).unwrap().holders.clone()
     };

@@ -348,7 +348,8 @@ fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
             }
             disk.kill_process();
             disk.clear_faults();
-            let marker = disk.files().iter().any(|path| path.to_string_lossy().contains("unsynced"));
+            let marker =
+                disk.files().iter().any(|path| path.to_string_lossy().contains("unsynced"));
             markers_seen += u64::from(marker);
             let store = open(&disk, Shape::TINY);
             assert_clean(&store);

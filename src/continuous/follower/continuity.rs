@@ -1,7 +1,7 @@
 //! Verifies that a server continues the backed-up history of a keyspace, and maintains the anchor
 //! that the next connection uses for this check.
 
-use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, WATCH_IDLE_TIMEOUT, Stop};
+use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, Stop, WATCH_IDLE_TIMEOUT};
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
 use crate::continuous::source::{Probe, Protocol, Watch};
 use crate::io::yield_now;
@@ -65,7 +65,9 @@ impl Follower<'_> {
         }
         let (mut revision, mut digest, mut newer) = (anchor.revision, anchor.digest, Vec::new());
         while revision < stored.revision {
-            let Some(batch) = self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await? else {
+            let Some(batch) =
+                self.source.client.with_timeout(WATCH_IDLE_TIMEOUT, watch.next()).await?
+            else {
                 return Ok(None);
             };
             for (next, events) in batch {

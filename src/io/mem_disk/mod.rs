@@ -562,7 +562,7 @@ impl MemDisk {
     }
 
     /// Returns whether a crash may lose anything: file contents, a length or a name.
-    pub fn is_in_doubt(&self) -> bool {
+    pub fn has_unsynced_changes(&self) -> bool {
         let state = self.state();
         // Losing the name of a lock file does not matter.
         let means = |op: &DirOp| match &op.change {

@@ -18,9 +18,9 @@
 pub mod plan;
 
 use super::catalogue::{Catalogue, Verdict};
-use super::root::RootState;
+use super::root::ClusterState;
 use crate::btree::Tree;
-use crate::types::placement::{COPIES_MAX, Members, PlaceCommand, Placement, Stage};
+use crate::types::placement::{Members, PlaceCommand, Placement, REPLICAS_MAX, Stage};
 use crate::types::prng::Prng;
 use crate::types::reply::RootReply;
 use crate::types::{ApiError, GroupId, LogIndex, NodeId, StorageError, Term};
@@ -71,7 +71,8 @@ impl Catalogue {
             // correlation.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
-        let from_there = voters.iter().cycle().skip((rotation % voters.len().max(1) as u64) as usize);
+        let from_there =
+            voters.iter().cycle().skip((rotation % voters.len().max(1) as u64) as usize);
         from_there.take(voters.len()).copied().find(|id| !self.is_drained(*id))
     }
 
@@ -89,7 +90,7 @@ impl Catalogue {
     }
 }
 
-impl RootState {
+impl ClusterState {
     /// Applies a placement command from the entry at index `at`.
     pub(super) fn place(
         &mut self,
@@ -98,7 +99,7 @@ impl RootState {
         command: PlaceCommand,
     ) -> Verdict<RootReply> {
         let staying = self.staying();
-        let is_possible = |copies| (1..=COPIES_MAX.min(staying.len() as u64)).contains(&copies);
+        let is_possible = |copies| (1..=REPLICAS_MAX.min(staying.len() as u64)).contains(&copies);
         match command {
             PlaceCommand::Create { copies, .. } | PlaceCommand::Want { copies, .. }
                 if !is_possible(copies) =>
@@ -179,7 +180,10 @@ impl RootState {
             it.homes.union(&it.target).all(|id| it.holders.contains(id)),
             "a serving or target member is not a holder"
         );
-        assert!(it.left.keys().all(|id| !it.holders.contains(id)), "a former holder is still a holder");
+        assert!(
+            it.left.keys().all(|id| !it.holders.contains(id)),
+            "a former holder is still a holder"
+        );
         self.catalogue.store(tree, group).map(|()| Ok(RootReply::Done))
     }
 

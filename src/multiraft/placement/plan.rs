@@ -5,7 +5,7 @@
 //! zone with the fewest replicas of that keyspace, and then the member with the lowest load. Every
 //! optional move makes one of these two measures more even, so the moves eventually stop.
 
-use crate::multiraft::root::RootState;
+use crate::multiraft::root::ClusterState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
 use crate::types::prng::Prng;
 use crate::types::{GroupId, NodeId};
@@ -18,7 +18,7 @@ type Next = Option<(Members, Reason)>;
 
 /// Plans the placement of new keyspaces and the moves of existing ones.
 pub struct Planner<'a> {
-    root: &'a RootState,
+    root: &'a ClusterState,
     away: &'a Members,
     /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
@@ -30,7 +30,7 @@ pub struct Planner<'a> {
 impl<'a> Planner<'a> {
     /// Creates a planner. `away` are the unreachable members, and `lost` are those that have been
     /// unreachable for so long that their replicas should be replaced.
-    pub fn new(root: &'a RootState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
+    pub fn new(root: &'a ClusterState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
         let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
         let mut planner = Planner { root, away, lost, loads };
         root.catalogue
@@ -67,15 +67,19 @@ impl<'a> Planner<'a> {
         let (root, away) = (self.root, self.away);
         let has_quorum = |of: &Members| of.difference(away).count() > of.len() / 2;
         // A group without a quorum cannot move, and must not block the others.
-        let with_quorum = || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
-        let can_progress =
-            |placement: &Placement| placement.holders.difference(&placement.homes).all(|id| !away.contains(id));
-        let mut under_way = with_quorum().filter(|(_, placement)| placement.is_moving() && can_progress(placement)).count();
+        let with_quorum =
+            || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
+        let can_progress = |placement: &Placement| {
+            placement.holders.difference(&placement.homes).all(|id| !away.contains(id))
+        };
+        let mut under_way = with_quorum()
+            .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
+            .count();
         let mut commands = BTreeMap::new();
         for next in [Planner::required_move, Planner::balancing_move] {
             for (group, placement) in with_quorum() {
-                let may =
-                    (under_way < MOVES_MAX || placement.is_moving()) && !commands.contains_key(&group);
+                let may = (under_way < MOVES_MAX || placement.is_moving())
+                    && !commands.contains_key(&group);
                 if may && let Some((target, reason)) = next(&self, group, placement) {
                     self.count(&placement.target, -(placement.load() as isize));
                     self.count(&target, placement.load() as isize);
@@ -96,7 +100,10 @@ impl<'a> Planner<'a> {
             let mut target = without(&placement.target, id);
             // If no other member is eligible, fall back to the member that `id` was meant to
             // replace.
-            let former = placement.homes.difference(&placement.target).find(|id| self.loads.contains_key(id));
+            let former = placement
+                .homes
+                .difference(&placement.target)
+                .find(|id| self.loads.contains_key(id));
             let former = former.copied().filter(|_| !placement.homes.contains(&id));
             let replacement = self.best(group, placement, &target).or(former);
             target.extend(replacement);
@@ -116,7 +123,10 @@ impl<'a> Planner<'a> {
             true => self.reason_to_leave(*id).is_none(),
             false => self.is_eligible(placement, *id),
         };
-        if !placement.pins.is_empty() && placement.pins != placement.target && placement.pins.iter().all(holds_or_is_eligible) {
+        if !placement.pins.is_empty()
+            && placement.pins != placement.target
+            && placement.pins.iter().all(holds_or_is_eligible)
+        {
             return Some((placement.pins.clone(), Reason::Pinned));
         }
         let mut target = placement.target.clone();
@@ -133,7 +143,10 @@ impl<'a> Planner<'a> {
     }
 
     fn balancing_move(&self, group: GroupId, placement: &Placement) -> Next {
-        if placement.is_moving() || !placement.pins.is_empty() || !placement.target.is_disjoint(self.away) {
+        if placement.is_moving()
+            || !placement.pins.is_empty()
+            || !placement.target.is_disjoint(self.away)
+        {
             return None;
         }
         placement.target.iter().find_map(|&id| {
@@ -143,7 +156,8 @@ impl<'a> Planner<'a> {
             let (_, would_share, would_load) = self.cost(placement, &target, replacement);
             target.insert(replacement);
             let reason = if would_share < shared { Reason::Zones } else { Reason::Balance };
-            ((would_share, would_load + placement.load()) < (shared, load)).then_some((target, reason))
+            ((would_share, would_load + placement.load()) < (shared, load))
+                .then_some((target, reason))
         })
     }
 
@@ -168,7 +182,10 @@ impl<'a> Planner<'a> {
 
     /// Returns the best member for one more replica, in addition to those on `others`.
     fn best(&self, group: GroupId, placement: &Placement, others: &Members) -> Option<NodeId> {
-        let free = self.loads.keys().filter(|id| !others.contains(id) && self.is_eligible(placement, **id));
+        let free = self
+            .loads
+            .keys()
+            .filter(|id| !others.contains(id) && self.is_eligible(placement, **id));
         // Break ties pseudo-randomly, so that a lost member's replicas are rebuilt from many
         // different members.
         let tie_break = |id: NodeId| Prng::new(group.0.rotate_left(32) ^ id.0).next_u64();

@@ -12,7 +12,7 @@ fn ids(ids: &[u64]) -> Members {
 
 /// The root group's state machine, without Raft.
 struct Root {
-    state: RootState,
+    state: ClusterState,
     tree: Tree,
     at: LogIndex,
 }
@@ -20,7 +20,7 @@ struct Root {
 impl Root {
     fn new(members: u64, keyspaces: u64, copies: u64) -> Root {
         let member = |id| Member { id: NodeId(id), ..Member::default() };
-        let mut state = RootState::founded((1..=members).map(member));
+        let mut state = ClusterState::founded((1..=members).map(member));
         state.members.values_mut().for_each(|member| member.incarnation = Some(Incarnation(1)));
         let tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(ROOT_TREE));
         let mut root = Root { state, tree, at: LogIndex(1) };
@@ -67,7 +67,10 @@ impl Root {
                 self.run(PlaceCommand::Forgotten { group, member, at }).expect("placed");
             }
         }
-        assert_eq!(RootState::load(&self.tree).expect("no disk").catalogue, self.state.catalogue);
+        assert_eq!(
+            ClusterState::load(&self.tree).expect("no disk").catalogue,
+            self.state.catalogue
+        );
         let on =
             |id| self.state.catalogue.placements().filter(|(_, it)| it.homes.contains(id)).count();
         self.state.members.keys().map(on).collect()

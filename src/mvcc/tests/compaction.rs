@@ -87,7 +87,10 @@ fn removal_goes_on_after_a_restart_and_under_a_newer_compaction() {
     kit.compact(23).unwrap();
     kit.compact_fully();
     assert_eq!(records(&mut kit), 1);
-    assert_eq!(kit.keyspace.latest_version(&"a".into()).unwrap().map(|latest| latest.revision), None);
+    assert_eq!(
+        kit.keyspace.latest_version(&"a".into()).unwrap().map(|latest| latest.revision),
+        None
+    );
     assert!(!kit.keyspace.compact_step(1).unwrap());
 }
 

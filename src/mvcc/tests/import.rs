@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::mvcc::record::Record;
-use crate::types::load::{End, Piece, Version};
+use crate::types::load::{End, LoadChunk, Version};
 use crate::types::prng::Prng;
 
 /// Builds a keyspace from 300 random writes and compactions, with leases. The last compaction may
@@ -58,20 +58,20 @@ fn versions(of: &Keyspace) -> Vec<Version> {
     std::iter::from_fn(|| cursor.next().unwrap()).map(version).collect()
 }
 
-fn chunks(of: &Keyspace) -> Vec<Piece> {
-    let chunk = |(versions, number): (&[Version], _)| Piece {
+fn chunks(of: &Keyspace) -> Vec<LoadChunk> {
+    let chunk = |(versions, number): (&[Version], _)| LoadChunk {
         number,
         versions: versions.to_vec(),
-        ..Piece::default()
+        ..LoadChunk::default()
     };
-    let mut chunks: Vec<Piece> = versions(of).chunks(7).zip(0..).map(chunk).collect();
+    let mut chunks: Vec<LoadChunk> = versions(of).chunks(7).zip(0..).map(chunk).collect();
     let last = chunks.last_mut().unwrap();
     last.leases = (1..4).map(|id| (LeaseId(id), 60)).collect();
     last.end = Some(End { compact_revision: of.compact_revision(), ..End::default() });
     chunks
 }
 
-fn load(chunk: &Piece) -> Command {
+fn load(chunk: &LoadChunk) -> Command {
     Command::Load(Box::new(chunk.clone()))
 }
 
@@ -174,7 +174,8 @@ fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
     let (genuine, mut taken) = (chunks(&random_history(&mut draws).keyspace), 0);
     for _ in 0..400 {
         let (mut chunks, mut kit) = (genuine.clone(), Kit::new());
-        let Piece { versions, end, .. } = &mut chunks[draws.below(genuine.len() as u64) as usize];
+        let LoadChunk { versions, end, .. } =
+            &mut chunks[draws.below(genuine.len() as u64) as usize];
         let number = [i64::MIN, -1, 0, 1, 2, 1 << 60, i64::MAX][draws.below(7) as usize];
         let it = versions.last_mut().unwrap();
         match (draws.below(9), end) {

@@ -150,9 +150,9 @@ pub(super) fn range_in_slices(
     for (steps, breaks_off) in [(1, true), (1, false), (3, false), (usize::MAX, false)] {
         let (mut kvs, mut lengths) = (Vec::new(), Vec::new());
         let totals = loop {
-            let totals = read.turn(&mut { steps }, &mut |found| {
+            let totals = read.advance(&mut { steps }, &mut |found| {
                 kvs.push(found.key_value()?);
-                lengths.push(found.outline()?.1);
+                lengths.push(found.without_value()?.1);
                 Ok(1)
             })?;
             if totals.is_some() || (breaks_off && kvs.len() == 2) {
@@ -180,7 +180,7 @@ pub(super) fn with_suspensions(
     loop {
         read = read.suspend().expect("in key order").resume(next_view())?;
         let before = kvs.len();
-        let totals = read.turn(&mut { steps }, &mut |found| {
+        let totals = read.advance(&mut { steps }, &mut |found| {
             kvs.push(found.key_value()?);
             Ok(usize::MAX)
         })?;

@@ -308,7 +308,10 @@ impl Hub {
                 );
                 let due = self.progress.contains(&(watcher.due_ms, *key));
                 let wanted = watcher.request.progress_notify;
-                assert_eq!(due, wanted, "exactly the watchers with progress_notify have a deadline");
+                assert_eq!(
+                    due, wanted,
+                    "exactly the watchers with progress_notify have a deadline"
+                );
             }
         }
     }
@@ -556,7 +559,7 @@ impl Hub {
 
     /// Advances to `revision` without publishing events, after a Raft snapshot was installed.
     /// Watchers read the skipped revisions from the feed, or are canceled if those are compacted.
-    pub fn jump(&mut self, revision: i64) {
+    pub fn skip_to(&mut self, revision: i64) {
         if revision <= self.revision {
             return;
         }

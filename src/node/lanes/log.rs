@@ -1,6 +1,6 @@
 //! The WAL worker. It runs writes and reads in submission order, and does maintenance while its
 //! queue is empty. A batch that does not fit on the disk blocks the queue, and is retried at the
-//! next `LogJob::Measure`.
+//! next `WalJob::Measure`.
 
 use crate::multiraft::turn::{BatchId, LogRead, WalBatch};
 use crate::node::action::Action;
@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 
 /// A job for the WAL worker.
 #[derive(Debug)]
-pub enum LogJob {
+pub enum WalJob {
     Write(WalBatch),
     /// Syncs a batch. The worker queues this itself after each write.
     Sync(BatchId),
@@ -24,7 +24,7 @@ pub enum LogJob {
 
 /// The result of one WAL maintenance step.
 #[derive(Debug)]
-pub enum Tidied {
+pub enum Maintenance {
     More,
     Done,
     /// There is no space for a spare segment. This is not fatal, because no write needs the space
@@ -34,9 +34,9 @@ pub enum Tidied {
 
 /// The WAL worker: the WAL and its queue of jobs.
 #[derive(Debug)]
-pub struct LogLane {
+pub struct WalWorker {
     pub wal: Wal,
-    jobs: VecDeque<LogJob>,
+    jobs: VecDeque<WalJob>,
     needs_upkeep: bool,
     /// Whether the first job is a batch that did not fit on the disk.
     is_blocked: bool,
@@ -44,11 +44,11 @@ pub struct LogLane {
     free_at_failure: Option<u64>,
 }
 
-impl LogLane {
+impl WalWorker {
     /// Creates a worker for `wal` with an empty queue.
-    pub fn new(wal: Wal) -> LogLane {
+    pub fn new(wal: Wal) -> WalWorker {
         // Opening the WAL leaves some maintenance to do.
-        LogLane {
+        WalWorker {
             wal,
             jobs: VecDeque::new(),
             needs_upkeep: true,
@@ -58,13 +58,13 @@ impl LogLane {
     }
 
     /// Queues a job. A `Measure` job also retries a batch that is waiting for disk space.
-    pub fn add(&mut self, job: LogJob) {
-        self.is_blocked &= !matches!(job, LogJob::Measure { .. });
+    pub fn add(&mut self, job: WalJob) {
+        self.is_blocked &= !matches!(job, WalJob::Measure { .. });
         self.jobs.push_back(job);
     }
 
     /// Returns the job that `step` would run, or `None` if the worker is idle or blocked.
-    pub fn next(&self) -> Option<&LogJob> {
+    pub fn next(&self) -> Option<&WalJob> {
         self.jobs.front().filter(|_| !self.is_blocked)
     }
 
@@ -82,29 +82,29 @@ impl LogLane {
         }
         Ok(match self.jobs.pop_front() {
             None => None,
-            Some(LogJob::Write(batch)) => {
+            Some(WalJob::Write(batch)) => {
                 if !self.wal.try_write(&batch.batch)? {
                     self.is_blocked = true;
-                    self.jobs.retain(|job| !matches!(job, LogJob::Measure { .. }));
-                    self.jobs.push_front(LogJob::Write(batch));
+                    self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));
+                    self.jobs.push_front(WalJob::Write(batch));
                     return Ok(Some(Action::WalMeasured {
                         space: self.wal.space(),
                         is_blocked: true,
                     }));
                 }
-                self.jobs.push_front(LogJob::Sync(batch.id));
+                self.jobs.push_front(WalJob::Sync(batch.id));
                 None
             }
-            Some(LogJob::Sync(batch)) => {
+            Some(WalJob::Sync(batch)) => {
                 self.wal.sync()?;
                 self.needs_upkeep = true;
                 Some(Action::Persisted { batch })
             }
-            Some(LogJob::Read(LogRead { group, purpose, from, to, bytes_max })) => {
+            Some(WalJob::Read(LogRead { group, purpose, from, to, bytes_max })) => {
                 let entries = self.wal.read(group, from, to, bytes_max)?;
                 Some(Action::EntriesRead { group, purpose, from, entries })
             }
-            Some(LogJob::Measure { is_short }) => {
+            Some(WalJob::Measure { is_short }) => {
                 if is_short {
                     self.wal.shed_spares()?;
                 }
@@ -123,18 +123,18 @@ impl LogLane {
     }
 
     /// Runs one bounded maintenance step, which zero-fills future segments or deletes old ones.
-    pub fn tidy(&mut self) -> Result<Tidied, StorageError> {
+    pub fn maintain(&mut self) -> Result<Maintenance, StorageError> {
         match self.wal.prepare_spare() {
-            Ok(true) => return Ok(Tidied::More),
+            Ok(true) => return Ok(Maintenance::More),
             Ok(false) => self.needs_upkeep = false,
             // Running out of space is harmless, unless a failed write has made the WAL unusable.
             Err(error) if error.is_no_space() && self.wal.is_usable() => {
                 self.needs_upkeep = false;
                 self.free_at_failure = Some(self.wal.space().free_bytes);
-                return Ok(Tidied::NoRoom(error));
+                return Ok(Maintenance::NoRoom(error));
             }
             Err(error) => return Err(error),
         }
-        Ok(Tidied::Done)
+        Ok(Maintenance::Done)
     }
 }

@@ -96,7 +96,7 @@ impl Queue {
 }
 
 /// The long-read worker's queue, permits and pinned responses.
-pub struct Lanes {
+pub struct LongReadQueue {
     queue: Mutex<Queue>,
     filled: Notify,
     permits: Arc<Semaphore>,
@@ -115,9 +115,9 @@ pub struct LaneCounters {
     pub abandoned: AtomicU64,
 }
 
-impl Default for Lanes {
-    fn default() -> Lanes {
-        Lanes {
+impl Default for LongReadQueue {
+    fn default() -> LongReadQueue {
+        LongReadQueue {
             queue: Mutex::default(),
             filled: Notify::new(),
             permits: Arc::new(Semaphore::new(LONG_READS_MAX)),
@@ -129,7 +129,7 @@ impl Default for Lanes {
     }
 }
 
-impl Lanes {
+impl LongReadQueue {
     /// Returns the number of running long reads and the number waiting for a permit.
     pub fn now(&self) -> (usize, usize) {
         let free = self.permits.available_permits();

@@ -18,7 +18,7 @@ pub mod long;
 pub mod state;
 pub mod store;
 
-pub use log::LogLane;
-pub use long::{InTurns, Lanes, Lent, Patience, Place, TURN_STEPS, run};
-pub use state::StateLane;
-pub use store::StoreLane;
+pub use log::WalWorker;
+pub use long::{InTurns, Lent, LongReadQueue, Patience, Place, TURN_STEPS, run};
+pub use state::ApplyWorker;
+pub use store::StoreWorker;

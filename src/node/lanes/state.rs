@@ -13,11 +13,11 @@ use super::store::StoreJob;
 use crate::btree::CheckpointDone;
 use crate::multiraft::apply::{AppliedBatch, Applier, Pressure};
 use crate::multiraft::snapshots::InstallReady;
-use crate::multiraft::space::{Attempt, SpacePolicy, StoreSpace};
+use crate::multiraft::space::{CheckpointAttempt, SpacePolicy, StoreSpace};
 use crate::multiraft::turn::ApplyJob;
 use crate::node::action::Action;
 use crate::node::deletions::Counting;
-use crate::node::effect::{Effect, Told, answer};
+use crate::node::effect::{Effect, LogEvent, answer};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};
 use std::collections::{BTreeMap, VecDeque};
@@ -123,7 +123,7 @@ pub struct Compacted {
 
 /// The apply worker: the applier, its queues and the checkpoint schedule.
 #[derive(Debug)]
-pub struct StateLane {
+pub struct ApplyWorker {
     pub applier: Applier,
     pub bounds: StateBounds,
     /// Jobs that change a group's state, in order.
@@ -154,10 +154,10 @@ pub struct StateLane {
     is_abandoned: bool,
 }
 
-impl StateLane {
+impl ApplyWorker {
     /// Creates a worker for `applier` with empty queues and default bounds.
-    pub fn new(applier: Applier) -> StateLane {
-        StateLane {
+    pub fn new(applier: Applier) -> ApplyWorker {
+        ApplyWorker {
             reported_version: applier.prepared_version(),
             applier,
             bounds: StateBounds::default(),
@@ -240,7 +240,7 @@ impl StateLane {
         if let Some(job) = self.others.front() {
             return Some(StateStep::Job(job));
         }
-        if self.should_checkpoint(now_ms) || self.applier.is_release_due() {
+        if self.should_checkpoint(now_ms) || self.applier.is_empty_checkpoint_due() {
             return Some(StateStep::Save);
         }
         let change = self.changes.front().filter(|_| !self.applier.is_overfull());
@@ -322,7 +322,7 @@ impl StateLane {
                 self.applier.defragment_if_worth_it();
                 self.applier.refill_reserve_file()?;
                 self.expire_copy_window(now_ms);
-                self.applier.look_at_disk();
+                self.applier.measure_disk();
                 self.report_pressure(&mut effects);
             }
         }
@@ -333,7 +333,7 @@ impl StateLane {
         }
         // Publish the views of new keyspaces first, so that a client that created one finds it when
         // the response arrives, and its watchers miss no events.
-        let begun = self.applier.take_begun().into_iter();
+        let begun = self.applier.take_opened().into_iter();
         effects
             .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
         let space = self.applier.space();
@@ -349,21 +349,25 @@ impl StateLane {
         self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
     }
 
-    fn start_checkpoint(&mut self, now_ms: u64, effects: &mut Vec<Effect>) -> Result<(), StorageError> {
+    fn start_checkpoint(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect>,
+    ) -> Result<(), StorageError> {
         self.expire_copy_window(now_ms);
         let attempt = match self.should_checkpoint(now_ms) {
             true => self.applier.try_begin_checkpoint()?,
-            false => Attempt::Releasing(self.applier.begin_release()),
+            false => CheckpointAttempt::Releasing(self.applier.begin_empty_checkpoint()),
         };
         match attempt {
-            Attempt::Begun(job) => {
+            CheckpointAttempt::Begun(job) => {
                 self.age.checkpoint_began(now_ms);
                 effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))));
             }
-            Attempt::Releasing(job) => {
+            CheckpointAttempt::Releasing(job) => {
                 effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))))
             }
-            Attempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
+            CheckpointAttempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
         }
         self.report_pressure(effects);
         Ok(())
@@ -406,7 +410,7 @@ impl StateLane {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
                     Some(batch) => {
-                        effects.push(Effect::Tell(Told::Installed { group, meta }));
+                        effects.push(Effect::Report(LogEvent::Installed { group, meta }));
                         self.publish(batch, effects);
                     }
                     None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
@@ -415,8 +419,8 @@ impl StateLane {
             StateJob::Pin { group, to } => match self.applier.pin(group)? {
                 Some(pin) => {
                     let meta = pin.meta.clone();
-                    let event = Told::Offered { group, to, meta: meta.clone() };
-                    effects.push(Effect::Tell(event));
+                    let event = LogEvent::Offered { group, to, meta: meta.clone() };
+                    effects.push(Effect::Report(event));
                     // Register the snapshot with the store worker before the follower can learn of
                     // it.
                     effects.push(Effect::Store(StoreJob::Offer(pin)));
@@ -424,14 +428,14 @@ impl StateLane {
                 }
                 None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
             },
-            StateJob::Unfold(group) => self.applier.unfold(group)?,
+            StateJob::Unfold(group) => self.applier.load(group)?,
             StateJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.checkpoint_ended_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
-                effects.push(Effect::Tell(Told::Saved(outcome.written)));
+                effects.push(Effect::Report(LogEvent::Saved(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.publish_view(group, effects));
                 for (group, meta) in outcome.durable {
@@ -450,7 +454,7 @@ impl StateLane {
                     self.defragment_began_ms = Some(now_ms);
                     let store = self.applier.store();
                     let (path, sizes) = (store.path().to_path_buf(), store.sizes());
-                    effects.push(Effect::Tell(Told::Defragments { path, sizes }));
+                    effects.push(Effect::Report(LogEvent::Defragments { path, sizes }));
                 }
             }
             StateJob::Count(mut counting) => {
@@ -516,7 +520,7 @@ impl StateLane {
             if !more && let Some((revision, removed, began_ms)) = self.compactions.remove(&group) {
                 let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
                 let done = Compacted { group, revision, removed, took_ms, pressure };
-                effects.push(Effect::Tell(Told::Compacted(done)));
+                effects.push(Effect::Report(LogEvent::Compacted(done)));
             }
         }
         if !answered.is_empty() {
@@ -530,7 +534,7 @@ impl StateLane {
         let Some(done) = self.applier.defragment_step()? else { return Ok(()) };
         let took_ms = self.defragment_began_ms.take().map_or(0, |began| now_ms - began);
         let path = self.applier.store().path().to_path_buf();
-        effects.push(Effect::Tell(Told::Defragmented { path, done, took_ms }));
+        effects.push(Effect::Report(LogEvent::Defragmented { path, done, took_ms }));
         self.report_pressure(effects);
         if done.asked {
             effects.push(Effect::Core(Action::Defragmented));

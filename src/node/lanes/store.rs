@@ -35,7 +35,7 @@ pub enum StoreStep<'a> {
 
 /// The store worker: its queue of snapshot jobs and the running checkpoint.
 #[derive(Debug)]
-pub struct StoreLane {
+pub struct StoreWorker {
     pub server: SnapshotServer,
     installer: Installer,
     jobs: VecDeque<StoreJob>,
@@ -45,11 +45,11 @@ pub struct StoreLane {
     is_over: bool,
 }
 
-impl StoreLane {
+impl StoreWorker {
     /// Creates a worker with an empty queue.
-    pub fn new(server: SnapshotServer, installer: Installer) -> StoreLane {
+    pub fn new(server: SnapshotServer, installer: Installer) -> StoreWorker {
         let (jobs, checkpoint) = (VecDeque::new(), None);
-        StoreLane {
+        StoreWorker {
             server,
             installer,
             jobs,
@@ -129,7 +129,7 @@ impl StoreLane {
                     None
                 }
                 Some(StoreJob::Serve { to, fetch }) => {
-                    Some(Effect::SendPiece { to, message: self.server.serve(&fetch)? })
+                    Some(Effect::SendChunk { to, message: self.server.serve(&fetch)? })
                 }
                 Some(StoreJob::Install(step)) => self.install(step)?,
             }

@@ -1,6 +1,6 @@
 //! Formats a member's metrics for Prometheus.
 
-use super::super::lanes::Lanes;
+use super::super::lanes::LongReadQueue;
 use super::super::shared::lock;
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
 use crate::transport::PeerCounters;
@@ -38,7 +38,7 @@ fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
     page.histogram(name, &[], histogram);
 }
 
-fn long_reads(page: &mut Page, lanes: &Lanes) {
+fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
     let (running, waiting) = lanes.now();
     let counters = &lanes.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -74,7 +74,7 @@ fn long_reads(page: &mut Page, lanes: &Lanes) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Time spent running long reads (such as large ranges), counted in slices of about 0.5 ms.",
+        "Time spent running long reads, such as large ranges. The unit is one time slice of about 0.5 ms.",
         count(&counters.turns),
     );
 }
@@ -87,7 +87,7 @@ impl Metrics {
         page: &mut Page,
         local: NodeId,
         now: &BTreeMap<NodeId, PeerNow>,
-        lanes: &Lanes,
+        lanes: &LongReadQueue,
     ) {
         self.disk(page);
         self.disk_space(page);
@@ -233,7 +233,7 @@ impl Metrics {
             (
                 "etcd_debugging_lease_renewed_total",
                 Type::Counter,
-                "The number of lease renewals answered by this member as the leader.",
+                "The number of successful lease renewals that clients requested through this member.",
                 &self.leases_renewed,
             ),
         ] {

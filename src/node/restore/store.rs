@@ -26,7 +26,7 @@ use super::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
 use crate::btree::{Store, StoreIdentity, StoreOptions};
 use crate::io::{Disk, DiskLock, OpenMode, OverlayDisk};
 use crate::multiraft::Applier;
-use crate::multiraft::catalogue::Listed;
+use crate::multiraft::catalogue::CatalogueEntry;
 use crate::multiraft::checkpoint::CheckpointPolicy;
 use crate::multiraft::meta::GroupMeta;
 use crate::mvcc::{Keyspace, KeyspaceView, TREE_KINDS};
@@ -158,9 +158,7 @@ impl StoreSource {
         }
         if undecided > 0 {
             self.warnings.push(format!(
-                "the last {undecided} WAL entries are included although the member had not \
-                 recorded them as committed, because the cluster may already have acknowledged \
-                 those writes to clients"
+                "the last {undecided} WAL entries are included although the member had not recorded them as committed. They are kept because the cluster may already have acknowledged those writes to clients"
             ));
         }
         if entries > 0 {
@@ -233,7 +231,7 @@ impl StoreSource {
     }
 
     /// Explains why `view` returns `None` for a keyspace in the catalogue.
-    pub(crate) fn why_missing(&self, listed: &Listed) -> String {
+    pub(crate) fn why_missing(&self, listed: &CatalogueEntry) -> String {
         if listed.keyspace.phase == Phase::Loading {
             return "the keyspace's restore had not finished".into();
         }
@@ -340,8 +338,7 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
     let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
     let report = store.verify()?;
     if let Some(problem) = report.problems.first() {
-        let hint =
-            "if the file was copied from a running member, it may have changed during the copy";
+        let hint = "if the file was copied from a running member, it may have changed during the copy: copy the file again";
         return Err(damaged(problem.offset, format!("{} ({hint})", problem.what)));
     }
     if !store.group_metas().contains_key(&GroupId::ROOT) {

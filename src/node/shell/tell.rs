@@ -3,29 +3,29 @@
 use super::Router;
 use crate::multiraft::snapshots::InstallStep;
 use crate::multiraft::wire::NodeMessage;
-use crate::node::effect::Told;
+use crate::node::effect::LogEvent;
 use crate::types::NodeId;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 impl Router {
-    pub(super) fn report_event(&self, event: Told) {
+    pub(super) fn report_event(&self, event: LogEvent) {
         let (metrics, telling) = (&self.shared.metrics, &self.shared.telling);
         match event {
-            Told::Note(group, note) => telling.note(group, &note),
-            Told::Difference(group, found) => telling.difference(group, &found),
-            Told::News(news) => telling.news(&news),
-            Told::Compacts(group, progress) => {
+            LogEvent::Note(group, note) => telling.note(group, &note),
+            LogEvent::Difference(group, found) => telling.difference(group, &found),
+            LogEvent::ClusterEvent(news) => telling.news(&news),
+            LogEvent::Compacts(group, progress) => {
                 let (revision, took_ms) = (progress.revision, progress.took_ms);
                 tracing::info!(keyspace = telling.keyspace(group), revision, took_ms, "{progress}");
             }
-            Told::Room(group) => {
+            LogEvent::Room(group) => {
                 tracing::info!(
                     keyspace = telling.keyspace(group),
                     "space is available again; disarming the NOSPACE alarm"
                 );
             }
-            Told::Disk(report) => match metrics.set_disk(report) {
+            LogEvent::Disk(report) => match metrics.set_disk(report) {
                 before if before.condition() == report.condition() => {}
                 _ if report.is_full() => tracing::warn!(
                     "store-free-bytes" = report.store_free_bytes,
@@ -34,32 +34,32 @@ impl Router {
                 ),
                 _ => tracing::info!("disk space is available again; this member accepts writes"),
             },
-            Told::SnapshotTooLarge(group) => tracing::warn!(
+            LogEvent::SnapshotTooLarge(group) => tracing::warn!(
                 keyspace = telling.keyspace(group),
                 "not enough disk space for the leader's snapshot: installing the snapshot needs \
                  room for a second copy of the keyspace. Free space on the store's disk; the \
                  transfer is retried automatically"
             ),
-            Told::Offered { group, to, meta } => {
+            LogEvent::Offered { group, to, meta } => {
                 metrics.snapshot_send_begun(group, to, self.shared.io.clock.now());
                 telling.snapshot_offered(group, to, &meta);
             }
-            Told::Installed { group, meta } => telling.snapshot_applied(group, &meta),
-            Told::Saved(written) => {
+            LogEvent::Installed { group, meta } => telling.snapshot_applied(group, &meta),
+            LogEvent::Saved(written) => {
                 metrics.saved(written);
                 tracing::debug!(?written, "checkpoint completed");
             }
-            Told::Compacted(done) => {
+            LogEvent::Compacted(done) => {
                 metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);
                 let now_seconds = self.shared.io.clock.wall_ms() / 1000;
                 metrics.compacted_at.store(now_seconds, Ordering::Relaxed);
                 telling.compacted(&done);
             }
-            Told::Defragments { path, sizes } => {
+            LogEvent::Defragments { path, sizes } => {
                 metrics.defragments.store(1, Ordering::Relaxed);
                 telling.defragments(&path, sizes);
             }
-            Told::Defragmented { path, done, took_ms } => {
+            LogEvent::Defragmented { path, done, took_ms } => {
                 let took = Duration::from_millis(took_ms);
                 if done.asked {
                     metrics.defragment.observe(took);
@@ -77,7 +77,7 @@ impl Router {
             InstallStep::Begin { group, .. } => {
                 // Assume that the snapshot comes from the current leader. If the leader has changed
                 // since the offer, only a metric is mislabelled.
-                let from = self.shared.figures(*group).map(|figures| figures.leader);
+                let from = self.shared.stats(*group).map(|stats| stats.leader);
                 metrics.snapshot_receive_begun(*group, from.unwrap_or_default(), now);
             }
             InstallStep::Abort { group } | InstallStep::Finish { group } => {

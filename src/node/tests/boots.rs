@@ -1,8 +1,8 @@
-use super::cluster::{Cluster, founders, group_ids};
+use super::cluster::{Cluster, group_ids, initial_members};
 use crate::io::{Disk, MemDisk};
 use crate::multiraft::meta::GroupMeta;
 use crate::node::action::Action;
-use crate::node::boot::{BootConfig, BootError, Founding, boot};
+use crate::node::boot::{BootConfig, BootError, Bootstrap, boot};
 use crate::node::config::CoreConfig;
 use crate::types::command::CompactRequest;
 use crate::types::{ClusterId, Command, GroupId, Incarnation, NodeId, RootCommand};
@@ -11,10 +11,10 @@ use std::path::Path;
 use std::sync::Arc;
 
 fn config(incarnation: u64) -> BootConfig {
-    let (cluster, rows) = founders(1);
+    let (cluster, rows) = initial_members(1);
     let core = CoreConfig::new(cluster, rows[0].id, Incarnation(incarnation), incarnation);
     let mut config =
-        BootConfig::new("/data", core, Founding::New { members: rows, groups: group_ids(3) });
+        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(3) });
     config.wal.segment_bytes = 256 << 10;
     config
 }
@@ -95,7 +95,7 @@ fn what_belongs_to_somebody_else_is_refused() {
     other.core.node = NodeId(77);
     assert!(matches!(boot(disk_of(&disk), other), Err(BootError::OtherMember { .. })));
     let mut never = config(2);
-    never.founding = Founding::Never;
+    never.bootstrap = Bootstrap::Never;
     never.data_dir = "/elsewhere".into();
     assert!(matches!(boot(disk_of(&disk), never), Err(BootError::NoData { .. })));
     let held = boot(disk_of(&disk), config(2)).unwrap();

@@ -6,11 +6,11 @@ use crate::multiraft::turn::ApplyJob;
 use crate::multiraft::wire::NodeMessage;
 use crate::mvcc::KeyspaceView;
 use crate::node::action::{Action, Answer, StopReason, Token};
-use crate::node::boot::{BootConfig, BootError, Founding, boot};
+use crate::node::boot::{BootConfig, BootError, Bootstrap, boot};
 use crate::node::config::CoreConfig;
 use crate::node::effect::{Effect, publish};
 use crate::node::engine::Engine;
-use crate::node::lanes::log::LogJob;
+use crate::node::lanes::log::WalJob;
 use crate::node::lanes::state::{StateJob, StateStep};
 use crate::node::lanes::store::StoreStep;
 use crate::node::membership::{cluster_id, member_id};
@@ -51,7 +51,7 @@ pub fn url(n: u64) -> Vec<String> {
     vec![format!("http://10.0.0.{n}:2380")]
 }
 
-pub fn founders(n: u64) -> (ClusterId, Vec<Row>) {
+pub fn initial_members(n: u64) -> (ClusterId, Vec<Row>) {
     let rows: Vec<Row> = (1..=n)
         .map(|n| Row { id: member_id(&url(n), "t", None), peer_urls: url(n), ..Row::default() })
         .collect();
@@ -78,11 +78,11 @@ impl Cluster {
 
     /// Creates and starts `n` members with `groups` groups.
     pub fn new(n: u64, groups: u64, tune: fn(&mut BootConfig)) -> Cluster {
-        let (cluster, rows) = founders(n);
+        let (cluster, rows) = initial_members(n);
         let mut this = Cluster::empty(tune);
         for (at, row) in rows.iter().enumerate() {
-            let founding = Founding::New { members: rows.clone(), groups: group_ids(groups) };
-            this.add(row.id, cluster, founding, at as u64 + 1);
+            let bootstrap = Bootstrap::New { members: rows.clone(), groups: group_ids(groups) };
+            this.add(row.id, cluster, bootstrap, at as u64 + 1);
         }
         this
     }
@@ -94,8 +94,8 @@ impl Cluster {
         this
     }
 
-    pub fn add(&mut self, id: NodeId, cluster: ClusterId, founding: Founding, seed: u64) {
-        self.add_on(MemDisk::new(seed), id, cluster, founding, seed);
+    pub fn add(&mut self, id: NodeId, cluster: ClusterId, bootstrap: Bootstrap, seed: u64) {
+        self.add_on(MemDisk::new(seed), id, cluster, bootstrap, seed);
     }
 
     /// Adds and starts a member on an existing `disk`.
@@ -104,12 +104,12 @@ impl Cluster {
         disk: MemDisk,
         id: NodeId,
         cluster: ClusterId,
-        founding: Founding,
+        bootstrap: Bootstrap,
         seed: u64,
     ) {
         let mut core = CoreConfig::new(cluster, id, Incarnation(0x1000 + seed), 0x9_0000 * seed);
         core.name = format!("n{seed}");
-        let mut config = BootConfig::new("/data", core, founding);
+        let mut config = BootConfig::new("/data", core, bootstrap);
         config.wal.segment_bytes = 256 << 10;
         (self.tune)(&mut config);
         let node = Node {
@@ -246,7 +246,7 @@ impl Cluster {
                 }
                 member.core.handle(action);
             }
-            let effects = member.core.end_turn();
+            let effects = member.core.end_iteration();
             self.act(id, &mut member, effects);
             self.lanes(id, &mut member);
             self.nodes.get_mut(&id).expect("known").member = Some(member);
@@ -271,7 +271,7 @@ impl Cluster {
             };
             match effect {
                 Some(Effect::Publish(batch)) => self.act(id, member, publish(batch)),
-                Some(Effect::Send { to, message } | Effect::SendPiece { to, message }) => {
+                Some(Effect::Send { to, message } | Effect::SendChunk { to, message }) => {
                     // Encode and decode the message, as a real network would.
                     let mut bytes = BytesMut::new();
                     message.encode(&mut bytes);
@@ -296,7 +296,7 @@ impl Cluster {
     /// worker runs its jobs up to the next checkpoint step.
     fn lanes(&mut self, id: NodeId, member: &mut Engine) {
         let now_ms = self.now_ms;
-        let is_read = |member: &Engine| matches!(member.log.next(), Some(LogJob::Read(_)));
+        let is_read = |member: &Engine| matches!(member.log.next(), Some(WalJob::Read(_)));
         let mut is_first = true;
         while std::mem::take(&mut is_first) || is_read(member) {
             let result = member.log.step().expect("no faults").map(Effect::Core);
@@ -463,7 +463,7 @@ impl Cluster {
 
 /// Returns a cluster whose two groups have some history: overwritten keys, a lease and a
 /// compaction.
-pub fn lived() -> Cluster {
+pub fn with_history() -> Cluster {
     let mut cluster = Cluster::new(3, 2, |config| {
         config.checkpoint.tail_entries = 40;
         config.chunk_bytes = 700;

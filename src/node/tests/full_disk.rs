@@ -4,7 +4,7 @@ use super::cluster::Cluster;
 use crate::io::{Disk, OpenMode};
 use crate::node::action::{Action, Answer};
 use crate::node::boot::BootConfig;
-use crate::node::lanes::log::Tidied;
+use crate::node::lanes::log::Maintenance;
 use crate::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
@@ -61,7 +61,9 @@ fn run_with_upkeep(cluster: &mut Cluster, ms: u64) {
     for _ in 0..ms / 100 {
         cluster.run(100);
         for member in cluster.nodes.values_mut().filter_map(|node| node.member.as_mut()) {
-            while member.log.needs_upkeep() && matches!(member.log.tidy().unwrap(), Tidied::More) {}
+            while member.log.needs_upkeep()
+                && matches!(member.log.maintain().unwrap(), Maintenance::More)
+            {}
         }
     }
 }

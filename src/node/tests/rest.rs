@@ -1,7 +1,7 @@
 //! Quiescence and eviction of idle groups.
 
 use super::cluster::{Cluster, group_ids};
-use crate::multiraft::wire::{NodeMessage, Pulse};
+use crate::multiraft::wire::{NodeHeartbeat, NodeMessage};
 use crate::node::action::Action;
 use crate::types::{Command, GroupId, Incarnation, LeaseId, NodeId, Term};
 
@@ -16,7 +16,8 @@ fn wait_until_quiesced(cluster: &mut Cluster) {
 }
 
 fn quiesced_cluster() -> Cluster {
-    let mut cluster = Cluster::settled(3, GROUPS, |config| config.core.rests.woken_per_tick = 2);
+    let mut cluster =
+        Cluster::settled(3, GROUPS, |config| config.core.quiescence.woken_per_tick = 2);
     // Wait until leadership is balanced across the members.
     cluster.run(6_000);
     wait_until_quiesced(&mut cluster);
@@ -81,10 +82,13 @@ fn a_follower_that_expects_more_heartbeats_keeps_nobody_awake() {
     cluster.write(from, SOME, "a", "1").unwrap();
     for _ in 0..20 {
         cluster.run(300);
-        if cluster.member(leader).core.is_resting(SOME) {
+        if cluster.member(leader).core.is_quiesced(SOME) {
             return;
         }
-        let message = NodeMessage::Pulse(Pulse { missed: vec![SOME], ..Pulse::default() });
+        let message = NodeMessage::NodeHeartbeat(NodeHeartbeat {
+            missed: vec![SOME],
+            ..NodeHeartbeat::default()
+        });
         cluster.tell(leader, Action::Frame { from, incarnation: Incarnation::default(), message });
     }
     panic!("it stays awake");
@@ -108,7 +112,7 @@ fn a_lease_ends_in_its_time() {
     cluster.call(id, |token| Action::Propose { group: SOME, token, command }).unwrap();
     let leases = |cluster: &Cluster| cluster.view(id, SOME).leases().unwrap().len();
     cluster.run(9_000);
-    assert!(cluster.member(id).core.is_resting(SOME) && leases(&cluster) == 1);
+    assert!(cluster.member(id).core.is_quiesced(SOME) && leases(&cluster) == 1);
     cluster.run_until("its end", 2_000, |cluster| leases(cluster) == 0);
 }
 
@@ -145,9 +149,9 @@ fn quiesced_logs_are_kept_until_a_down_member_has_caught_up() {
         member.state.applier.request_checkpoint();
         member.state.applier.fold(cluster.now_ms, |_| true);
     }
-    assert!(cluster.member(id).state.applier.is_folded(SOME) && kept(&cluster) >= 20);
+    assert!(cluster.member(id).state.applier.is_evicted(SOME) && kept(&cluster) >= 20);
     cluster.start(away).unwrap();
     cluster.run(10_000);
-    assert_eq!(cluster.member(id).core.groups.unfolded().count(), 1, "group 1");
+    assert_eq!(cluster.member(id).core.groups.loaded().count(), 1, "group 1");
     assert_eq!((kept(&cluster), cluster.value(away, SOME, "a").unwrap()), (0, "1".into()));
 }

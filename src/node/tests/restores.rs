@@ -1,8 +1,8 @@
 //! Restoring a cluster from the files that a lost cluster left on disk.
 
-use super::cluster::{Cluster, founders, group_ids, lived, url};
+use super::cluster::{Cluster, group_ids, initial_members, url, with_history};
 use crate::io::{Disk, MemDisk, OpenMode};
-use crate::node::boot::{BootConfig, Founding, boot};
+use crate::node::boot::{BootConfig, Bootstrap, boot};
 use crate::node::membership::member_id;
 use crate::node::restore::{RestoreConfig, RestoreError, Restored, StoreSource, restore};
 use crate::node::survivor::{self, Tail};
@@ -44,7 +44,7 @@ fn copied(from: &MemDisk, path: &str) -> MemDisk {
 
 #[test]
 fn a_copied_store_is_taken_whole_or_not_at_all() {
-    let mut old = lived();
+    let mut old = with_history();
     let id = old.ids()[0];
     let live = StoreSource::open(&dyn_disk(&old.nodes[&id].disk), Path::new(DB));
     assert!(matches!(live, Err(RestoreError::SourceInUse { .. })), "{live:?}");
@@ -64,7 +64,7 @@ fn a_copied_store_is_taken_whole_or_not_at_all() {
     let mut source = StoreSource::open(&dyn_disk(&backup), Path::new("/backup/db")).unwrap();
     restore(&dyn_disk(&new), &mut source, &config).unwrap();
     let core = CoreConfig::new(config.cluster, config.node, config.incarnation, 1);
-    let member = boot(dyn_disk(&new), BootConfig::new("/data", core, Founding::Never)).unwrap();
+    let member = boot(dyn_disk(&new), BootConfig::new("/data", core, Bootstrap::Never)).unwrap();
     let further: Vec<GroupId> = member.core.root().catalogue.groups.keys().copied().collect();
     assert_eq!(further, group_ids(2)[1..], "the catalogue knows the groups that came along");
     let pages = backup.contents("/backup/db").unwrap().len() / 4096;
@@ -86,7 +86,7 @@ fn a_copied_store_is_taken_whole_or_not_at_all() {
 
 #[test]
 fn a_member_stands_alone_whenever_the_power_fails() {
-    let mut old = lived();
+    let mut old = with_history();
     let id = old.leader(GroupId::ROOT).unwrap();
     let token = old.put(id, GroupId::ROOT, "last", "words");
     old.wait(token).unwrap();
@@ -112,8 +112,8 @@ fn a_member_stands_alone_whenever_the_power_fails() {
         assert!(alone || !done);
         if done {
             let mut new = Cluster::empty(|_| {});
-            let cluster = founders(3).0;
-            new.add_on(disk, id, cluster, Founding::Never, 1);
+            let cluster = initial_members(3).0;
+            new.add_on(disk, id, cluster, Bootstrap::Never, 1);
             new.settle(2);
             let last = new.value(id, GroupId::ROOT, "last");
             assert_eq!(last, Some(Bytes::from_static(b"words")));
@@ -145,7 +145,7 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
     drop(held);
     survivor::stand_alone(dyn_disk(&disk), config, Tail::Kept).unwrap();
     let mut new = Cluster::empty(|_| {});
-    new.add_on(disk, id, founders(3).0, Founding::Never, 1);
+    new.add_on(disk, id, initial_members(3).0, Bootstrap::Never, 1);
     assert!(new.member(id).core.logged(group).unwrap().0.term >= had.term, "terms do not fall");
     new.settle(2);
     assert_eq!(new.value(id, group, "young"), Some(Bytes::from_static(b"words")));

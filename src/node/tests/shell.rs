@@ -1,13 +1,13 @@
 //! Tests of the async runtime, on tokio with an in-memory disk.
 
-use super::cluster::{founders, group_ids};
+use super::cluster::{group_ids, initial_members};
 use crate::io::mem_disk::{Fault, FaultKind, FaultOp};
 use crate::io::{Io, MemDisk, tokio_backend, until};
 use crate::node::handle::RequestLimits;
-use crate::node::shared::Ended;
+use crate::node::shared::ExitReason;
 use crate::node::start::{self, StartConfig};
-use crate::node::telling::Expected;
-use crate::node::{BootConfig, CoreConfig, Founding};
+use crate::node::telling::SlowThresholds;
+use crate::node::{BootConfig, Bootstrap, CoreConfig};
 use crate::types::command::PutRequest;
 use crate::types::{ApiError, Command, Incarnation};
 use bytes::Bytes;
@@ -22,11 +22,11 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
     let disk = MemDisk::new(1);
     let io =
         Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
-    let (cluster, rows) = founders(1);
+    let (cluster, rows) = initial_members(1);
     let mut core = CoreConfig::new(cluster, rows[0].id, Incarnation(1), 1);
     core.tick_ms = 10;
     let mut boot =
-        BootConfig::new("/data", core, Founding::New { members: rows, groups: group_ids(1) });
+        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(1) });
     boot.wal.segment_bytes = 256 << 10;
     let config = StartConfig {
         listen_peers: vec!["127.0.0.1:0".to_owned()],
@@ -39,7 +39,7 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
         },
         checkpoint_entries: 1,
         progress_interval_ms: 600_000,
-        expected: Expected::default(),
+        expected: SlowThresholds::default(),
         observer: None,
     };
     let running = start::open(&io, boot, config).await.expect("an empty disk is founded");
@@ -55,5 +55,5 @@ async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
     }
     let soon = io.clock.now() + Duration::from_secs(1);
     let ended = until(&*io.clock, soon, running.ended()).await;
-    assert!(matches!(ended, Some(Ended::Storage(_))), "{ended:?}");
+    assert!(matches!(ended, Some(ExitReason::Storage(_))), "{ended:?}");
 }

@@ -1,6 +1,6 @@
 use super::cluster::{Cluster, group_ids};
 use crate::node::action::{Action, Answer, StopReason};
-use crate::node::boot::Founding;
+use crate::node::boot::Bootstrap;
 use crate::node::membership::MembershipChange;
 use crate::raft::Role;
 use crate::types::command::{CompactRequest, PutRequest};
@@ -353,7 +353,7 @@ fn members_come_as_learners_and_go() {
     let token =
         cluster.ask(follower, |token| Action::Membership { token, change: promote.clone() });
     assert_eq!(cluster.wait(token), Err(ApiError::LearnerNotReady));
-    cluster.add(new, id, Founding::Join, 4);
+    cluster.add(new, id, Bootstrap::Join, 4);
     cluster.converge(1);
     assert_eq!(cluster.value(new, ROOT, "k7").unwrap(), "v");
     cluster.run(1_000);

@@ -58,7 +58,15 @@ impl Run {
                 cluster.node_mut(NodeId(id)).tail_max = 2;
             }
         }
-        Run { cluster, rng, proposals: 0, contexts: 0, cut: Vec::new(), campaigns_often, gone: Vec::new() }
+        Run {
+            cluster,
+            rng,
+            proposals: 0,
+            contexts: 0,
+            cut: Vec::new(),
+            campaigns_often,
+            gone: Vec::new(),
+        }
     }
 
     fn random_node(&mut self) -> NodeId {

@@ -4,16 +4,18 @@
 mod table;
 mod takeover;
 
-use super::{ClusterOptions, ClusterState, InitialMember, Options, RefusalKind, StartError, start};
+use super::{
+    ClusterOptions, InitialClusterState, InitialMember, Options, RefusalKind, StartError, start,
+};
 use crate::backup::{self, Contents, SnapshotWriter};
 use crate::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
 use crate::node::handle::RequestLimits;
 use crate::node::start::{StartConfig, close};
 use crate::node::survivor::{self, Tail};
-use crate::node::telling::Expected;
+use crate::node::telling::SlowThresholds;
 use crate::node::tests::cluster::Cluster;
 use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
-use crate::node::{Action, BootConfig, CoreConfig, Founding, restore};
+use crate::node::{Action, BootConfig, Bootstrap, CoreConfig, restore};
 use crate::types::url::Url;
 use crate::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
 use prost::encoding::{bytes, uint64};
@@ -150,7 +152,7 @@ fn image(disk: &MemDisk) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
 
 fn options(wal_dir: Option<&str>) -> Options {
     let core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
-    let mut boot = BootConfig::new("/data", core, Founding::Never);
+    let mut boot = BootConfig::new("/data", core, Bootstrap::Never);
     boot.wal_dir = wal_dir.map(PathBuf::from);
     boot.wal.segment_bytes = 8 << 10;
     let peer_urls = vec![Url::parse(PEER_URL).unwrap()];
@@ -161,7 +163,7 @@ fn options(wal_dir: Option<&str>) -> Options {
             advertise_peer_urls: peer_urls.clone(),
             initial_cluster: vec![InitialMember { name: "m".into(), peer_urls }],
             token: "test".into(),
-            state: ClusterState::New,
+            state: InitialClusterState::New,
             uses_discovery: false,
         },
         boot,
@@ -174,7 +176,7 @@ fn options(wal_dir: Option<&str>) -> Options {
             limits,
             checkpoint_entries: 10_000,
             progress_interval_ms: 600_000,
-            expected: Expected::default(),
+            expected: SlowThresholds::default(),
             observer: None,
         },
     }

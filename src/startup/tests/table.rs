@@ -40,7 +40,14 @@ const DBS: [Db; 9] = [
     Db::Newer,
     Db::Garbage,
 ];
-const WAL_STATES: [WalState; 6] = [WalState::None, WalState::Own, WalState::Emptied, WalState::Foreign, WalState::Etcd, WalState::Garbage];
+const WAL_STATES: [WalState; 6] = [
+    WalState::None,
+    WalState::Own,
+    WalState::Emptied,
+    WalState::Foreign,
+    WalState::Etcd,
+    WalState::Garbage,
+];
 
 /// Creates a disk with the given files. `named` is the WAL that the flags point to. `unnamed` is
 /// the WAL in the default directory when `--wal-dir` is set, and `None` without that flag.
@@ -88,7 +95,8 @@ fn lay_out(fixtures: &Fixtures, db: Db, named: WalState, unnamed: Option<WalStat
 
 fn expected(db: Db, named: WalState, unnamed: Option<WalState>) -> Outcome {
     let unnamed = unnamed.unwrap_or(WalState::None);
-    let is_leftover = |wal_state| matches!(wal_state, WalState::None | WalState::Own | WalState::Emptied);
+    let is_leftover =
+        |wal_state| matches!(wal_state, WalState::None | WalState::Own | WalState::Emptied);
     Outcome::Refused(match (db, named, unnamed) {
         (Db::Absent, WalState::None, WalState::None) => return Outcome::Empty,
         (Db::Bootstrapping, ..) if is_leftover(named) && is_leftover(unnamed) => {

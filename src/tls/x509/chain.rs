@@ -89,7 +89,10 @@ impl<'a> Search<'a> {
                 continue;
             }
             if let Err(reason) = check_issuer(issuer, is_trusted, path.len() - 1, self.now) {
-                self.fail(Stage::Issuer, RejectReason::Issuer { name: issuer.subject.text.clone(), reason });
+                self.fail(
+                    Stage::Issuer,
+                    RejectReason::Issuer { name: issuer.subject.text.clone(), reason },
+                );
                 continue;
             }
             path.push(issuer);
@@ -122,8 +125,13 @@ fn is_same_identity(a: &Certificate, b: &Certificate) -> bool {
         && a.extensions.names == b.extensions.names
 }
 
-fn check_signature(child: &Certificate, issuer: &Certificate, is_leaf: bool) -> Result<(), RejectReason> {
-    let blame = |ca: &Certificate, reason| RejectReason::Issuer { name: ca.subject.text.clone(), reason };
+fn check_signature(
+    child: &Certificate,
+    issuer: &Certificate,
+    is_leaf: bool,
+) -> Result<(), RejectReason> {
+    let blame =
+        |ca: &Certificate, reason| RejectReason::Issuer { name: ca.subject.text.clone(), reason };
     let key = issuer.public_key.as_ref().map_err(|error| blame(issuer, error.clone()))?;
     let scheme = child.scheme.clone().map_err(|error| match is_leaf {
         true => RejectReason::Invalid(error),

@@ -1,9 +1,9 @@
 //! Generates operations on users, roles and permissions, before and after auth is enabled, and
 //! sends the other kinds of request as each user.
 
-use super::{Gen, kv, lease, maintenance, range, or_default, watch};
+use super::{Gen, kv, lease, maintenance, or_default, range, watch};
 use crate::call::Call;
-use crate::play::{WatchRequest, NOBODY, Op};
+use crate::play::{NOBODY, Op, WatchRequest};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -92,7 +92,8 @@ fn op() -> Gen<Op> {
         2 => watch::op(),
         1 => maintenance::any_call(),
     ];
-    let as_anybody = (who, keys.prop_map(with_safe_ranges)).prop_map(|(who, op)| Op::As(who, Box::new(op)));
+    let as_anybody =
+        (who, keys.prop_map(with_safe_ranges)).prop_map(|(who, op)| Op::As(who, Box::new(op)));
     let manager = prop_oneof![8 => Just("root"), 1 => select(vec!["u1", NOBODY])];
     let as_manager = (manager, manage()).prop_map(|(who, op)| Op::As(who, Box::new(op)));
     let login =
@@ -130,7 +131,9 @@ fn make_txn_ranges_safe(txn: &mut pb::TxnRequest) {
     for op in txn.success.iter_mut().chain(&mut txn.failure) {
         match &mut op.request {
             Some(Request::RequestRange(range)) => order_range(&mut range.key, &mut range.range_end),
-            Some(Request::RequestDeleteRange(range)) => order_range(&mut range.key, &mut range.range_end),
+            Some(Request::RequestDeleteRange(range)) => {
+                order_range(&mut range.key, &mut range.range_end)
+            }
             Some(Request::RequestTxn(nested)) => make_txn_ranges_safe(nested),
             _ => {}
         }

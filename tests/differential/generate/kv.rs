@@ -1,6 +1,6 @@
 //! Generates put, range, delete, txn and compact operations.
 
-use super::{Gen, bytes, key, lease_id, range, revision, or_default, value};
+use super::{Gen, bytes, key, lease_id, or_default, range, revision, value};
 use crate::call::Call;
 use crate::play::Op;
 use bytes::Bytes;

@@ -64,8 +64,7 @@ pub fn hash() -> Gen<Op> {
 /// There are no nested txns, because 3.5 ignores their puts in its quota check and lets them write
 /// to a full store.
 fn alarmed() -> Gen<Op> {
-    let during =
-        prop_oneof![8 => kv::flat(), 2 => lease::op(), 2 => large(), 2 => inspect_alarms(), 1 => hash()];
+    let during = prop_oneof![8 => kv::flat(), 2 => lease::op(), 2 => large(), 2 => inspect_alarms(), 1 => hash()];
     let member_id = select(vec![0, 7, u64::MAX]);
     (1..=2_i32, member_id, prop::collection::vec(during, 1..8))
         .prop_map(|(alarm, member_id, ops)| Op::Alarmed { alarm, member_id, ops })

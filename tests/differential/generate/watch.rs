@@ -1,7 +1,7 @@
 //! Generates watch requests on two streams.
 
-use super::{Gen, key, range, revision, or_default};
-use crate::play::{WatchRequest, Op};
+use super::{Gen, key, or_default, range, revision};
+use crate::play::{Op, WatchRequest};
 use crate::symbols::{COMPACTED, NOW};
 use proptest::prelude::*;
 use proptest::sample::select;

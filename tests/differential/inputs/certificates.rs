@@ -111,7 +111,7 @@ fn key_files() {
                 // In TLS 1.3, `openssl s_client` only sometimes notices such a refusal.
                 let keeps_running = files.trusted.is_some()
                     && server.member.is_running()
-                    && server.member.ends_within(Duration::from_secs(2)).is_none();
+                    && server.member.exits_within(Duration::from_secs(2)).is_none();
                 if keeps_running { Ok("refuses the client".to_string()) } else { Err(error) }
             })
         })

@@ -4,7 +4,7 @@
 
 use super::tool_forms::{Line, forms};
 use super::{Etcd, Outcome, Trial, compare};
-use crate::harness::{Cluster, Ran, TempDir, tools};
+use crate::harness::{Cluster, CommandOutput, TempDir, tools};
 use quorate_requires::requires;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -57,7 +57,8 @@ impl Servers {
     fn run_etcdctl(&self, cluster: &Cluster, args: &[&str]) -> String {
         let mut command = Command::new(&self.etcdctl);
         command.args(["--endpoints", &cluster.endpoints()]).args(args);
-        let ran = Ran::from(command.current_dir(cluster.dir.path()).output().expect("it runs"));
+        let ran =
+            CommandOutput::from(command.current_dir(cluster.dir.path()).output().expect("it runs"));
         assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
         ran.stdout
     }
@@ -96,7 +97,7 @@ impl Servers {
         let mut child = command.spawn().expect("the tool runs");
         // Ignore a write error, because a tool that rejects its arguments does not read its input.
         let _ = child.stdin.take().expect("piped").write_all(fill(&line.input).as_bytes());
-        let ran = Ran::from(child.wait_with_output().expect("it ends"));
+        let ran = CommandOutput::from(child.wait_with_output().expect("it ends"));
         assert!(!ran.stderr.contains("panicked at"), "{ran:?}");
         if ran.code != 0 {
             return Outcome::Refused(format!("{}: {:.200}", ran.code, ran.stderr));
@@ -143,7 +144,7 @@ fn the_tools_read_command_lines_as_etcds_do() {
 /// and otherwise flags.
 fn completions(tool: &Path, words: &[String], start: &str) -> Vec<String> {
     let output = Command::new(tool).arg("__complete").args(words).arg(start).output();
-    let text = output.map(|output| Ran::from(output).stdout).unwrap_or_default();
+    let text = output.map(|output| CommandOutput::from(output).stdout).unwrap_or_default();
     let names = text.lines().filter_map(|line| Some(line.split_once('\t')?.0.to_string()));
     names.filter(|name| name.starts_with('-') != start.is_empty() && name != "help").collect()
 }
@@ -155,14 +156,14 @@ fn lacking(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
     if !output.status.success() {
         return vec![words.join(" ")];
     }
-    let help = Ran::from(output).stdout;
+    let help = CommandOutput::from(output).stdout;
     let is_known = |flag: &String| {
         help.contains(&format!("{flag} ")) || help.contains(&format!("{flag}[")) || {
             // The flag may be hidden from the help, so try it. A known flag with an invalid value
             // produces a different error.
             let output =
                 Command::new(ours).args(words).args([&format!("{flag}=1"), "--help"]).output();
-            !Ran::from(output.expect("it runs")).stderr.contains("unexpected argument")
+            !CommandOutput::from(output.expect("it runs")).stderr.contains("unexpected argument")
         }
     };
     let flags =

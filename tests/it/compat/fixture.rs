@@ -1,7 +1,7 @@
 //! The archives of tests/compat/data/: what an old server wrote, and the requests that it answered.
 //! tests/compat/record/data.py describes their content.
 
-use crate::harness::{Member, WAIT_TIMEOUT, Ran, TempDir, free_port, server_binary};
+use crate::harness::{CommandOutput, Member, TempDir, WAIT_TIMEOUT, free_port, server_binary};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
@@ -170,7 +170,7 @@ pub fn start(member: &mut Member) {
         if response["message"] == "etcdserver: user name is empty" {
             return;
         }
-        let has_ended = member.ends_within(Duration::from_millis(20)).is_some();
+        let has_ended = member.exits_within(Duration::from_millis(20)).is_some();
         assert!(!has_ended && begun.elapsed() < WAIT_TIMEOUT, "{response}\n{}", member.log_text());
     }
 }
@@ -178,7 +178,8 @@ pub fn start(member: &mut Member) {
 /// Runs `quorate ARGS` and requires success.
 #[track_caller]
 pub fn tool(args: &[&str]) -> String {
-    let ran: Ran = Command::new(server_binary()).args(args).output().expect("it starts").into();
+    let ran: CommandOutput =
+        Command::new(server_binary()).args(args).output().expect("it starts").into();
     assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
     ran.stdout
 }

@@ -83,8 +83,9 @@ fn recorded_bytes_keep_their_meaning_and_their_version() {
         }
         if min_version(&value) != version {
             let actual = min_version(&value);
-            problems
-                .push(format!("{label} is recorded in version {version}, min_version() is {actual}"));
+            problems.push(format!(
+                "{label} is recorded in version {version}, min_version() is {actual}"
+            ));
         }
     }
     assert_none(&problems, "An encoding never changes: add a variant under a new cluster version.");

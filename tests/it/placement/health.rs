@@ -1,13 +1,17 @@
 //! A keyspace that has lost replicas or its quorum is named by `keyspace list`, `diagnose`, `/metrics` and a refused
 //! `member remove`, at any member and during any outage.
 
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, http_get};
+use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get};
 use crate::keyspaces::{ctl, ok};
 use std::time::{Duration, Instant};
 
 /// Runs the command until its result satisfies `is_expected`.
 #[track_caller]
-fn ctl_until(member: &Member, args: &[&str], is_expected: impl Fn(&Ran) -> bool) -> Ran {
+fn ctl_until(
+    member: &Member,
+    args: &[&str],
+    is_expected: impl Fn(&CommandOutput) -> bool,
+) -> CommandOutput {
     let deadline = Instant::now() + WAIT_TIMEOUT;
     loop {
         let ran = ctl(member, args);
@@ -21,7 +25,7 @@ fn ctl_until(member: &Member, args: &[&str], is_expected: impl Fn(&Ran) -> bool)
 
 /// Waits until `keyspace list` shows exactly these names and phases, in rows of eight columns.
 #[track_caller]
-fn lists(member: &Member, flags: &[&str], expected: &[&str]) -> Ran {
+fn lists(member: &Member, flags: &[&str], expected: &[&str]) -> CommandOutput {
     ctl_until(member, &[flags, &["keyspace", "list"]].concat(), |ran| {
         let rows = ran.stdout.lines().map(|line| line.split(", ").collect::<Vec<_>>());
         let rows = rows.inspect(|row| assert_eq!(row.len(), 8, "{ran:?}"));

@@ -1,7 +1,7 @@
 //! One snapshot holds every keyspace wherever it is placed, and the tools read store files with their WAL.
 
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran};
-use crate::keyspaces::{post_with_host, ctl, ok, tool};
+use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT};
+use crate::keyspaces::{ctl, ok, post_with_host, tool};
 use quorate_requires::requires;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ fn path(cluster: &Cluster, name: &str) -> String {
 }
 
 #[track_caller]
-fn utl(args: &[&str]) -> Ran {
+fn utl(args: &[&str]) -> CommandOutput {
     let ran = tool("quorateutl", args);
     assert_eq!(ran.code, 0, "{args:?}: {ran:?}");
     ran
@@ -40,7 +40,7 @@ fn has_value(at: &Member, flags: &[&str], key: &str, value: &str) {
 }
 
 /// Restores each member of a cluster that is not started yet, and returns the last tool's result.
-fn restore(cluster: &Cluster, file: &str, flags: &[&str]) -> Ran {
+fn restore(cluster: &Cluster, file: &str, flags: &[&str]) -> CommandOutput {
     let initial = cluster.members.iter().map(Member::initial).collect::<Vec<_>>().join(",");
     let restore = |member: &Member| {
         let (dir, url) = (member.data_dir.display().to_string(), member.peer_url());

@@ -53,7 +53,8 @@ fn streams_that_require_a_leader_end_and_the_others_wait() {
         // New streams and unary requests that require a leader fail immediately.
         assert_eq!(text(kv.range(require_leader(range("k", ""))).await), NO_LEADER);
         let (_requests, sent) = open(&create);
-        let refused = async { watch.watch(require_leader(sent)).await?.into_inner().message().await };
+        let refused =
+            async { watch.watch(require_leader(sent)).await?.into_inner().message().await };
         assert_eq!(text(refused.await), NO_LEADER);
         // A serializable read that does not require a leader still succeeds.
         let local = pb::RangeRequest { serializable: true, ..range("k", "") };
@@ -61,7 +62,8 @@ fn streams_that_require_a_leader_end_and_the_others_wait() {
         // Once the quorum is back, the waiting watch receives new events.
         cluster.members[1..].iter_mut().for_each(Member::start);
         while kv.put(put("k", "2")).await.is_err() {}
-        let response = tokio::time::timeout(limit, patient.message()).await.expect("an event arrives");
+        let response =
+            tokio::time::timeout(limit, patient.message()).await.expect("an event arrives");
         assert_eq!(watches::changed(&response.expect("goes on").expect("goes on")), ["PUT k"]);
     });
 }

@@ -313,7 +313,11 @@ fn progress_by_interval_is_of_one_watch() {
         }
         assert_eq!((received.watch_id, received.events.len()), (0, 0));
         let again = stream.next().await;
-        assert_eq!((again.watch_id, revision_of(&again.header)), (0, 2), "only watch 0 is notified");
+        assert_eq!(
+            (again.watch_id, revision_of(&again.header)),
+            (0, 2),
+            "only watch 0 is notified"
+        );
     });
 }
 

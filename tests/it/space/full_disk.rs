@@ -53,7 +53,10 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
         let put = |n| pb::PutRequest { key: key(n).into(), ..Default::default() };
         let op = |n| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(n))) };
         let success = (from..from + 100).map(op).collect();
-        client.txn(pb::TxnRequest { success, ..Default::default() }).await.expect("the disk has space");
+        client
+            .txn(pb::TxnRequest { success, ..Default::default() })
+            .await
+            .expect("the disk has space");
     }
     has_reserves(&data_dir, &data_dir.join("member/wal")).await;
     until("all is saved", || async { has_metric(member, "quorate_store_file_age_seconds 0") })
@@ -141,7 +144,10 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     for n in 0..80 {
         clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have space");
     }
-    assert_eq!(clients[0].put("more", "v").await.expect_err("the disk is full").message(), EXCEEDED);
+    assert_eq!(
+        clients[0].put("more", "v").await.expect_err("the disk is full").message(),
+        EXCEEDED
+    );
     assert_eq!(cluster.members[1].ctl().ok(&["alarm", "list"]), "");
     full.wait_for_log(&["NOSPACE on this member", "stopped replicating"]);
     let errors = clients[0].status().await.expect("a status").errors;

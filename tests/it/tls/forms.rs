@@ -5,7 +5,7 @@
 use super::pki::chains::{self, Chain, OK};
 use super::pki::probe::{self, Server, quorate};
 use super::pki::{ALT_NAMES, BASIC_CONSTRAINTS, Key, Spec, der, files, pem, tokens, unpem};
-use crate::harness::{Cluster, WAIT_TIMEOUT, Ran};
+use crate::harness::{Cluster, CommandOutput, WAIT_TIMEOUT};
 use quorate::api::tokens::Jwt;
 use quorate::types::prng::Prng;
 use quorate_requires::requires;
@@ -194,7 +194,7 @@ fn members_and_the_tool_work_with_the_auto_tls_files_of_etcd() {
     for member in &cluster.members {
         member.wait_for_log(&["ready to serve client requests"]);
         let mut put = probe::ctl(&member.client());
-        let ran = Ran::from(
+        let ran = CommandOutput::from(
             put.args(["--insecure-skip-tls-verify", "put", "a", "b"]).output().expect("it runs"),
         );
         assert_eq!(ran.code, 0, "{ran:?}\n{}", member.log_text());

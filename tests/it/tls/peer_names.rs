@@ -4,7 +4,7 @@
 use super::pki::chains::Chain;
 use super::pki::probe::{Server, quorate};
 use super::pki::{ALT_NAMES, der};
-use crate::harness::{Ran, TempDir};
+use crate::harness::{CommandOutput, TempDir};
 use hickory_resolver::proto::op::{Message, OpCode, ResponseCode};
 use hickory_resolver::proto::rr::{Name, RData, Record, RecordType, rdata::PTR};
 use quorate_requires::requires;
@@ -52,7 +52,7 @@ fn run_in_namespaces() {
     command.arg(std::env::current_exe().expect("the test binary"));
     command.args(["--exact", std::thread::current().name().expect("the test's name")]);
     command.current_dir(dir.path()).env(INSIDE, dir.path().join("hosts"));
-    let ran = Ran::from(command.output().expect("unshare runs"));
+    let ran = CommandOutput::from(command.output().expect("unshare runs"));
     assert!(ran.code == 0 && ran.stdout.contains(" 1 passed"), "{}{}", ran.stdout, ran.stderr);
 }
 

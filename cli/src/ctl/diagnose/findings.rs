@@ -1,7 +1,8 @@
 //! Derives problems and their remedies from a survey of the members.
 
-use crate::ctl::survey::{AUTH_ERROR_PREFIX, Survey, EndpointReport};
-use crate::print::{human_bytes, human_limit};
+use crate::ctl::keyspaces::health::alarmed_keyspace;
+use crate::ctl::survey::{AUTH_ERROR_PREFIX, EndpointReport, Survey};
+use crate::print::{human_limit, human_size};
 use quorate::api::proto::etcdserverpb::StatusResponse;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -260,7 +261,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
     const DISK: &str = "free up space on the full disk; the alarm then clears by itself. See \
                         docs/disk-full.md";
     let mut found = Vec::new();
-    let alarms: BTreeSet<(u64, &str)> = survey.endpoints.iter().flat_map(EndpointReport::alarms).collect();
+    let alarms: BTreeSet<(u64, &str)> =
+        survey.endpoints.iter().flat_map(EndpointReport::alarms).collect();
     for (id, alarm) in alarms {
         let nospace = |cause: &str| {
             format!("member {id:x} raised the NOSPACE alarm{cause}: writes are rejected")
@@ -298,13 +300,11 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
             ),
         });
     }
-    let alarmed = |line: &str| {
-        let (name, count) =
-            line.strip_prefix("quorate_keyspace_alarms{keyspace=\"")?.split_once("\"} ")?;
-        (count != "0").then(|| name.to_string())
-    };
-    let alarmed: BTreeSet<String> =
-        survey.endpoints.iter().flat_map(|report| report.metrics.lines().filter_map(alarmed)).collect();
+    let alarmed: BTreeSet<String> = survey
+        .endpoints
+        .iter()
+        .flat_map(|report| report.metrics.lines().filter_map(alarmed_keyspace))
+        .collect();
     let for_nospace = match survey.endpoints.iter().any(|report| full_disk(report).is_some()) {
         true => "start by freeing up disk space, because a member's disk is full",
         false => {
@@ -339,7 +339,7 @@ fn resources(survey: &Survey) -> Vec<Finding> {
                 "near-quota",
                 format!(
                     "{endpoint} uses {} of its {} quota",
-                    human_bytes(used),
+                    human_size(used, quota),
                     human_limit(quota)
                 ),
                 "compact the history (--auto-compaction-retention automates this), or raise \
@@ -456,7 +456,10 @@ mod tests {
         assert!(alarms(&in_keyspace)[0].remedy.contains("keyspace quota shop SIZE"));
 
         // A member with a full disk has stopped replicating, so it lags and cannot read.
-        let full = EndpointReport { read: None, ..with(vec![alarm, format!("{DISK_FULL}free some space")]) };
+        let full = EndpointReport {
+            read: None,
+            ..with(vec![alarm, format!("{DISK_FULL}free some space")])
+        };
         let found = findings(&survey(vec![
             member(1, |it| (it.raft_index, it.raft_applied_index) = (9_000, 9_000)),
             full,

@@ -3,9 +3,9 @@
 mod findings;
 
 use super::keyspaces::health::Unhealthy;
-use super::page::{Printable as _, Format};
-use super::survey::{Survey, EndpointReport};
-use super::{Ctl, CommandResult, Failure, upgrade};
+use super::page::{Format, Printable as _};
+use super::survey::{EndpointReport, Survey};
+use super::{CommandResult, Ctl, Failure, upgrade};
 use clap::Args;
 use findings::{Finding, findings};
 use flate2::Compression;
@@ -117,7 +117,8 @@ fn write_report(file: &Path, text: &str, survey: &Survey) -> std::io::Result<()>
 /// Fetches the upgrade status from any member that has the Upgrade service, which etcd and Quorate
 /// 0.1 lack.
 async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusResponse> {
-    let mut serving: Vec<&EndpointReport> = survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
+    let mut serving: Vec<&EndpointReport> =
+        survey.endpoints.iter().filter(|it| it.status.is_ok()).collect();
     serving.sort_by_key(|report| report.read.is_none());
     for report in serving {
         if let Ok(channel) = ctl.connection.channel_without_retry(&report.endpoint).await

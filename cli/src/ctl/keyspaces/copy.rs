@@ -4,8 +4,8 @@
 mod settings;
 
 use super::super::connect::RETRY_DELAY;
-use super::super::{Ctl, CommandResult, Failure, INTERRUPTED, interrupted, snapshot};
-use super::{bytes, print_keyspace};
+use super::super::{CommandResult, Ctl, Failure, INTERRUPTED, interrupted, snapshot};
+use super::{bytes, explain, print_keyspace};
 use crate::progress::Progress;
 use crate::utl::follow::{StateFlags, describe};
 use crate::utl::place::{Purpose, is_location};
@@ -15,12 +15,12 @@ use clap::{Args, value_parser};
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::backup::{self, Image, Snapshot, SnapshotWriter, Source};
-use quorate::codec::load::encode_piece;
+use quorate::codec::load::encode_chunk;
 use quorate::continuous::{self, Target};
 use quorate::io::{Disk, OsDisk, biased_select};
 use quorate::node::{RestoreError, RestoreSource as _};
 use quorate::types::keyspace::DEFAULT_KEYSPACE;
-use quorate::types::load::Piece;
+use quorate::types::load::LoadChunk;
 use quorate::types::version::QUORATE_VERSION;
 use quorate::types::{GroupId, Phase};
 use ring::digest::{SHA256, digest};
@@ -40,13 +40,15 @@ pub struct NewKeyspace {
     /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
     #[arg(long, value_parser = value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Add this number to the new keyspace's revision and compact its history. This forces clients that have seen later revisions, such as Kubernetes, to reload their caches
+    /// Add this number to the new keyspace's revision and compact its history, so that clients that
+    /// cache data, such as Kubernetes, reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
     /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
     #[arg(long, value_name = "SIZE", value_parser = bytes)]
     quota: Option<u64>,
-    /// Number of replicas; 0 means a replica on every member (default: same as the source keyspace)
+    /// Replica count: how many members store the keyspace; 0 means every member (default: same as
+    /// the source keyspace)
     #[arg(long = "replicas", alias = "copies", value_name = "N")]
     copies: Option<u64>,
 }
@@ -56,12 +58,15 @@ pub struct NewKeyspace {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// Keyspace to read from the backup. Without this flag, keyspace NAME is read from a continuous backup, and the default keyspace is read from a file. If the file also contains a keyspace called NAME, you must choose with this flag
+    /// Keyspace to read from the backup. Without this flag, keyspace NAME is read from a continuous
+    /// backup, and the default keyspace is read from a file. The flag is required if the file
+    /// contains a keyspace called NAME as well as the default keyspace
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: if the keyspace was not backed up as far as the requested time, restore its last backed-up state
+    /// For a continuous backup: if the keyspace's backup ends before the requested time, restore
+    /// its last backed-up state instead of failing
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -69,7 +74,7 @@ pub struct Origin {
 }
 
 /// Yields the chunks of a keyspace, and then `None`.
-type ChunkSource<'a> = &'a mut dyn FnMut() -> Result<Option<Piece>, RestoreError>;
+type ChunkSource<'a> = &'a mut dyn FnMut() -> Result<Option<LoadChunk>, RestoreError>;
 
 impl From<RestoreError> for Failure {
     fn from(error: RestoreError) -> Failure {
@@ -138,7 +143,8 @@ impl NewKeyspace {
         let settings = Settings::of(info, replicas);
         let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
         let mut replay = prepared.replay()?;
-        self.create(ctl, &load_inputs, &mut || replay.next_piece(self.bump_revision), settings).await?;
+        self.create(ctl, &load_inputs, &mut || replay.next_chunk(self.bump_revision), settings)
+            .await?;
         eprint!("{}", describe(report));
         Ok(())
     }
@@ -152,7 +158,7 @@ impl NewKeyspace {
         wal: &WalFlags,
     ) -> CommandResult {
         let source = wal.open(file)?;
-        source.check_sum()?;
+        source.verify_checksum()?;
         let name = &self.name;
         let has_namesake = source.missing()?.iter().any(|it| it.name == *name)
             || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
@@ -216,7 +222,7 @@ impl NewKeyspace {
         // its load.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_piece(), settings).await
+        self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_chunk(), settings).await
     }
 
     /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
@@ -242,13 +248,17 @@ impl NewKeyspace {
             load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
             copies,
         };
-        let created = KeyspacesClient::new(ctl.member().await?).create(create).await?.into_inner();
+        let mut client = KeyspacesClient::new(ctl.member().await?);
+        let created = match client.create(create).await {
+            Ok(reply) => reply.into_inner(),
+            Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
+        };
         if created.phase() != pb::KeyspacePhase::Loading {
             // The keyspace may have been modified since the earlier restore, so reporting success
             // would wrongly suggest that it matches the backup.
             return Err(format!(
-                "keyspace {} was already restored from this source earlier, so this command \
-                 changed nothing",
+                "keyspace {} was already restored from this source by an earlier command, so this \
+                 command changed nothing",
                 created.name
             )
             .into());
@@ -282,7 +292,7 @@ async fn load(
     let mut progress = Progress::of_bytes("restore", 0);
     while let Some(piece) = chunks()? {
         let mut bytes = BytesMut::new();
-        encode_piece(&piece, &mut bytes);
+        encode_chunk(&piece, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;
         let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
         let until = Instant::now() + CHUNK_RETRY_TIMEOUT;

@@ -7,11 +7,15 @@ use quorate::api::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, la
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 use tonic::{Code, Status};
 
 /// Maximum number of keyspaces that one finding lists by name. The rest are only counted.
 const NAMED_MAX: usize = 20;
+
+/// Maximum time that `keyspace list` spends on looking for alarms.
+const ALARMS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Calls `Keyspaces.Status`, or builds the closest equivalent if the member runs an older release.
 pub async fn status(
@@ -56,6 +60,38 @@ pub fn warn(status: &pb::KeyspaceStatusResponse) {
     for (problem, _) in Unhealthy::from_status(status).findings() {
         eprintln!("Warning: {problem}");
     }
+}
+
+/// Prints a warning for each of `keyspaces` that has an active alarm.
+///
+/// The alarms are read from the endpoints' `/metrics`, because the Alarm RPC would wake each
+/// keyspace and need its credentials. A keyspace without a replica on any endpoint is not checked.
+pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
+    let mut names: BTreeSet<String> = BTreeSet::new();
+    let collect = async {
+        for endpoint in ctl.connection.resolve_endpoints().await.unwrap_or_default() {
+            let page = ctl.connection.http_get(&endpoint, "/metrics").await.unwrap_or_default();
+            names.extend(page.lines().filter_map(alarmed_keyspace));
+        }
+    };
+    // The list is useful even if a member is too slow to report its alarms.
+    let _ = tokio::time::timeout(ALARMS_TIMEOUT, collect).await;
+    for keyspace in keyspaces {
+        let name = &keyspace.name;
+        if keyspace.phase() != Phase::Deleted && names.contains(name) {
+            eprintln!(
+                "Warning: keyspace {name} has an active alarm, such as NOSPACE at its quota, and \
+                 rejects writes. Run `quorate ctl --keyspace={name} alarm list` to see the alarm"
+            );
+        }
+    }
+}
+
+/// Returns the keyspace for which a line of `/metrics` reports an active alarm.
+pub fn alarmed_keyspace(line: &str) -> Option<String> {
+    let labels = line.strip_prefix("quorate_keyspace_alarms{keyspace=\"")?;
+    let (name, count) = labels.split_once("\"} ")?;
+    (count != "0").then(|| name.to_string())
 }
 
 /// Returns the unhealthy keyspaces according to the first endpoint that serves `/metrics`.
@@ -210,7 +246,7 @@ fn remedy(state: State, cause: &Cause) -> &'static str {
         (_, Cause::Known { unreachable, .. }) if unreachable.is_empty() => {
             "the keyspace still serves requests. Run `keyspace placement` to see whether a \
              replica is being moved. If not, add a member to host the missing replica, or run \
-             `keyspace place NAME --replicas=N` to lower the replication factor"
+             `keyspace place NAME --replicas=N` to lower the replica count"
         }
         _ => {
             "the keyspace still serves requests, but tolerates fewer failures. Bring the \

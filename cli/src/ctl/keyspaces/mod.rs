@@ -6,8 +6,8 @@ mod places;
 mod tables;
 
 use super::connect::{ClientChannel, Connection};
-use super::page::{Renderings, Printer};
-use super::{BAD_CONNECTION, Ctl, CommandResult, Failure, auth, snapshot};
+use super::page::{Printer, Renderings};
+use super::{BAD_CONNECTION, CommandResult, Ctl, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
@@ -17,6 +17,7 @@ use quorate::api::proto::quorate::KeyspacePhase as Phase;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::types::ApiError;
 use quorate::types::auth::ROOT;
+use quorate::types::keyspace::DEFAULT_KEYSPACE;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -29,11 +30,12 @@ pub enum Keyspace {
         /// Keyspace name: up to 63 lowercase letters, digits and hyphens, with no hyphen first or
         /// last
         name: String,
-        /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the member's
-        /// quota applies
+        /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the server's
+        /// --quota-backend-bytes applies
         #[arg(long, default_value = "0", value_name = "SIZE", value_parser = bytes)]
         quota: u64,
-        /// Number of replicas; 0 means a replica on every member. A keyspace created with 0 cannot be given a replica count later
+        /// Replica count: how many members store the keyspace; 0 means every member. If you choose
+        /// 0, you cannot change the replica count later
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace, and print its root user's generated
@@ -50,8 +52,8 @@ pub enum Keyspace {
     Quota {
         /// Keyspace name
         name: String,
-        /// Quota of each replica, such as 500MB or 2GiB; 0 means that only the member's quota
-        /// applies
+        /// Quota of each replica, such as 500MB or 2GiB; 0 means that only the server's
+        /// --quota-backend-bytes applies
         #[arg(value_parser = bytes)]
         quota: u64,
     },
@@ -59,19 +61,21 @@ pub enum Keyspace {
     Limit {
         /// Keyspace name
         name: String,
-        /// Maximum number of keys; existing keys can still be updated at the limit
-        #[arg(long)]
+        /// Maximum number of keys. At the limit, new keys are refused, but existing keys can still
+        /// be updated
+        #[arg(long, value_parser = count_limit)]
         keys: Option<u64>,
         /// Maximum number of leases
-        #[arg(long)]
+        #[arg(long, value_parser = count_limit)]
         leases: Option<u64>,
         /// Maximum number of watchers on each member
-        #[arg(long)]
+        #[arg(long, value_parser = count_limit)]
         watchers: Option<u64>,
         /// Maximum requests per second on each member. Excess requests are delayed, or rejected if the delay would exceed one second
-        #[arg(long)]
+        #[arg(long, value_parser = count_limit)]
         requests_per_second: Option<u64>,
-        /// Maximum bytes per second that each member writes and sends for this keyspace, such as 20MB
+        /// Limit on the keyspace's traffic (data written plus responses sent) on each member, in
+        /// bytes per second, such as 20MB
         #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
         /// How much key history automatic compaction keeps, such as 1h or 1000revisions. `all` disables automatic compaction, and 0 uses the members' --auto-compaction-retention
@@ -144,6 +148,11 @@ fn bytes(text: &str) -> Result<u64, String> {
     size.ok_or_else(|| "expected a size such as 500MB or 2GiB, or a number of bytes".to_string())
 }
 
+/// Parses a limit that is a plain count, such as `--keys`.
+fn count_limit(text: &str) -> Result<u64, String> {
+    text.parse().map_err(|_| "expected a positive whole number, or 0 for no limit".to_string())
+}
+
 /// A keyspace's history retention, by time or by revision count. At most one field is nonzero.
 #[derive(Clone, Copy)]
 pub struct History {
@@ -185,8 +194,10 @@ impl Keyspace {
         match self {
             Keyspace::Places(places) => places.run(ctl, client).await,
             Keyspace::Create { name, quota, copies, owner } => {
-                let list = pb::KeyspaceListRequest { name: name.clone() };
-                if *owner && client.list(list).await.is_ok() {
+                if *owner && let Some(phase) = phase_of(ctl, name).await {
+                    if phase == Phase::Deleted {
+                        return Err(awaits_deletion(name));
+                    }
                     return Err(format!(
                         "keyspace {name} already exists: --enable-auth applies only to a new \
                          keyspace. To enable authentication, run `quorate ctl --keyspace={name} \
@@ -200,13 +211,21 @@ impl Keyspace {
                     copies: *copies,
                     ..Default::default()
                 };
-                let created = client.create(request).await?.into_inner();
-                if *owner { enable_auth_with_root(ctl, name).await } else { print_keyspace(ctl, &created) }
+                let created = match client.create(request).await {
+                    Ok(reply) => reply.into_inner(),
+                    Err(status) => return Err(explain(ctl, name, *copies, status.into()).await),
+                };
+                if *owner {
+                    enable_auth_with_root(ctl, name).await
+                } else {
+                    print_keyspace(ctl, &created)
+                }
             }
             Keyspace::List { name } => {
                 match health::status(&mut client, name.as_deref().unwrap_or_default()).await {
                     Ok(status) => {
                         health::warn(&status);
+                        health::warn_of_alarms(ctl, &status.keyspaces).await;
                         let reply = pb::KeyspaceListResponse { keyspaces: status.keyspaces };
                         tables::keyspaces(ctl, &reply, &reply.keyspaces)
                     }
@@ -215,6 +234,14 @@ impl Keyspace {
                     }
                     Err(error) => Err(error.into()),
                 }
+            }
+            Keyspace::Quota { name, .. } | Keyspace::Limit { name, .. }
+                if name.as_str() == DEFAULT_KEYSPACE =>
+            {
+                let why = "the default keyspace has no quota or limits of its own. Its quota is \
+                           the server flag --quota-backend-bytes, which limits all keyspaces on a \
+                           member together";
+                Err(Failure::new(1, why))
             }
             Keyspace::Quota { name, quota } => change(ctl, client, name, Some(*quota), None).await,
             &Keyspace::Limit {
@@ -275,6 +302,47 @@ impl Keyspace {
     }
 }
 
+/// Returns the phase of a keyspace, or `None` if it does not exist or cannot be looked up.
+async fn phase_of(ctl: &Ctl, name: &str) -> Option<Phase> {
+    let mut client = KeyspacesClient::new(ctl.member().await.ok()?);
+    let reply = client.list(pb::KeyspaceListRequest { name: name.to_string() }).await.ok()?;
+    let keyspaces = reply.into_inner().keyspaces;
+    keyspaces.iter().find(|keyspace| keyspace.name == name).map(pb::Keyspace::phase)
+}
+
+async fn voting_members(ctl: &Ctl) -> Result<u64, Failure> {
+    let mut cluster = ClusterClient::new(ctl.member().await?);
+    let members = cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
+    Ok(members.iter().filter(|member| !member.is_learner).count() as u64)
+}
+
+fn awaits_deletion(name: &str) -> Failure {
+    Failure::from(format!(
+        "keyspace {name} is scheduled for deletion, so its name is still taken. Run `keyspace \
+         delete {name} --now` to free the name, or `keyspace resume {name}` to keep the keyspace"
+    ))
+}
+
+/// Replaces a server error that lists several possible causes with the cause that applies, if that
+/// can be determined. `failure` comes from creating or placing keyspace `name` with `replicas`.
+async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Failure {
+    let is = |error: ApiError| failure.text.contains(tonic::Status::from(error).message());
+    let (is_taken, is_bad_count) = (is(ApiError::KeyspaceExists), is(ApiError::BadCopies));
+    if is_taken && phase_of(ctl, name).await == Some(Phase::Deleted) {
+        return awaits_deletion(name);
+    }
+    if is_bad_count
+        && let Ok(voters) = voting_members(ctl).await
+        && replicas > voters
+    {
+        return Failure::from(format!(
+            "invalid replica count {replicas}: each replica needs its own voting member, and the \
+             cluster has only {voters}. Lower --replicas, or add members first"
+        ));
+    }
+    failure
+}
+
 /// Returns whether a member accepted the connection, but could not authenticate the user for lack
 /// of a quorum.
 fn is_outage(failure: &Failure) -> bool {
@@ -291,8 +359,8 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial: the request failed, so the list was read from \
-             /metrics, which shows only the names and states of unhealthy keyspaces"
+            "Warning: the list is partial: the member could not list its keyspaces, so only the \
+             names and states of unhealthy keyspaces are shown, as read from /metrics"
         );
     }
     Err(failure)
@@ -314,8 +382,9 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
         ..ctl.connection.clone()
     };
     let client_channel = within.any().await?;
-    let members =
-        ClusterClient::new(client_channel.clone()).member_list(MemberListRequest::default()).await?;
+    let members = ClusterClient::new(client_channel.clone())
+        .member_list(MemberListRequest::default())
+        .await?;
     let urls = members.into_inner().members.into_iter().flat_map(|member| member.client_ur_ls);
     let endpoints: BTreeSet<String> = urls.collect();
     let mut users = AuthClient::new(client_channel);

@@ -2,8 +2,8 @@
 //! by name or by ID.
 
 use super::super::connect::ClientChannel;
-use super::super::{Ctl, CommandResult, Failure};
-use super::{health, tables};
+use super::super::{CommandResult, Ctl, Failure};
+use super::{explain, health, tables};
 use crate::progress::Progress;
 use clap::Subcommand;
 use quorate::api::proto::quorate as pb;
@@ -22,19 +22,21 @@ pub enum PlacementCommand {
         /// Show only this keyspace
         name: Option<String>,
     },
-    /// Change a keyspace's number of replicas, or pin its replicas to specific members. Waits until the replicas have moved
+    /// Change a keyspace's replica count, or pin its replicas to specific members. Waits until the
+    /// replicas have moved
     Place {
         /// Name of a keyspace that was created with --replicas
         name: String,
-        /// Number of replicas; the cluster chooses the members
+        /// New replica count; the cluster chooses which members store the replicas
         #[arg(long = "replicas", alias = "copies", value_name = "N")]
         #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
-        /// Pin one replica to each of these members: names or IDs, comma-separated
+        /// Members that must each host one replica of the keyspace, as names or IDs,
+        /// comma-separated
         #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
     },
-    /// List the members with their zone, number of replicas and state
+    /// List the members with their zone, their state and how many replicas each one hosts
     Members,
     /// Assign a member to a zone (failure domain); a keyspace's replicas are spread across zones
     Zone {
@@ -47,7 +49,7 @@ pub enum PlacementCommand {
     Drain {
         /// Member name or ID
         member: String,
-        /// Undo a drain: allow the member to host replicas and leaders again
+        /// Undo a drain: allow the member to host keyspace replicas and to lead keyspaces again
         #[arg(long)]
         undo: bool,
     },
@@ -70,7 +72,9 @@ impl PlacementCommand {
                 return cluster.print_placement(ctl, name.as_deref().unwrap_or("")).await;
             }
             PlacementCommand::Place { name, copies, on } => {
-                cluster.place(name, *copies, on).await?;
+                if let Err(failure) = cluster.place(name, *copies, on).await {
+                    return Err(explain(ctl, name, copies.unwrap_or(0), failure).await);
+                }
                 return cluster.print_placement(ctl, name).await;
             }
             PlacementCommand::Members => {}
@@ -91,7 +95,12 @@ impl PlacementCommand {
 impl Cluster {
     /// Refreshes the member list, after setting the zone or drain state of `member` unless that ID
     /// is 0.
-    async fn update_members(&mut self, member: u64, zone: Option<String>, drained: Option<bool>) -> CommandResult {
+    async fn update_members(
+        &mut self,
+        member: u64,
+        zone: Option<String>,
+        drained: Option<bool>,
+    ) -> CommandResult {
         self.member_list =
             self.client.sites(pb::SitesRequest { member, zone, drained }).await?.into_inner();
         self.member_list.sites.sort_unstable_by(|a, b| a.name.cmp(&b.name));
@@ -162,8 +171,9 @@ impl Cluster {
         if self.member_list.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "no replica has moved for 15 seconds. Either no member can take the replicas, \
-                   or too few of their current hosts are reachable; run `keyspace members` to \
+        let why = "no replica has moved for 15 seconds. Either no member is available to take the \
+         replicas, or too few of the members that now host them are reachable; run `keyspace \
+         members` to \
                    check. You do not need to repeat this command: the replicas will move as soon \
                    as they can";
         if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }

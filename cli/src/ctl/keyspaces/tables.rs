@@ -5,9 +5,9 @@
 //! place of `-`.
 
 use super::{ALL_REVISIONS, health};
-use crate::ctl::page::{Printable, Format, Renderings, Printer, Table};
-use crate::ctl::{Ctl, CommandResult};
-use crate::print::{human_bytes, human_limit};
+use crate::ctl::page::{Format, Printable, Printer, Renderings, Table};
+use crate::ctl::{CommandResult, Ctl};
+use crate::print::{human_limit, human_size};
 use crate::terminal;
 use quorate::api::proto::quorate as pb;
 
@@ -29,7 +29,7 @@ pub fn keyspaces(ctl: &Ctl, reply: &dyn Printable, keyspaces: &[pb::Keyspace]) -
 }
 
 /// Returns the key count, revision and size, or `missing` for each if no replica has reported them.
-fn figures(keyspace: &pb::Keyspace, size: fn(u64) -> String, missing: &str) -> [String; 3] {
+fn figures(keyspace: &pb::Keyspace, size: impl Fn(u64) -> String, missing: &str) -> [String; 3] {
     match keyspace.revision {
         0 => [missing; 3].map(String::from),
         revision => [keyspace.keys.to_string(), revision.to_string(), size(keyspace.bytes)],
@@ -50,7 +50,7 @@ fn script_row(keyspace: &pb::Keyspace) -> Vec<String> {
 
 fn readable_row(keyspace: &pb::Keyspace) -> Vec<String> {
     let mut row = vec![keyspace.name.clone(), health::phase(keyspace)];
-    row.extend(figures(keyspace, human_bytes, UNKNOWN));
+    row.extend(figures(keyspace, |bytes| human_size(bytes, keyspace.quota_bytes), UNKNOWN));
     row.extend(match keyspace.cluster_id {
         // The row came from /metrics, which has only the name and the state.
         0 => [UNKNOWN; 4].map(String::from),
@@ -91,7 +91,11 @@ fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
 }
 
 /// Prints the output of `keyspace placement` and `keyspace place`.
-pub fn placement(ctl: &Ctl, reply: &pb::KeyspaceListResponse, members: &[pb::Site]) -> CommandResult {
+pub fn placement(
+    ctl: &Ctl,
+    reply: &pb::KeyspaceListResponse,
+    members: &[pb::Site],
+) -> CommandResult {
     let (columns, [no_hosts, no_leader, no_move]) = match is_human_readable(ctl) {
         true => {
             (["NAME", "REPLICAS", "MEMBERS", "LEADER", "MOVING TO", "REASON"], ["all", UNKNOWN, ""])

@@ -3,7 +3,9 @@
 use super::chains::{Chain, Issued};
 use super::files::Files;
 use super::{Key, Signing, Spec, pem};
-use crate::harness::{Cluster, Member, WAIT_TIMEOUT, Ran, TempDir, channel, free_port, runtime};
+use crate::harness::{
+    Cluster, CommandOutput, Member, TempDir, WAIT_TIMEOUT, channel, free_port, runtime,
+};
 use quorate::api::proto::authpb::Permission;
 use quorate::api::proto::etcdserverpb::{self as pb, auth_client::AuthClient, kv_client::KvClient};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
@@ -91,10 +93,14 @@ impl Server {
             tokio::time::timeout(Duration::from_secs(1), client.range(request)).await
         };
         while !matches!(runtime.block_on(read()), Ok(Ok(_))) {
-            if self.member.ends_within(Duration::from_millis(10)).is_some() {
+            if self.member.exits_within(Duration::from_millis(10)).is_some() {
                 return Err(self.last_log_line());
             }
-            assert!(begun.elapsed() < WAIT_TIMEOUT, "it does not serve:\n{}", self.member.log_text());
+            assert!(
+                begun.elapsed() < WAIT_TIMEOUT,
+                "it does not serve:\n{}",
+                self.member.log_text()
+            );
         }
         Ok(())
     }
@@ -220,7 +226,7 @@ impl Server {
         let ca = self.write("ca.crt", root.self_signed_pem());
         let may_write = |user: &&str| {
             let flags = ["--cacert", &ca, "--cert", &certificate, "--key", &key];
-            let ran = Ran::from(
+            let ran = CommandOutput::from(
                 ctl(&self.secure).args(flags).args(["put", user, "v"]).output().expect("it runs"),
             );
             let is_denied = ["permission denied", "user name is empty"]

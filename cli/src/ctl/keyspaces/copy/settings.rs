@@ -1,8 +1,7 @@
 //! The quota, limits and replica count that a restored or cloned keyspace inherits from its source.
 
+use crate::ctl::keyspaces::voting_members;
 use crate::ctl::{Ctl, Failure};
-use quorate::api::proto::etcdserverpb::MemberListRequest;
-use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::backup::KeyspaceSummary;
@@ -58,9 +57,7 @@ impl Settings {
         if self.replicas <= 1 {
             return Ok(self.replicas);
         }
-        let mut cluster = ClusterClient::new(ctl.member().await?);
-        let members = cluster.member_list(MemberListRequest::default()).await?.into_inner().members;
-        let voters = members.iter().filter(|member| !member.is_learner).count() as u64;
+        let voters = voting_members(ctl).await?;
         if voters < self.replicas {
             eprintln!(
                 "Warning: the source keyspace has {0} replicas, but this cluster has only \
