@@ -10,10 +10,10 @@
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use quorate::btree::{Store, StoreIdentity, StoreOptions, Tree, TreeKind};
-use quorate::io::{Disk, OsDisk};
-use quorate::types::GroupId;
-use quorate::types::prng::Prng;
+use quorate::kv::types::GroupId;
+use quorate_engine::io::{Disk, OsDisk};
+use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, Tree, TreeKind};
 use std::collections::BTreeMap;
 use std::hint::black_box;
 use std::sync::Arc;

@@ -8,13 +8,13 @@
 
 use bytes::Bytes;
 use criterion::{Criterion, criterion_group, criterion_main};
-use quorate::btree::Store;
-use quorate::mvcc::watch::{CreateRequest, Hub, StreamId};
-use quorate::mvcc::{ApplyContext, Keyspace};
-use quorate::types::command::{
+use quorate::kv::mvcc::watch::{CreateRequest, Hub, StreamId};
+use quorate::kv::mvcc::{ApplyContext, Keyspace};
+use quorate::kv::types::command::{
     Command, Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
-use quorate::types::{GroupId, KeyRange, LogIndex, Term};
+use quorate::kv::types::{GroupId, KeyRange, LogIndex, Term};
+use quorate_storage::btree::Store;
 use std::hint::black_box;
 
 const KEYS: u64 = 30_000;
@@ -45,7 +45,7 @@ impl Bench {
         }
         bench
     }
-    fn apply(&mut self, command: &Command) -> quorate::mvcc::Applied {
+    fn apply(&mut self, command: &Command) -> quorate::kv::mvcc::Applied {
         self.index += 1;
         let at = ApplyContext { index: LogIndex(self.index), term: Term(1) };
         let applied = self.keyspace.apply(command, &at).expect("memory does not fail");
@@ -54,7 +54,7 @@ impl Bench {
             let revision = self.keyspace.revision() - 1000;
             self.index += 1;
             let at = ApplyContext { index: LogIndex(self.index), term: Term(1) };
-            let request = quorate::types::command::CompactRequest { revision, physical: false };
+            let request = quorate::kv::types::command::CompactRequest { revision, physical: false };
             let _ = self.keyspace.apply(&Command::Compact(request), &at);
         }
         applied

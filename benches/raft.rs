@@ -10,8 +10,8 @@
 
 use bytes::Bytes;
 use criterion::{BatchSize, Criterion, Throughput, criterion_group, criterion_main};
-use quorate::raft::{Boot, Config, Effect, Effects, Input, Replica};
-use quorate::types::{ConfState, GroupId, HardState, LogIndex, Message, NodeId, Term};
+use quorate::kv::types::{ConfState, GroupId, HardState, LogIndex, Message, NodeId, Term};
+use quorate_raft::{Boot, Config, Effect, Effects, Input, Replica};
 use std::collections::VecDeque;
 use std::hint::black_box;
 

@@ -13,9 +13,11 @@
 
 use bytes::Bytes;
 use criterion::{Criterion, Throughput, criterion_group, criterion_main};
-use quorate::io::{Disk, OsDisk, UnsyncedDisk};
-use quorate::types::{ClusterId, Entry, EntryKind, GroupId, Incarnation, LogIndex, NodeId, Term};
-use quorate::wal::{Batch, Record, Wal, WalIdentity, WalOptions};
+use quorate::kv::types::{
+    ClusterId, Entry, EntryKind, GroupId, Incarnation, LogIndex, NodeId, Term,
+};
+use quorate_engine::io::{Disk, OsDisk, UnsyncedDisk};
+use quorate_storage::wal::{Batch, Record, Wal, WalIdentity, WalOptions};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;

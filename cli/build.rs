@@ -25,6 +25,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rustc-cfg=debug_assertions");
     }
 
+    compile_allocator()?;
+
     let rustc = Command::new(env::var("RUSTC")?).arg("--version").output()?;
     println!("cargo:rustc-env=QUORATE_RUSTC={}", String::from_utf8(rustc.stdout)?.trim());
 
@@ -101,4 +103,26 @@ fn watch(path: &Path) {
 fn abbreviate(hash: &str, is_dirty: bool) -> Option<String> {
     let short = hash.get(..12).filter(|short| short.bytes().all(|c| c.is_ascii_hexdigit()))?;
     Some(format!("{short}{}", if is_dirty { "-dirty" } else { "" }))
+}
+
+/// Compiles mimalloc, the allocator of the binaries.
+fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
+    // libmimalloc-sys has no feature for MI_ENABLE_LARGE_PAGES, and CFLAGS in .cargo/config.toml would
+    // not reach `cargo install`. So that crate only supplies the sources; it is never linked.
+    let include = PathBuf::from(std::env::var("DEP_MIMALLOC_INCLUDE_DIR")?);
+    cc::Build::new()
+        .file(include.join("../src/static.c"))
+        .include(&include)
+        .opt_level(2)
+        .warnings(false)
+        .flag_if_supported("-ftls-model=initial-exec")
+        .define("NDEBUG", None)
+        .define("MI_BUILD_RELEASE", None)
+        .define("MI_DEBUG", "0")
+        // The first access to a transparent huge page waits for 2 MiB to be zeroed.
+        .define("MI_NO_THP", "1")
+        // With large pages, one live block of 84 to 512 KiB retains up to 4 MiB per size class and thread.
+        .define("MI_ENABLE_LARGE_PAGES", "0")
+        .try_compile("quorate_mimalloc")?;
+    Ok(())
 }

@@ -9,40 +9,12 @@
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
-mod ages;
-mod callers;
-mod changes;
-mod chaos;
-mod committed;
-mod conf;
-mod core_mode;
-mod coverage;
-mod effects;
+mod checkers;
 mod faults;
-mod finale;
-mod history;
-mod lab;
-mod lanes;
-mod member;
-mod model;
-mod net;
 mod plan;
-mod room;
-mod rules;
-mod run;
-mod safety;
-mod seed;
-mod stores;
-mod strangers;
-mod swarm;
-mod tape;
-mod text;
-mod theme;
-mod tier2;
+mod runner;
+mod servers;
 mod trace;
-mod votes;
-mod watch;
-mod wgl;
 mod workload;
 mod world;
 
@@ -52,8 +24,11 @@ fn repository() -> &'static std::path::Path {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("sim/ lies in the repository")
 }
 
+#[global_allocator]
+static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
+
 fn main() -> ExitCode {
     // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
     std::env::set_current_dir(repository()).expect("the repository is there");
-    run::main()
+    runner::main()
 }

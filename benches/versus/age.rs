@@ -11,10 +11,10 @@ use crate::loads::{self, Load, VALUE_BYTES};
 use crate::{Options, median, order, written_mb};
 use bytes::Bytes;
 use quorate::api::proto::etcdserverpb as pb;
-use quorate::btree::{Store, StoreOptions};
-use quorate::io::OsDisk;
-use quorate::mvcc::Keyspace;
-use quorate::types::GroupId;
+use quorate::kv::mvcc::Keyspace;
+use quorate::kv::types::GroupId;
+use quorate_engine::io::OsDisk;
+use quorate_storage::btree::{Store, StoreOptions};
 use std::cell::Cell;
 use std::collections::VecDeque;
 use std::path::Path;
@@ -86,7 +86,7 @@ async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) ->
         }
         let (connection, puts) = (connection.clone(), puts.clone());
         let mut prng =
-            quorate::types::prng::Prng::stream(first_revision + u64::from(client), "keys");
+            quorate_raft::types::prng::Prng::stream(first_revision + u64::from(client), "keys");
         let value = Bytes::from(vec![b'v'; VALUE_BYTES]);
         tasks.push(tokio::task::spawn_local(async move {
             let mut slot = f64::from(client);

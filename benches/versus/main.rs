@@ -100,6 +100,9 @@ struct Options {
     bench: bool,
 }
 
+#[global_allocator]
+static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
+
 fn main() {
     floor::serve_if_member();
     // Cargo runs the benchmark in cli/, but relative paths should refer to the repository root.

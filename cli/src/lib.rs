@@ -12,40 +12,22 @@
 )]
 
 // Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
+
 #[macro_use]
-mod terminal;
+pub mod common;
 
-pub mod alone;
-mod auth_token;
-mod checks;
-mod command_line;
-pub mod config;
+pub mod allocator;
+mod compat;
 pub mod ctl;
-mod discovery;
-mod doors;
-mod duration;
-mod examples;
-mod file;
-pub mod flags;
-mod go_number;
-mod go_text;
-pub mod logging;
-mod manual;
-mod memory;
-mod print;
-mod progress;
-#[cfg(feature = "inside")]
-pub mod reference;
-mod rotate;
-mod security;
-pub mod serve;
-mod story;
-mod systemd;
-mod table;
+pub mod server;
+#[cfg(not(fuzzing))]
 pub mod utl;
-mod yaml;
 
-use quorate::types::version::{API_VERSION, ETCD_VERSION, QUORATE_VERSION};
+#[doc(hidden)]
+pub use compat::*;
+
+use quorate::kv::types::etcd_version::{API_VERSION, ETCD_VERSION};
+use quorate_engine::types::version::QUORATE_VERSION;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -107,8 +89,8 @@ impl Exit {
     pub fn finish(self) -> std::process::ExitCode {
         use std::io::Write as _;
         // Ignore a closed pipe: the exit code still reports the result.
-        let _ = std::io::stdout().write_all(terminal::for_output(self.out).as_bytes());
-        terminal::write_error(&self.err);
+        let _ = std::io::stdout().write_all(common::terminal::for_output(self.out).as_bytes());
+        common::terminal::write_error(&self.err);
         std::process::ExitCode::from(self.code)
     }
 }
@@ -126,17 +108,17 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
 pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
-) -> Result<(config::Config, Vec<String>), Exit> {
-    let mut typed = flags::parse(args, env)?;
+) -> Result<(server::config::Config, Vec<String>), Exit> {
+    let mut typed = server::config::flags::parse(args, env)?;
     if let Some(path) = typed.path("config-file") {
-        typed = file::read(&path, typed);
+        typed = server::config::file::read(&path, typed);
     }
     let mut warnings = typed.warnings.clone();
-    let checked = config::Config::new(&typed, &mut warnings);
+    let checked = server::config::Config::new(&typed, &mut warnings);
     // Exit with 2 for a usage error, by shell convention, and with 1 for an invalid configuration,
     // as etcd does.
     let code = if typed.problems.is_empty() { 1 } else { 2 };
-    let escaped = |text: &String| go_text::escape_controls(text, &[]);
+    let escaped = |text: &String| common::go_quote::escape_controls(text, &[]);
     let warnings = warnings.iter().map(escaped).collect();
     let mut problems: Vec<String> = typed.problems.iter().map(escaped).collect();
     match checked {

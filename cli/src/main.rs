@@ -5,7 +5,11 @@ use quorate_cli::{self as cli, Exit, Tool};
 use std::ffi::OsString;
 use std::process::ExitCode;
 
+#[global_allocator]
+static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
+
 fn main() -> ExitCode {
+    quorate_engine::io::memory::set_release_hook(cli::allocator::release_freed);
     let (tool, args) = Tool::of(std::env::args_os().collect());
     match tool {
         Tool::Server => serve(args),

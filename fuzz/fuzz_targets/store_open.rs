@@ -7,5 +7,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
-    quorate::btree::fuzz_open(data);
+    quorate_storage::btree::fuzz_open(data);
 });

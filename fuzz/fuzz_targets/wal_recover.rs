@@ -7,5 +7,5 @@
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|data: &[u8]| {
-    quorate::wal::fuzz_recover(data);
+    quorate_storage::wal::fuzz_recover(data);
 });

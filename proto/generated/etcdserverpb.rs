@@ -2122,7 +2122,7 @@ crate::api::grpc::service! {
 crate::api::grpc::service! {
     "etcdserverpb.Watch", watch_server::Watch, watch_client::WatchClient, unary {}
     server_stream {} bidi_stream { "Watch" watch(WatchRequest) -> WatchResponse as crate
-    ::api::wire::WatchFrame; }
+    ::api::responses::encoding::WatchFrame; }
 }
 crate::api::grpc::service! {
     "etcdserverpb.Lease", lease_server::Lease, lease_client::LeaseClient, unary {

@@ -3,8 +3,8 @@
 //! The markup, style and script are separate files in `viewer/`, and are joined here. The data is
 //! embedded in script elements of a type that browsers do not execute.
 
-use super::draw::quoted;
-use crate::safety::Violation;
+use super::timeline_data::quoted;
+use crate::checkers::raft::Violation;
 
 const PAGE: &str = include_str!("viewer/page.html");
 const STYLE: &str = include_str!("viewer/style.css");

@@ -8,20 +8,20 @@
 //! A note that begins with a member's number is drawn in that member's row. A lasting fault needs
 //! no call if `World::standing` can see that it is active.
 
-mod draw;
+pub mod describe;
+mod event_log;
 pub mod html;
-mod story;
 pub mod text;
-pub mod words;
+mod timeline_data;
 
-pub use story::{ActiveFault, Fate, FinalReplica, FinalState, LogTerms, Row};
+pub use event_log::{ActiveFault, Fate, FinalReplica, FinalState, LogTerms, Row};
 
+use crate::checkers::history::{Call, CallId};
 use crate::faults::Fault;
-use crate::history::{Call, CallId};
-use quorate::multiraft::NodeMessage;
-use quorate::types::{GroupId, LogIndex, Term};
+use event_log::{CallRecord, CallResult, EventKind, EventLog, FrameCopy};
+use quorate::kv::types::{GroupId, LogIndex, Term};
+use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
-use story::{CallRecord, CallResult, EventKind, EventLog, FrameCopy};
 
 pub struct Trace {
     hash: u64,
@@ -130,7 +130,12 @@ impl Trace {
         }
     }
     /// Records that the client has received the call's response.
-    pub fn call_ends(&mut self, now_us: u64, id: CallId, answer: &crate::history::Answer) {
+    pub fn call_ends(
+        &mut self,
+        now_us: u64,
+        id: CallId,
+        answer: &crate::checkers::history::Answer,
+    ) {
         if let Some(event_log) = &mut self.event_log {
             event_log.end_call(now_us, id, CallResult::of(answer));
         }
@@ -183,7 +188,7 @@ impl Trace {
     pub fn take_event_log(&mut self, now_us: u64, last: FinalState) -> (Vec<String>, Renderings) {
         let Some(event_log) = self.event_log.take() else { return Default::default() };
         let (lines, key_lines) = text::lines(&event_log);
-        (lines, Renderings { key_lines, timeline: draw::data(&event_log, now_us, &last) })
+        (lines, Renderings { key_lines, timeline: timeline_data::data(&event_log, now_us, &last) })
     }
 }
 

@@ -7,11 +7,11 @@
 //!    3.104800  c3         g1                               put hot/1 = c3-9
 //! ```
 
-use super::story::{CallRecord, EventKind, EventLog, Fate, Row};
-use super::words;
-use quorate::multiraft::NodeMessage;
-use quorate::raft::Role;
-use quorate::types::GroupId;
+use super::describe;
+use super::event_log::{CallRecord, EventKind, EventLog, Fate, Row};
+use quorate::kv::types::GroupId;
+use quorate_engine::multiraft::NodeMessage;
+use quorate_raft::Role;
 use std::collections::BTreeMap;
 
 /// Maximum number of lines in the text of one run.
@@ -64,7 +64,7 @@ fn note(at_us: u64, text: &str) -> Line {
 fn frame(
     at_us: u64,
     until_us: u64,
-    copy: &super::story::FrameCopy,
+    copy: &super::event_log::FrameCopy,
     fate: Fate,
     out: &mut Vec<Line>,
 ) {
@@ -86,10 +86,10 @@ fn frame(
     match &*copy.what {
         NodeMessage::Raft(messages) => {
             for m in messages {
-                push(Some(m.group), format!("t{}", m.term), words::body(&m.body));
+                push(Some(m.group), format!("t{}", m.term), describe::body(&m.body));
             }
         }
-        other => push(None, String::new(), words::frame(other)),
+        other => push(None, String::new(), describe::frame(other)),
     }
 }
 
@@ -98,7 +98,7 @@ fn call(at_us: u64, call: &CallRecord, out: &mut Vec<Line>) {
     let mut push = |at_us, what| {
         out.push(Line { at_us, who: who.clone(), group, what, ..Line::default() });
     };
-    let request = words::call(&call.call);
+    let request = describe::call(&call.call);
     push(at_us, format!("call {} to {}: {request}", call.id, call.m));
     if let Some((end_us, result)) = &call.end {
         push(*end_us, format!("call {}: {}", call.id, result.text));

@@ -5,28 +5,28 @@
 //! another. Most requests go to a few hot keys, so that calls race. The rest are spread over a
 //! larger set of cold keys, which the final checks read back.
 
-mod keepers;
-mod people;
+mod auth_clients;
+mod lease_holders;
 mod programs;
 mod requests;
 
 pub use programs::{ProgramChecker, self_check};
 
-use crate::history::{Answer, Call, CallId};
+use crate::checkers::history::{Answer, Call, CallId};
+use crate::plan::seed;
 use crate::plan::{OpKind, Plan};
-use crate::seed;
+use auth_clients::{AuthState, Identity};
 use bytes::Bytes;
-use keepers::Keeper;
-use people::{AuthState, Identity};
+use lease_holders::Keeper;
 use programs::{PROGRAM_LEASES, Running};
-use quorate::types::auth::{AuthCommand, Permission, PermissionKind};
-use quorate::types::command::{
+use quorate::kv::types::auth::{AuthCommand, Permission, PermissionKind};
+use quorate::kv::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, CompactRequest, DeleteRangeRequest, PutRequest,
     RangeRequest, RequestOp, TxnRequest,
 };
-use quorate::types::prng::Prng;
-use quorate::types::reply::Reply;
-use quorate::types::{Command, GroupId, KeyRange, LeaseId, NodeId};
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId, NodeId};
+use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -6,17 +6,17 @@
 //! revisions of writes made under a lock never decrease in revision order.
 
 use super::{Client, LEASES_EACH};
-use crate::history::{Answer, Call};
+use crate::checkers::history::{Answer, Call};
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, ensure};
 use crate::plan::Plan;
-use crate::rules::control::control;
-use crate::safety::{Checked, ensure};
 use bytes::Bytes;
-use quorate::types::command::{
+use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     TxnRequest,
 };
-use quorate::types::reply::{Reply, ReplyOp};
-use quorate::types::{Command, GroupId, KeyRange, LeaseId};
+use quorate::kv::types::reply::{Reply, ReplyOp};
+use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId};
 use std::collections::BTreeMap;
 
 /// Maximum number of steps of a program, after which the client starts a new one.

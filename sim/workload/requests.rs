@@ -1,15 +1,15 @@
 //! Generates random requests: keys, values and all request options.
 
 use super::Client;
-use super::people::edge;
+use super::auth_clients::edge;
 use crate::plan::Plan;
 use bytes::Bytes;
-use quorate::mvcc::check_txn;
-use quorate::types::command::{
+use quorate::kv::mvcc::check_txn;
+use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     SortOrder, SortTarget, TxnRequest,
 };
-use quorate::types::{GroupId, KeyRange, LeaseId};
+use quorate::kv::types::{GroupId, KeyRange, LeaseId};
 
 /// Maximum nesting depth of txns.
 const DEPTH_MAX: u32 = 2;

@@ -2,13 +2,13 @@
 
 use super::event::Event;
 use super::{Point, World};
+use crate::checkers::history::Call;
 use crate::faults::Act;
-use crate::history::Call;
 use crate::plan::MS;
-use crate::seed;
-use crate::tape::{CallDecision, Decision, Script, Tape};
-use quorate::types::GroupId;
-use quorate::types::prng::Prng;
+use crate::plan::seed;
+use crate::plan::tape::{CallDecision, Decision, Script, Tape};
+use quorate::kv::types::GroupId;
+use quorate_raft::types::prng::Prng;
 
 /// Maximum number of characters of a call's description on a tape.
 const DESCRIPTION_CHARS_MAX: usize = 160;

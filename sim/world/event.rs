@@ -1,13 +1,13 @@
 //! The events of the simulation.
 
+use super::live_member::Work;
 use super::watches::Watching;
-use crate::callers::Credential;
+use crate::checkers::history::{Answer, Call, CallId};
 use crate::faults::{Act, Fault};
-use crate::history::{Answer, Call, CallId};
-use crate::member::Work;
-use quorate::multiraft::NodeMessage;
-use quorate::node::Action;
-use quorate::types::{GroupId, Incarnation, NodeId};
+use crate::plan::auth::Credential;
+use quorate::kv::Action;
+use quorate::kv::types::{GroupId, Incarnation, NodeId};
+use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
 
 /// Identifies one process of a member. Each start gets a new number.

@@ -3,14 +3,14 @@
 use super::World;
 use super::event::{Event, Process, Way};
 use super::slot::SLOTS_MAX;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::Fault;
-use crate::rules::is_corrupted;
-use crate::safety::{Checked, broken, ensure};
 use crate::trace::Fate;
 use bytes::BytesMut;
-use quorate::multiraft::NodeMessage;
-use quorate::node::Action;
-use quorate::types::{GroupId, Message, MessageBody, NodeId};
+use quorate::kv::Action;
+use quorate::kv::types::{GroupId, Message, MessageBody, NodeId};
+use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
 
 /// Maximum number of copies held for one member until it becomes leader. Beyond that, a new copy

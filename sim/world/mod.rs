@@ -5,54 +5,59 @@
 //! can crash between any two events, and may then lose whatever it had not synced. The clock
 //! advances only between events, and is the only source of time.
 
-mod calendar;
-mod callers;
-mod clients;
+mod auth;
+mod calls;
 pub mod clock;
-mod compare;
-mod control;
-mod crashes;
+mod crash_points;
 mod decisions;
 mod event;
-mod members;
+mod event_queue;
+mod idle_checks;
+mod lifecycle;
+pub mod live_member;
 mod messages;
-mod reading;
-mod rest;
+pub mod net;
+mod reads;
+mod sampled_checks;
+mod self_test;
 mod slot;
-mod telling;
+mod tracing_hooks;
 mod watches;
+pub mod workers;
 
-pub use compare::Sampled;
-pub use control::self_check;
-pub use crashes::Point;
+pub use crash_points::Point;
 pub use event::{Event, Process};
-pub use members::UPKEEP_US;
+pub use lifecycle::UPKEEP_US;
 pub use messages::Kept;
+pub use sampled_checks::Sampled;
+pub use self_test::self_check;
 pub use slot::{Condition, Gone, SLOTS_MAX, Slot};
 
-use crate::ages::Ages;
-use crate::chaos::{Chaos, Service};
-use crate::coverage::Coverage;
-use crate::effects::Effects;
+use crate::checkers::auto_compaction::Ages;
+use crate::checkers::history::History;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, Safety, Violation, broken};
+use crate::faults::crash_points::Effects;
+use crate::faults::inject::{Chaos, Service};
 use crate::faults::{Counters, Fault};
-use crate::history::History;
-use crate::member::Work;
-use crate::net::Net;
 use crate::plan::Plan;
-use crate::rules::is_corrupted;
-use crate::run::{self, Job, Outcome};
-use crate::safety::{Checked, Safety, Violation, broken};
-use crate::seed;
-use crate::tape::Script;
+use crate::plan::seed;
+use crate::plan::tape::Script;
+use crate::runner;
+use crate::runner::coverage::Coverage;
+use crate::runner::{Job, Outcome};
 use crate::trace::Trace;
 use crate::workload::{Client, ProgramChecker};
-use calendar::EventQueue;
-use clients::Calls;
-use compare::HashKvs;
+use calls::Calls;
 use decisions::Decisions;
-use quorate::node::{Action, StopReason};
-use quorate::types::NodeId;
-use quorate::types::prng::Prng;
+use event_queue::EventQueue;
+use live_member::Work;
+use net::Net;
+use quorate::kv::Action;
+use quorate::kv::types::NodeId;
+use quorate_engine::core::action::StopReason;
+use quorate_raft::types::prng::Prng;
+use sampled_checks::HashKvs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 use std::time::Duration;
@@ -122,7 +127,7 @@ fn run_world(mut world: World) -> Outcome {
             world.add_black_box_verdict(&mut violation);
             Some(violation)
         }
-        Err(_) => Checked::err(broken!("panic", run::take_panic())),
+        Err(_) => Checked::err(broken!("panic", runner::take_panic())),
     };
     // After a panic, reading the final state may panic again.
     let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();

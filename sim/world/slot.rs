@@ -1,17 +1,17 @@
 //! The world's record of each member, which outlives the member's processes.
 
 use super::event::{Event, Process};
-use super::reading::Reading;
-use crate::callers::Credential;
-use crate::effects::{Effects, Pair};
+use super::live_member::{CLUSTER, Live, MemberSetup, Origin};
+use super::reads::Reading;
+use crate::checkers::history::{Call, CallId};
 use crate::faults::Fault;
-use crate::history::{Call, CallId};
-use crate::member::{CLUSTER, Live, MemberSetup, Origin};
+use crate::faults::crash_points::{Effects, Pair};
 use crate::plan::Plan;
+use crate::plan::auth::Credential;
 use crate::world::clock::Clock;
-use quorate::io::MemDisk;
-use quorate::types::auth::Caller;
-use quorate::types::{GroupId, Incarnation, NodeId};
+use quorate::kv::types::auth::Caller;
+use quorate::kv::types::{GroupId, Incarnation, NodeId};
+use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -134,7 +134,7 @@ impl Slot {
             node: founder(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
-            binary: crate::chaos::first_binary(plan, m),
+            binary: crate::faults::inject::first_binary(plan, m),
         };
         Slot::new(plan, m, setup)
     }

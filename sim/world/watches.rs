@@ -10,16 +10,16 @@
 use super::World;
 use super::event::{Event, Process};
 use super::slot::Condition;
-use crate::history::RequiredPermission;
+use crate::checkers::history::RequiredPermission;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, Violation, broken, ensure};
+use crate::checkers::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
 use crate::plan::{MS, Plan};
-use crate::rules::is_corrupted;
-use crate::safety::{Checked, Violation, broken, ensure};
-use crate::trace::words;
-use crate::watch::{Asked, Next, WatchCounts, WatchRequest, Watcher, check_committed};
-use quorate::mvcc::ReadError;
-use quorate::mvcc::watch::{CreateRequest, StreamId, WatchOut};
-use quorate::types::prng::Prng;
-use quorate::types::{ApiError, GroupId};
+use crate::trace::describe;
+use quorate::kv::mvcc::ReadError;
+use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
+use quorate::kv::types::{ApiError, GroupId};
+use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
 use std::future::Future;
 use std::pin::pin;
@@ -429,7 +429,7 @@ impl World {
         }
         self.report.trace.word(id);
         for out in outs {
-            self.trace_watcher(w, || format!("stream {id}: {}", words::watched(out)));
+            self.trace_watcher(w, || format!("stream {id}: {}", describe::watched(out)));
         }
         let mut again = Vec::new();
         let model = self.checkers.history.model(group);

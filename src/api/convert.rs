@@ -6,15 +6,15 @@
 
 use super::proto::etcdserverpb as pb;
 use super::proto::mvccpb;
-use crate::types::command::{
+use crate::kv::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, CompactRequest, Compare, CompareResult, CompareTarget,
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::types::limits::TXN_DEPTH_MAX;
-use crate::types::reply::{
+use crate::kv::types::limits::TXN_DEPTH_MAX;
+use crate::kv::types::reply::{
     DeleteRangeReply, Event, EventKind, KeyValue, PutReply, RangeReply, ReplyOp, TxnReply,
 };
-use crate::types::{ApiError, KeyRange, LeaseId, Member, NodeId};
+use crate::kv::types::{ApiError, KeyRange, LeaseId, Member, NodeId};
 
 // ---- requests ----
 

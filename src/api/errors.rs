@@ -3,12 +3,12 @@
 //! Clients compare the message as well as the code, so both match etcd exactly. That includes the
 //! cases where etcd's server sends a different code from the one that its client library declares.
 
-use crate::node::NodeHandle;
-use crate::node::readiness::CatchingUp;
-use crate::types::ApiError;
-use crate::types::keyspace::Limit;
+use crate::kv::types::ApiError;
+use crate::kv::types::keyspace::Limit;
+use crate::member::NodeHandle;
+use quorate_engine::runtime::readiness::CatchingUp;
 #[cfg(any(test, feature = "inside"))]
-use crate::types::version::ClusterVersion;
+use quorate_engine::types::version::ClusterVersion;
 use tonic::{Code, Status};
 
 macro_rules! table {
@@ -154,7 +154,7 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
         ApiError::TooManyWatchers => (Limit::Watchers, "watchers"),
         _ => return error.into(),
     };
-    let root = node.root();
+    let root = node.cluster_state();
     let keyspace = root.catalogue.groups.get(&node.group()).map(|listed| &listed.keyspace);
     // The keyspace or its limit may have been removed since the request was refused.
     let Some((name, max)) = keyspace.and_then(|it| Some((&it.name, it.limits.of(limit)?))) else {

@@ -9,11 +9,11 @@
 //!
 //! The frames are those of `codec::frame`, so corruption anywhere is detected, as is truncation.
 
-use crate::codec::frame::{put_frame, split_frame};
-use crate::codec::varint::{put_bytes, put_varint, put_zigzag};
-use crate::codec::{DecodeError, Reader};
-use crate::types::{LeaseId, limits};
+use crate::kv::types::{LeaseId, limits};
 use bytes::{BufMut, Bytes, BytesMut};
+use quorate_engine::codec::frame::{put_frame, split_frame};
+use quorate_engine::codec::varint::{put_bytes, put_varint, put_zigzag};
+use quorate_engine::codec::{DecodeError, Reader};
 
 const MAGIC: &[u8; 8] = b"quorchgs";
 const FORMAT: u64 = 1;

@@ -1,18 +1,18 @@
 //! The contents of a snapshot, and an iterator over its bucket entries in file order.
 
 use super::image::Image;
-use super::manifest;
-use super::rows::{self, Rows};
+use super::rows::Rows;
+use super::{manifest, rows};
 use crate::bbolt;
-use crate::codec::keyspace::encode_keyspace;
-use crate::multiraft::Applier;
-use crate::mvcc::{HistoryRead, HistoryValue, KeyspaceView};
-use crate::node::NodeHandle;
-use crate::node::restore::StoreSource;
-use crate::types::{
+use crate::kv::Applier;
+use crate::kv::mvcc::{HistoryRead, HistoryValue, KeyspaceView};
+use crate::kv::types::{
     ApiError, GroupId, KeyspaceInfo, LogIndex, Member, NodeId, Phase, StorageError, Term,
 };
+use crate::member::NodeHandle;
+use crate::member::restore::StoreSource;
 use bytes::{Bytes, BytesMut};
+use quorate_engine::codec::group::encode_group;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
@@ -71,7 +71,7 @@ impl Contents {
         let mut meta = Rows::new();
         if let Some(keyspace) = self.listed.get(&group) {
             let mut row = BytesMut::new();
-            encode_keyspace(keyspace, &mut row);
+            encode_group(keyspace, &mut row);
             meta.insert(rows::KEYSPACE.to_vec(), row.to_vec());
         }
         meta
@@ -240,7 +240,7 @@ impl Entries {
 
 impl Contents {
     /// Returns the state of a stopped member, from its applier.
-    pub fn of_applier(applier: &Applier) -> Contents {
+    pub fn from_applier(applier: &Applier) -> Contents {
         let has = |group: &GroupId| {
             *group == GroupId::ROOT || applier.meta(*group).is_some_and(|meta| !meta.is_empty())
         };
@@ -262,7 +262,8 @@ impl Contents {
     /// keyspaces.
     pub fn of_default(node: &NodeHandle) -> Contents {
         assert!(node.is_default(), "the handle is a named keyspace's");
-        let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
+        let (applied, term, root) =
+            (node.status().applied_index, node.raft_term(), node.cluster_state());
         Contents {
             groups: vec![(GroupId::ROOT, node.view())],
             listed: BTreeMap::new(),
@@ -279,7 +280,8 @@ impl Contents {
     ///
     /// Fails if this member has not yet applied the end of a restore, or has evicted a keyspace.
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
-        let (applied, term, root) = (node.status().applied_index, node.raft_term(), node.root());
+        let (applied, term, root) =
+            (node.status().applied_index, node.raft_term(), node.cluster_state());
         let view = |of: &NodeHandle| {
             // Take the view before checking `has_state`, because a removed replica's view is empty.
             Some(of.view())

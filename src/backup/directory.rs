@@ -9,11 +9,11 @@
 
 use super::reader::{Snapshot, Source, open};
 use super::rows;
-use crate::io::{Disk, OpenMode};
-use crate::node::restore::RestoreError;
-use crate::types::{ClusterId, Member, NodeId, StorageError};
+use crate::kv::types::{ClusterId, Member, NodeId, StorageError};
+use crate::member::restore::RestoreError;
 use bytes::Bytes;
 use prost::Message;
+use quorate_engine::io::{Disk, OpenMode};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -5,12 +5,12 @@ use super::contents::Contents;
 use super::manifest::{Coverage, Entry, Manifest};
 use super::reader::open_snapshot;
 use crate::bbolt;
-use crate::io::File;
-use crate::multiraft::catalogue::CatalogueEntry;
-use crate::mvcc::KeyspaceView;
-use crate::node::restore::{MissingKeyspace, RestoreError, RestoreSource, StoreSource};
-use crate::types::keyspace::DEFAULT_KEYSPACE;
-use crate::types::{GroupId, KeyspaceInfo};
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use crate::kv::types::{GroupId, KeyspaceInfo};
+use crate::member::restore::{MissingKeyspace, RestoreError, RestoreSource, StoreSource};
+use quorate_engine::cluster::catalogue::CatalogueEntry;
+use quorate_engine::io::File;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -149,7 +149,7 @@ impl Image {
                 cluster(other)
             )));
         }
-        let mut contents = Contents::of_applier(base.applier());
+        let mut contents = Contents::from_applier(base.applier());
         contents.groups.truncate(1);
         contents.listed.clear();
         let mut image = Image::from(contents);

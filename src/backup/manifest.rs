@@ -10,14 +10,14 @@
 
 use super::reader::Snapshot;
 use super::rows::Rows;
-use crate::codec::keyspace::{decode_keyspace, encode_keyspace};
-use crate::codec::reader::Reader;
-use crate::io::File;
-use crate::node::restore::{MissingKeyspace, RestoreError, Timestamp};
-use crate::types::placement::REPLICAS_MAX;
-use crate::types::{GroupId, KeyspaceInfo};
+use crate::kv::types::{GroupId, KeyspaceInfo};
+use crate::member::restore::{MissingKeyspace, RestoreError, Timestamp};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
+use quorate_engine::codec::group::{decode_group, encode_group};
+use quorate_engine::codec::reader::Reader;
+use quorate_engine::io::File;
+use quorate_engine::types::placement::REPLICAS_MAX;
 use std::collections::BTreeMap;
 
 pub(super) const BUCKET: &str = "quorate_keyspaces";
@@ -66,7 +66,7 @@ impl Manifest {
     pub fn rows(&self) -> Rows {
         let row = |(group, entry): (&GroupId, &Entry)| {
             let mut keyspace = BytesMut::new();
-            encode_keyspace(&entry.info, &mut keyspace);
+            encode_group(&entry.info, &mut keyspace);
             let row = Row {
                 keyspace: keyspace.freeze(),
                 replicas: entry.replicas.unwrap_or(0),
@@ -114,7 +114,7 @@ impl Manifest {
 fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
     let group = GroupId(u64::from_be_bytes(key.try_into().ok()?));
     let row = Row::decode(value).ok().filter(|row| row.replicas <= REPLICAS_MAX)?;
-    let info = decode_keyspace(&mut Reader::new(&row.keyspace)).ok()?;
+    let info = decode_group(&mut Reader::new(&row.keyspace)).ok()?;
     let coverage = match row.missing_because {
         Some(reason) => Coverage::Missing(reason),
         None if row.is_unconfirmed => Coverage::Unconfirmed,

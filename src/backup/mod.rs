@@ -27,11 +27,11 @@
 //! the file and records its own version in it.
 
 mod changes;
+mod chunks;
 mod contents;
 mod directory;
 mod image;
 mod manifest;
-mod pieces;
 mod reader;
 mod replay;
 mod restore;
@@ -43,12 +43,12 @@ mod writer;
 #[cfg(test)]
 mod tests;
 
-pub use crate::node::restore::{MissingKeyspace, Timestamp, WalSource};
+pub use crate::member::restore::{MissingKeyspace, Timestamp, WalSource};
 pub use changes::{Change, Changes};
+pub use chunks::LoadChunks;
 pub use contents::Contents;
 pub use directory::EtcdDirectory;
 pub use image::Image;
-pub use pieces::LoadChunks;
 pub use reader::{Checksum, Series, Snapshot, Source, open, open_with};
 pub use replay::{KeyspaceMeta, Replay, Versions};
 pub use restore::{BackgroundHash, RestoreOptions, RestoreReport, restore_file, restore_source};
@@ -56,3 +56,6 @@ pub use rows::revision_key;
 pub use status::Status;
 pub use summary::KeyspaceSummary;
 pub use writer::{Progress, SnapshotHasher, SnapshotWriter};
+
+#[doc(hidden)]
+pub use crate::compat::paths::backup_items::*;

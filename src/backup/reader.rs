@@ -3,22 +3,24 @@
 use super::changes::Changes;
 use super::contents::{Contents, bucket_of};
 use super::directory::EtcdDirectory;
-use super::rows::{self, KeyValueRow};
+use super::rows;
+use super::rows::KeyValueRow;
 use super::status::Status;
-use crate::auth::AuthState;
 use crate::bbolt;
-use crate::btree::{self, Store};
-use crate::codec::keyspace::decode_keyspace;
-use crate::codec::reader::Reader;
-use crate::io::{Disk, File, OpenMode};
-use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
-use crate::node::restore::{
+use crate::kv::auth::AuthState;
+use crate::kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
+use crate::kv::types::load::Version;
+use crate::kv::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
+use crate::member::restore::{
     MissingKeyspace, RestoreError, RestoreSource, StoreSource, Timestamp, WalSource,
 };
-use crate::types::load::Version;
-use crate::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use prost::Message;
+use quorate_engine::codec::group::decode_group;
+use quorate_engine::codec::reader::Reader;
+use quorate_engine::io::{Disk, File, OpenMode};
+use quorate_storage::btree;
+use quorate_storage::btree::Store;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -392,7 +394,7 @@ impl RestoreSource for Snapshot {
         for group in self.groups()? {
             let bucket = bucket_of(group, "meta");
             if let Some(row) = self.rows(&bucket)?.get(rows::KEYSPACE) {
-                let info = decode_keyspace(&mut Reader::new(row));
+                let info = decode_group(&mut Reader::new(row));
                 listed.insert(group, info.map_err(|error| self.invalid_data(&bucket, error.what))?);
             }
         }

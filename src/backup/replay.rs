@@ -5,14 +5,14 @@
 
 use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
-use crate::auth::AuthState;
 use crate::bbolt;
-use crate::btree::Store;
-use crate::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
-use crate::node::restore::RestoreError;
-use crate::types::load::{End, LoadChunk, Version};
-use crate::types::{GroupId, LeaseId};
+use crate::kv::auth::AuthState;
+use crate::kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
+use crate::kv::types::load::{End, LoadChunk, Version};
+use crate::kv::types::{GroupId, LeaseId};
+use crate::member::restore::RestoreError;
 use bytes::Bytes;
+use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
 
 const CHUNK_BYTES: usize = 128 << 10;

@@ -4,13 +4,13 @@
 
 use super::reader::{Checksum, Source, open_with};
 use super::summary::{KeyspaceSummary, summarize};
-use crate::btree::Store;
-use crate::io::Disk;
-use crate::mvcc::Keyspace;
-use crate::node::restore::{
+use crate::kv::mvcc::Keyspace;
+use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, StorageError};
+use crate::member::restore::{
     MissingKeyspace, RestoreConfig, RestoreError, RestoreSource, Timestamp, WalSource, restore,
 };
-use crate::types::{ClusterId, GroupId, KeyspaceInfo, StorageError};
+use quorate_engine::io::Disk;
+use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,10 +1,10 @@
 //! Converts leases, alarms, users, roles and members to and from etcd's bucket rows.
 
-use crate::auth::AuthState;
-use crate::mvcc::LeaseInfo;
-use crate::types::auth::{Permission, PermissionKind};
-use crate::types::command::AlarmKind;
-use crate::types::{KeyRange, LeaseId, Member, NodeId};
+use crate::kv::auth::AuthState;
+use crate::kv::mvcc::LeaseInfo;
+use crate::kv::types::auth::{Permission, PermissionKind};
+use crate::kv::types::command::AlarmKind;
+use crate::kv::types::{KeyRange, LeaseId, Member, NodeId};
 use bytes::Bytes;
 use prost::Message;
 use serde_json::{Value, json};
@@ -145,7 +145,7 @@ pub(super) fn of_auth(auth: &AuthState) -> Rows {
 }
 
 pub(super) fn of_users(auth: &AuthState) -> Rows {
-    let row = |(name, user): (&String, &crate::auth::User)| {
+    let row = |(name, user): (&String, &crate::kv::auth::User)| {
         let row = UserRow {
             name: name.clone().into(),
             password: user.password_hash.clone().unwrap_or_default(),

@@ -5,7 +5,7 @@ use super::image::Image;
 use super::reader::Snapshot;
 use super::rows;
 use crate::bbolt;
-use crate::types::StorageError;
+use crate::kv::types::StorageError;
 use std::sync::Arc;
 
 /// The figures of etcd's `snapshot status`: a CRC-32C over every bucket's name, keys and values;

@@ -3,10 +3,10 @@
 use super::contents::bucket_of;
 use super::reader::{Snapshot, Source, damaged};
 use super::rows;
-use crate::multiraft::catalogue::unnamed;
-use crate::node::restore::{RestoreError, RestoreSource};
-use crate::types::keyspace::DEFAULT_KEYSPACE;
-use crate::types::{GroupId, KeyspaceInfo};
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use crate::kv::types::{GroupId, KeyspaceInfo};
+use crate::member::restore::{RestoreError, RestoreSource};
+use quorate_engine::cluster::catalogue::unnamed;
 
 /// One keyspace of a backup or of a restored directory.
 #[derive(Clone, Debug, PartialEq, Eq)]

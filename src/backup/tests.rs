@@ -6,24 +6,24 @@ use super::{
     Contents, Progress, SnapshotHasher, SnapshotWriter, Source, Status, WalSource, open, open_with,
     rows,
 };
-use crate::io::{Disk, MemDisk, OpenMode};
-use crate::node::action::Action;
-use crate::node::boot::{BootConfig, BootError, Bootstrap, boot};
-use crate::node::config::CoreConfig;
-use crate::node::restore::{RestoreError, RestoreSource as _, Restored, restore};
-use crate::node::survivor::{self, Tail};
-use crate::node::tests::cluster::{Cluster, group_ids, initial_members, with_history};
-use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
-use crate::types::command::{CompactRequest, RangeRequest};
-use crate::types::{ClusterId, Command, GroupId, Incarnation, KeyRange, Member as Row, NodeId};
+use crate::kv::types::command::{CompactRequest, RangeRequest};
+use crate::kv::types::{ClusterId, Command, GroupId, Incarnation, KeyRange, Member as Row, NodeId};
+use crate::kv::{Action, BootConfig, Request};
+use crate::member::restore::{RestoreError, RestoreSource as _, Restored, restore};
+use crate::member::tests::cluster::{Cluster, group_ids, initial_members, with_history};
+use crate::member::tests::restores::{dyn_disk, new_rows, restore_config};
 use bytes::Bytes;
+use quorate_engine::boot::force_new_cluster::Tail;
+use quorate_engine::boot::{BootError, Bootstrap, boot, force_new_cluster};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
 use std::path::Path;
 
 const FILE: &str = "/backup/snapshot";
 
 /// Takes a snapshot of a running member.
 fn snapshot(cluster: &Cluster, id: NodeId) -> Vec<u8> {
-    let mut writer = SnapshotWriter::new(Contents::of_applier(&cluster.member(id).state.applier));
+    let mut writer = SnapshotWriter::new(Contents::from_applier(&cluster.member(id).state.applier));
     let (mut all, mut sum) = (Vec::new(), SnapshotHasher::default());
     loop {
         match writer.advance(7).unwrap() {
@@ -54,7 +54,8 @@ fn visible_state(
     cluster: &Cluster,
     id: NodeId,
     group: GroupId,
-) -> (i64, i64, Vec<crate::types::reply::KeyValue>, u32, Vec<(crate::types::LeaseId, i64)>) {
+) -> (i64, i64, Vec<crate::kv::types::reply::KeyValue>, u32, Vec<(crate::kv::types::LeaseId, i64)>)
+{
     let view = cluster.view(id, group);
     let all =
         RangeRequest { range: KeyRange::new(&b"\0"[..], &b"\0"[..]), ..RangeRequest::default() };
@@ -222,7 +223,7 @@ fn the_status_of_a_file_is_that_of_what_it_was_made_of() {
     let old = with_history();
     let id = old.ids()[0];
     let file = opened(&snapshot(&old, id)).unwrap().status().unwrap();
-    let state = Status::of_contents(Contents::of_applier(&old.member(id).state.applier)).unwrap();
+    let state = Status::of_contents(Contents::from_applier(&old.member(id).state.applier)).unwrap();
     assert_eq!(file, state);
     assert_eq!(file.revision, old.view(id, GroupId::ROOT).revision());
     assert!(file.total_keys > 60, "{file:?}");
@@ -235,7 +236,8 @@ fn a_compaction_after_the_newest_version_gives_the_revision() {
     let (id, group) = (old.ids()[0], GroupId::ROOT);
     old.write(id, group, "k", "v").unwrap();
     let command = Command::Compact(CompactRequest { revision: 2, physical: true });
-    old.call(id, |token| Action::Propose { group, token, command }).unwrap();
+    old.call(id, |token| Action::Propose { group, token, command: Request::from(command) })
+        .unwrap();
     let mut bytes = snapshot(&old, id);
     bytes.truncate(bytes.len() - 32);
     for row in [rows::FINISHED_COMPACT, rows::SCHEDULED_COMPACT] {
@@ -286,13 +288,13 @@ fn a_survivor_gives_everything_that_it_has() {
         old.view(*old.ids().iter().find(|o| **o != id).unwrap(), GroupId::ROOT).revision();
     let disk = old.nodes[&id].disk.clone();
     let config = old.nodes[&id].config.clone();
-    let all = survivor::caught_up(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
+    let all = force_new_cluster::caught_up(dyn_disk(&disk), config.clone(), Tail::Kept).unwrap();
     let to = MemDisk::new(4);
     to.create_dir_all(Path::new("/backup")).unwrap();
-    let writer = SnapshotWriter::new(Contents::of_applier(&all.state.applier));
+    let writer = SnapshotWriter::new(Contents::from_applier(&all.state.applier));
     writer.write_file(&to, Path::new(FILE)).unwrap();
     drop(all);
-    let known = survivor::caught_up(dyn_disk(&disk), config, Tail::Committed).unwrap();
+    let known = force_new_cluster::caught_up(dyn_disk(&disk), config, Tail::Committed).unwrap();
     assert!(known.state.applier.view(GroupId::ROOT).unwrap().revision() <= revision);
     let rows = new_rows(1);
     let target = MemDisk::new(9);

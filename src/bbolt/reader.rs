@@ -9,9 +9,9 @@ use super::page::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, META_BYTES, Meta, PAGE_HEADER_BYTES,
     PageHeader, u32_at, u64_at,
 };
-use crate::io::File;
-use crate::types::StorageError;
+use crate::kv::types::StorageError;
 use bytes::Bytes;
+use quorate_engine::io::File;
 use std::sync::{Arc, OnceLock};
 
 /// The range of page sizes that bbolt supports.
@@ -301,7 +301,7 @@ pub fn fuzz_read(data: &[u8]) -> bool {
         let sound = Meta::unchecked(meta).encode();
         meta.copy_from_slice(&sound);
     }
-    use crate::io::{Disk, MemDisk, OpenMode};
+    use quorate_engine::io::{Disk, MemDisk, OpenMode};
     let path = std::path::Path::new("/db");
     let disk = MemDisk::new(1);
     let file = disk.open(path, OpenMode::CreateNew).expect("a new name");

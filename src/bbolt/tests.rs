@@ -2,9 +2,9 @@
 
 use super::page::{BRANCH, PAGE_BYTES, PAGE_HEADER_BYTES, PageHeader};
 use super::{Layout, Reader, Writer, fuzz_read};
-use crate::io::{Disk, File, MemDisk, OpenMode};
-use crate::types::StorageError;
+use crate::kv::types::StorageError;
 use proptest::prelude::*;
+use quorate_engine::io::{Disk, File, MemDisk, OpenMode};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;

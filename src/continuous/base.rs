@@ -6,12 +6,12 @@ use super::state::witness;
 use super::store::{Location, ScratchFile};
 use crate::api::proto::mvccpb::KeyValue;
 use crate::backup::{self, Snapshot, Source};
-use crate::io::OpenMode;
-use crate::node::restore::RestoreError;
-use crate::types::GroupId;
+use crate::kv::types::GroupId;
+use crate::member::restore::RestoreError;
 use bytes::Bytes;
 use flate2::Compression;
 use flate2::read::GzEncoder;
+use quorate_engine::io::OpenMode;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::io::Read;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const CHUNK_BYTES: u64 = 128 << 10;
 /// Writes a snapshot to a scratch file, and verifies the SHA-256 checksum at the end of the
 /// snapshot.
 pub struct SnapshotFile {
-    file: Arc<dyn crate::io::File>,
+    file: Arc<dyn quorate_engine::io::File>,
     length: u64,
     digest: Context,
     /// The last 32 bytes received. They are not hashed yet, because they may be the trailing
@@ -79,7 +79,7 @@ pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError>
 }
 
 struct FileReader {
-    file: Arc<dyn crate::io::File>,
+    file: Arc<dyn quorate_engine::io::File>,
     offset: u64,
 }
 

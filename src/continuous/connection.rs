@@ -1,8 +1,8 @@
 //! Connections to the cluster, which re-authenticate when the auth token expires.
 
-use crate::io::{BoxFuture, BoxFutureRef, Clock, until};
 use bytes::Bytes;
 use http::{Request, Response};
+use quorate_engine::io::{BoxFuture, BoxFutureRef, Clock, until};
 use std::future::{Future, poll_fn};
 use std::sync::Arc;
 use std::task::{Context, Poll};

@@ -11,9 +11,9 @@ use super::store::Location;
 use super::timeline::Outage;
 use super::{Error, TOLERANCE, base, format1, millis};
 use crate::backup::Replay;
-use crate::btree::{Store, StoreIdentity, StoreOptions};
-use crate::node::restore::{RestoreError, RestoreSource as _};
-use crate::types::{ClusterId, GroupId, Incarnation, NodeId};
+use crate::kv::types::{ClusterId, GroupId, Incarnation, NodeId};
+use crate::member::restore::{RestoreError, RestoreSource as _};
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -10,9 +10,9 @@ use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
 };
 use super::{TOLERANCE, millis};
-use crate::io::Mono;
-use crate::types::keyspace::DEFAULT_KEYSPACE;
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use prost::Message as _;
+use quorate_engine::io::Mono;
 use std::collections::BTreeMap;
 
 /// Maximum number of segments between two checkpoints, which limits how many segments a reader

@@ -60,8 +60,8 @@ pub use store::MemoryStore;
 pub use store::{Chunks, Location, Object, ObjectStore, Sink};
 pub use timeline::Outage;
 
-use crate::node::restore::RestoreError;
-use crate::types::StorageError;
+use crate::kv::types::StorageError;
+use crate::member::restore::RestoreError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 

@@ -4,10 +4,10 @@ use super::format::{Change, DEFAULT, Entry, KeyspaceState, Record, Settings, Sta
 use crate::api::proto::mvccpb::event::EventType;
 use crate::api::proto::mvccpb::{Event, KeyValue};
 use crate::api::proto::quorate::{self as pb, KeyspacePhase, KeyspaceRow};
-use crate::auth::AuthState;
-use crate::types::keyspace::Limits;
-use crate::types::load::Version;
-use crate::types::{KeyspaceInfo, LeaseId, Phase, Revision};
+use crate::kv::auth::AuthState;
+use crate::kv::types::keyspace::Limits;
+use crate::kv::types::load::Version;
+use crate::kv::types::{KeyspaceInfo, LeaseId, Phase, Revision};
 use bytes::Bytes;
 use prost::Message as _;
 use ring::digest::{Context, SHA256};

@@ -1,9 +1,9 @@
 //! The object store that holds a backup, and the local scratch directory for temporary files.
 
 use super::Error;
-use crate::io::{BoxFutureRef, Disk, File, OpenMode};
 use bytes::Bytes;
 use flate2::write::GzDecoder;
+use quorate_engine::io::{BoxFutureRef, Disk, File, OpenMode};
 use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -7,15 +7,15 @@
 //! Only clear mix-ups are refused: a directory that belongs to another member of the cluster, or
 //! to a different cluster than the members in the flags.
 
-use super::names::Names;
 use super::options::{ClusterOptions, InitialClusterState, joined};
+use super::resolver::Names;
 use super::{Options, StartError};
-use crate::io::Io;
-use crate::multiraft::root::ClusterState;
-use crate::node::membership;
-use crate::transport::roster;
-use crate::types::url::Url;
-use crate::types::{ClusterId, Member, NodeId};
+use crate::kv::types::{ClusterId, Member, NodeId};
+use quorate_engine::cluster::membership;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::io::Io;
+use quorate_engine::transport::roster;
+use quorate_engine::types::url::Url;
 
 /// Compares the options with the member in the data directory. `root` has that member's view of the
 /// membership.

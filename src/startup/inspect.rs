@@ -4,11 +4,13 @@
 use super::takeover;
 use crate::backup::EtcdDirectory;
 use crate::bbolt;
-use crate::btree::{self, Store, StoreIdentity, StoreOptions};
-use crate::io::{Disk, OpenMode};
-use crate::node::{boot, bootstrap};
-use crate::types::{ClusterId, NodeId, StorageError};
-use crate::wal::{Wal, WalOptions};
+use crate::kv::types::{ClusterId, NodeId, StorageError};
+use quorate_engine::boot;
+use quorate_engine::boot::bootstrap;
+use quorate_engine::io::{Disk, OpenMode};
+use quorate_storage::btree;
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
+use quorate_storage::wal::{Wal, WalOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -6,14 +6,15 @@
 //! operators search for. Nothing is written until all checks have passed.
 
 use super::identity::urls_of;
-use super::names::Names;
 use super::options::{ClusterOptions, InitialMember, joined};
-use crate::io::Io;
-use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
-use crate::transport::roster::{self, Roster};
-use crate::types::url::Url;
-use crate::types::version::QUORATE_VERSION;
-use crate::types::{ClusterId, Member, NodeId};
+use super::resolver::Names;
+use crate::kv::types::{ClusterId, Member, NodeId};
+use quorate_engine::io::Io;
+use quorate_engine::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use quorate_engine::transport::roster;
+use quorate_engine::transport::roster::Roster;
+use quorate_engine::types::url::Url;
+use quorate_engine::types::version::QUORATE_VERSION;
 use std::time::Duration;
 
 /// Number of attempts to fetch a matching member list. A peer may not have applied the addition of

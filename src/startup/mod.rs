@@ -13,31 +13,33 @@
 //! the server and the simulator run the same code. The caller handles flags, signals, client ports
 //! and discovery.
 
-mod force;
+mod decision_table;
+mod force_new_cluster;
 mod identity;
 mod inspect;
 mod join;
-mod names;
 mod options;
-mod table;
+mod resolver;
 mod takeover;
 
 #[cfg(test)]
 mod tests;
 
-pub use force::force_new_cluster;
+pub use decision_table::{Action, Refusal, RefusalKind};
+pub use force_new_cluster::force_new_cluster;
 pub use inspect::Location;
-pub use names::Names;
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
-pub use table::{Action, Refusal, RefusalKind};
+pub use resolver::Names;
 pub use takeover::CONVERTING;
 
-use crate::io::{BoxFutureRef, Disk, Io};
-use crate::node::shell::Running;
-use crate::node::start::{self, OpenError};
-use crate::node::{BootConfig, BootError, Bootstrap, RestoreError, boot, initial_state};
-use crate::transport::handshake::Fingerprint;
-use crate::types::{ClusterId, Incarnation, NodeId, StorageError};
+use crate::kv::BootConfig;
+use crate::kv::types::{ClusterId, Incarnation, NodeId, StorageError};
+use crate::member::{RestoreError, Running, initial_state, start};
+use quorate_engine::boot;
+use quorate_engine::boot::{BootError, Bootstrap};
+use quorate_engine::io::{BoxFutureRef, Disk, Io};
+use quorate_engine::runtime::OpenError;
+use quorate_engine::transport::handshake::Fingerprint;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -64,7 +66,7 @@ pub enum StartError {
     #[error("{error} (data directory {data_dir})")]
     Boot { error: BootError, data_dir: PathBuf },
     #[error("{0}; choose another --listen-peer-urls")]
-    Peers(crate::transport::StartError),
+    Peers(quorate_engine::transport::StartError),
 }
 
 impl StartError {
@@ -89,7 +91,7 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
         None => location.data_dir.clone(),
         Some(fallback) => {
             let defaults = inspect::defaults(disk, location, fallback).map_err(failed)?;
-            let chosen = table::choose_default(&defaults)?;
+            let chosen = decision_table::choose_default(&defaults)?;
             if defaults.in_fallback != inspect::Occupant::Nobody {
                 let other = if chosen == fallback { &location.data_dir } else { fallback };
                 tracing::warn!(
@@ -103,7 +105,7 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
     };
     let found = inspect::inspect(disk, &data_dir, location.wal_dir.as_deref())
         .map_err(|error| StartError::boot(error, &data_dir))?;
-    Ok(Plan { action: table::decide(&found)?, data_dir })
+    Ok(Plan { action: decision_table::decide(&found)?, data_dir })
 }
 
 /// Starts the member that the options and the files describe. Stop it with `node::start::close`.

@@ -1,11 +1,12 @@
 //! The options for starting a member: the server's flags as plain values.
 
 use super::inspect::Location;
-use super::names::Names;
-use crate::node::start::StartConfig;
-use crate::node::{BootConfig, membership};
-use crate::types::url::Url;
-use crate::types::{ClusterId, Member};
+use super::resolver::Names;
+use crate::kv::BootConfig;
+use crate::kv::types::{ClusterId, Member};
+use crate::member::start::StartConfig;
+use quorate_engine::cluster::membership;
+use quorate_engine::types::url::Url;
 use std::path::PathBuf;
 
 /// The options of `start`.

@@ -16,10 +16,10 @@
 
 use super::{Options, StartError, identity};
 use crate::backup::EtcdDirectory;
-use crate::io::{Disk, Io};
-use crate::multiraft::ClusterState;
-use crate::node::{RestoreConfig, RestoreError, RestoreSource as _, restore};
-use crate::types::{Incarnation, StorageError};
+use crate::kv::types::{Incarnation, StorageError};
+use crate::member::{RestoreConfig, RestoreError, RestoreSource as _, restore};
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::io::{Disk, Io};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

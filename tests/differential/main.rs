@@ -42,7 +42,7 @@ use known::Differences;
 use play::{Op, Runner};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
-use quorate::api::rpcs::{RPCS, find};
+use quorate::api::routing::rpc_table::{RPCS, find};
 use quorate_requires::requires;
 use servers::Pair;
 use shrink::Shrinker;

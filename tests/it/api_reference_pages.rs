@@ -3,7 +3,8 @@
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, http_get, is_quorate, repository};
 use crate::keyspaces::ok;
-use quorate::api::rpcs::{self, Access, RPCS};
+use quorate::api::routing::rpc_table;
+use quorate::api::routing::rpc_table::{Access, RPCS};
 use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::process::Command;
@@ -162,7 +163,7 @@ fn rpc_section(service: &str, signature: &str, comment: &str) -> String {
         panic!("cannot parse the RPC {signature:?}")
     };
     assert!(!comment.is_empty(), "{service}.{name} has no comment");
-    let rpc = &RPCS[rpcs::find(&format!("/quorate.{service}/{name}")).expect("a row of RPCS")];
+    let rpc = &RPCS[rpc_table::find(&format!("/quorate.{service}/{name}")).expect("a row of RPCS")];
     let routes = read("src/api/gateway/paths.rs");
     let route = routes.lines().find(|line| line.contains(&format!("\"{}\"", rpc.path)));
     let route = route.and_then(|line| line.split('"').nth(1)).expect("a JSON route");

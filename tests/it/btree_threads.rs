@@ -2,10 +2,10 @@
 //! views.
 
 use bytes::Bytes;
-use quorate::btree::{Step, Store, StoreIdentity, StoreOptions, Tree, TreeKind, View};
-use quorate::io::MemDisk;
-use quorate::types::GroupId;
-use quorate::types::prng::Prng;
+use quorate::kv::types::GroupId;
+use quorate_engine::io::MemDisk;
+use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::{Step, Store, StoreIdentity, StoreOptions, Tree, TreeKind, View};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -23,9 +23,9 @@ fn handles_may_cross_threads() {
     shared::<Store>();
     shared::<View>();
     crosses::<Tree>();
-    crosses::<quorate::btree::CheckpointJob>();
-    crosses::<quorate::btree::Cursor>();
-    crosses::<quorate::btree::BulkLoader>();
+    crosses::<quorate_storage::btree::CheckpointJob>();
+    crosses::<quorate_storage::btree::Cursor>();
+    crosses::<quorate_storage::btree::BulkLoader>();
 }
 
 /// Asserts that `view` shows the state at the end of `round`. Every value begins with the number of
@@ -56,7 +56,7 @@ fn readers_a_writer_and_a_checkpoint_at_once() {
     let current: Mutex<Option<(View, u64)>> = Mutex::new(None);
     let (stop, reads) = (AtomicBool::new(false), AtomicU64::new(0));
     std::thread::scope(|scope| {
-        let (jobs, todo) = mpsc::channel::<quorate::btree::CheckpointJob>();
+        let (jobs, todo) = mpsc::channel::<quorate_storage::btree::CheckpointJob>();
         let (finished, done) = mpsc::channel();
         scope.spawn(move || {
             for mut job in todo {

@@ -5,7 +5,7 @@ use crate::keyspaces::ok;
 use crate::placement::health::create_on;
 use crate::web::Web;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use quorate::types::version::ClusterVersion;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;
 use serde_json::{Value, json};
 use std::path::Path;

@@ -14,7 +14,7 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::{
     KeyspaceChangeRequest, KeyspaceCreateRequest, KeyspaceListRequest, KeyspacePhase,
 };
-use quorate::types::ApiError;
+use quorate::kv::types::ApiError;
 use std::path::Path;
 use std::time::Duration;
 use tonic::metadata::MetadataValue;
@@ -44,7 +44,7 @@ const NOT_PROVOKED: &[(ApiError, &str)] = &[
     (ApiError::DeleteTooLarge { keys_max: 0 }, "tests/it/space/full_disk.rs"),
     (
         ApiError::ClusterVersionTooLow {
-            needed: quorate::types::version::ClusterVersion::V2,
+            needed: quorate_engine::types::version::ClusterVersion::V2,
             held_back_by: String::new(),
         },
         "tests/it/upgrade.rs",

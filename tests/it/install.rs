@@ -3,7 +3,8 @@
 //! package.
 
 use crate::harness::{Cluster, CommandOutput, TempDir, free_port, repository};
-use quorate::types::version::{ClusterVersion, ETCD_VERSION, QUORATE_VERSION};
+use quorate::kv::types::etcd_version::ETCD_VERSION;
+use quorate_engine::types::version::{ClusterVersion, QUORATE_VERSION};
 use std::path::Path;
 use std::process::Command;
 
@@ -72,8 +73,8 @@ fn version_names_the_formats() {
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines[4], format!("Quorate Version: {QUORATE_VERSION}"));
     let expected = [
-        format!("Store Format: {}", quorate::btree::FORMAT),
-        format!("WAL Format: {}", quorate::wal::FORMAT),
+        format!("Store Format: {}", quorate_storage::btree::FORMAT),
+        format!("WAL Format: {}", quorate_storage::wal::FORMAT),
         format!("Continuous Backup Format: {}", quorate::continuous::FORMAT),
         format!("Cluster Version: {}", ClusterVersion::LATEST),
     ];

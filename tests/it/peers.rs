@@ -4,17 +4,19 @@
 use crate::client::Client;
 use crate::harness::{Cluster, Member, TempDir, free_port, runtime, wait_serving};
 use bytes::{Bytes, BytesMut};
-use quorate::codec::frame::{put_frame, split_frame};
-use quorate::io::{Disk, OsDisk};
-use quorate::node::boot::whose;
-use quorate::transport::frame::{Greeting, decode_greeting, encode_greeting, encode_peer_frame};
-use quorate::transport::handshake::{HelloReply, PROTOCOL_VERSION, Side};
-use quorate::transport::roster::Roster;
-use quorate::transport::{
-    DirectoryMark, Hello, LocalIdentity, PeerBook, PeerFrame, Refusal, StreamKind, Verdict,
-};
-use quorate::types::{
+use quorate::kv::types::{
     ClusterId, GroupId, Incarnation, LogIndex, Message, MessageBody, NodeId, Term,
+};
+use quorate_engine::boot::whose;
+use quorate_engine::codec::frame::{put_frame, split_frame};
+use quorate_engine::io::{Disk, OsDisk};
+use quorate_engine::transport::frame::{
+    Greeting, decode_greeting, encode_greeting, encode_peer_frame,
+};
+use quorate_engine::transport::handshake::{HelloReply, PROTOCOL_VERSION, Side};
+use quorate_engine::transport::roster::Roster;
+use quorate_engine::transport::{
+    DirectoryMark, Hello, LocalIdentity, PeerBook, PeerFrame, Refusal, StreamKind, Verdict,
 };
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
@@ -90,7 +92,7 @@ fn roster(member: &Member) -> Option<Roster> {
 }
 
 fn id_of(roster: &Roster, member: &Member) -> NodeId {
-    let is = |row: &&quorate::types::Member| row.peer_urls.contains(&member.peer_url());
+    let is = |row: &&quorate::kv::types::Member| row.peer_urls.contains(&member.peer_url());
     roster.members.iter().find(is).expect("it is in the cluster").id
 }
 

@@ -3,7 +3,7 @@
 use crate::semantics::{Server, put, range, with_server};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
-use quorate::types::limits::LONG_READS_MAX;
+use quorate::kv::types::limits::LONG_READS_MAX;
 use tonic::Streaming;
 use tonic::transport::Endpoint;
 

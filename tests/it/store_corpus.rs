@@ -1,9 +1,11 @@
 //! Replays the fuzzing corpus of `store_open`, and generates its seed inputs.
 
 use bytes::Bytes;
-use quorate::btree::{Store, StoreIdentity, StoreOptions, Tree, TreeKind, fuzz_input, fuzz_open};
-use quorate::io::MemDisk;
-use quorate::types::{ClusterId, GroupId, Incarnation, NodeId};
+use quorate::kv::types::{ClusterId, GroupId, Incarnation, NodeId};
+use quorate_engine::io::MemDisk;
+use quorate_storage::btree::{
+    Store, StoreIdentity, StoreOptions, Tree, TreeKind, fuzz_input, fuzz_open,
+};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -2,7 +2,7 @@
 
 use crate::harness::{Cluster, Member, http_get};
 use crate::keyspaces::{ctl, ok, tool};
-use quorate::types::version::QUORATE_VERSION;
+use quorate_engine::types::version::QUORATE_VERSION;
 use serde_json::Value;
 use std::time::{Duration, Instant};
 
@@ -29,7 +29,7 @@ fn wait_for_status(member: &Member, text: &str) {
 
 fn store_format(member: &Member) -> Option<u32> {
     let store = std::fs::read(member.data_dir.join("member/snap/db")).expect("a store");
-    quorate::btree::format_of(&store)
+    quorate_storage::btree::format_of(&store)
 }
 
 #[test]

@@ -1,11 +1,11 @@
 //! Replays the fuzzing corpus of `wal_recover`, and generates its seed inputs.
 
 use bytes::Bytes;
-use quorate::io::MemDisk;
-use quorate::types::{
+use quorate::kv::types::{
     ClusterId, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
 };
-use quorate::wal::{Batch, Record, Wal, WalIdentity, WalOptions, fuzz_input, fuzz_recover};
+use quorate_engine::io::MemDisk;
+use quorate_storage::wal::{Batch, Record, Wal, WalIdentity, WalOptions, fuzz_input, fuzz_recover};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 

@@ -1,5 +1,8 @@
 //! The client as a standalone binary. `quorate ctl` runs the same code.
 
+#[global_allocator]
+static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mimalloc;
+
 fn main() -> std::process::ExitCode {
     quorate_cli::ctl::run(std::env::args_os().collect::<Vec<_>>()).finish()
 }

@@ -1,6 +1,6 @@
 //! Parses an endpoint in any of the forms that etcd's client accepts.
 
-use quorate::io::sockets::SocketAddress;
+use quorate_engine::io::sockets::SocketAddress;
 use tonic::codegen::http::uri::Authority;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

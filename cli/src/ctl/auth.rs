@@ -1,9 +1,9 @@
 //! The `auth`, `user` and `role` commands.
 
-use super::page::{Printer, Renderings};
+use super::output::{Printer, Renderings};
 use super::password::{self, Input};
 use super::{ByteArg, ClientChannel, CommandResult, Ctl, Failure, prefix_end};
-use crate::go_text;
+use crate::common::go_quote;
 use clap::{ArgAction, Subcommand};
 use quorate::api::proto::authpb::permission::Type;
 use quorate::api::proto::authpb::{Permission, UserAddOptions};
@@ -309,7 +309,7 @@ impl Role {
                     fields: Some(&|out| {
                         out.header(&reply.header);
                         let quoted =
-                            |role: &String| format!(" {}", go_text::quote(role.as_bytes()));
+                            |role: &String| format!(" {}", go_quote::quote(role.as_bytes()));
                         let roles: String = reply.roles.iter().map(quoted).collect();
                         out.line(format_args!("\"Roles\" :{roles}"));
                     }),

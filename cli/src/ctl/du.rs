@@ -1,10 +1,10 @@
 //! The `du` command, which shows the space used by each key prefix.
 
-use super::keys::Pages;
-use super::page::Format;
+use super::kv::Pages;
+use super::output::Format;
 use super::{ByteArg, CommandResult, Ctl};
-use crate::go_text;
-use crate::print::{human_size, table};
+use crate::common::format::{human_size, table};
+use crate::common::go_quote;
 use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -102,7 +102,7 @@ fn shown(name: &[u8], is_hex: bool) -> String {
     if is_hex {
         return name.iter().map(|byte| format!("\\x{byte:02x}")).collect();
     }
-    let quoted = go_text::quote(name);
+    let quoted = go_quote::quote(name);
     if quoted.len() == name.len() + 2 { quoted[1..=name.len()].to_string() } else { quoted }
 }
 

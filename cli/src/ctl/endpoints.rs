@@ -1,8 +1,8 @@
 //! The `endpoint` commands, which report each member's health, status or hash.
 
-use super::page::{Printable as _, Renderings, Table, json_text, list, object};
+use super::output::{Printable as _, Renderings, Table, json_text, list, object};
 use super::{ClientChannel, CommandResult, Ctl, Failure};
-use crate::print::human_bytes;
+use crate::common::format::human_bytes;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;

@@ -1,14 +1,14 @@
 //! The `history` command, which shows every change to a key since the last compaction.
 
-use super::page::{Format, Printable as _, json_text, list, object};
+use super::output::{Format, Printable as _, json_text, list, object};
 use super::watch::{Watches, kind};
 use super::{ByteArg, CommandResult, Ctl, Failure};
-use crate::go_text;
+use crate::common::go_quote;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use clap::Args;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::mvccpb::KeyValue;
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use std::time::Duration;
 
 /// Interval between watch progress requests, which detect the end of the history.
@@ -36,7 +36,7 @@ impl History {
         let is_json = ctl.format == Format::Json;
         // JSON is printed as one object at the end.
         let (mut events, mut compact_revision) = (Vec::new(), 0);
-        let mut needs_header = !is_json && crate::terminal::stdout_is_terminal();
+        let mut needs_header = !is_json && crate::common::terminal::stdout_is_terminal();
         let mut report = |kind: &str, kv: &KeyValue| -> CommandResult {
             if std::mem::take(&mut needs_header) {
                 super::say_line(format_args!("    REVISION  CHANGE"))?;
@@ -97,7 +97,7 @@ impl History {
             }
         }
         if !has_history {
-            return Err(format!("key {} has never existed", go_text::quote(&self.key.0)).into());
+            return Err(format!("key {} has never existed", go_quote::quote(&self.key.0)).into());
         }
         if is_json {
             let key = json_text(&BASE64_STANDARD.encode(&self.key.0));
@@ -115,7 +115,7 @@ impl History {
         let (revision, version, length) = (kv.mod_revision, kv.version, kv.value.len());
         let shown = if self.full { length } else { length.min(SHOWN_BYTES) };
         let (value, more) =
-            (go_text::quote(&kv.value[..shown]), if shown < length { "..." } else { "" });
+            (go_quote::quote(&kv.value[..shown]), if shown < length { "..." } else { "" });
         say!("{revision:>12}  version {version}, {length} B: {value}{more}");
         Ok(())
     }

@@ -1,7 +1,7 @@
 //! The `lease` commands: `grant`, `revoke`, `timetolive`, `list` and `keep-alive`.
 
-use super::connect::RETRY_DELAY;
-use super::page::{Printer, Renderings, list, object};
+use super::connection::RETRY_DELAY;
+use super::output::{Printer, Renderings, list, object};
 use super::{BAD_CONNECTION, ClientChannel, CommandResult, Ctl, Failure, number};
 use base64::Engine as _;
 use clap::Subcommand;

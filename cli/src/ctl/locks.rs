@@ -1,8 +1,8 @@
 //! The `lock` and `elect` commands. The lock or leadership is tied to a lease, which is kept alive
 //! while it is held.
 
-use super::connect::RETRY_DELAY;
-use super::page::Renderings;
+use super::connection::RETRY_DELAY;
+use super::output::Renderings;
 use super::{ClientChannel, CommandResult, Ctl, Failure, interrupted};
 use bytes::Bytes;
 use clap::Args;
@@ -12,7 +12,7 @@ use quorate::api::proto::v3electionpb::election_client::ElectionClient;
 use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use quorate::api::proto::v3lockpb::LockRequest;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use std::cell::Cell;
 use std::future::Future;
 use std::process::{Command, ExitStatus};

@@ -1,9 +1,9 @@
 //! The `alarm`, `defrag` and `downgrade` commands.
 
 use super::endpoints::alarm_name;
-use super::page::Renderings;
+use super::output::Renderings;
 use super::{ClientChannel, CommandResult, Ctl, Failure};
-use crate::progress::Progress;
+use crate::common::progress::Progress;
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::alarm_request::AlarmAction;

@@ -1,7 +1,7 @@
 //! The `member` and `move-leader` commands.
 
-use super::keys::is_serializable;
-use super::page::{Printable, Printer, Renderings, Table};
+use super::kv::is_serializable;
+use super::output::{Printable, Printer, Renderings, Table};
 use super::{ClientChannel, CommandResult, Ctl, Failure, member_id};
 use clap::{Args, Subcommand};
 use quorate::api::proto::etcdserverpb as pb;

@@ -1,8 +1,9 @@
 //! The `make-mirror` command. It copies all keys to another cluster and then replays every change,
 //! each revision as one transaction.
 
-use super::connect::{Connection, Secret};
-use super::keys::{self, Pages};
+use super::connection::{Connection, Secret};
+use super::kv;
+use super::kv::Pages;
 use super::password::Input;
 use super::watch::{COMPACTED, Watches};
 use super::{ClientChannel, CommandResult, Ctl, Failure};
@@ -13,7 +14,7 @@ use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::request_op::Request;
 use quorate::api::proto::mvccpb::event::EventType;
 use quorate::api::proto::mvccpb::{Event, KeyValue};
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -137,7 +138,7 @@ impl MakeMirror {
         mirror: &mut Mirror<'_>,
         start_revision: i64,
     ) -> CommandResult {
-        let (key, range_end) = keys::range(&[self.prefix.clone().into()], true, false)?;
+        let (key, range_end) = kv::range(&[self.prefix.clone().into()], true, false)?;
         let mut watches = Watches::new(ctl);
         watches.add(pb::WatchCreateRequest {
             key,

@@ -14,21 +14,21 @@ macro_rules! say {
 
 mod address;
 mod auth;
-mod check;
-pub(super) mod connect;
+pub(super) mod connection;
 mod diagnose;
 mod du;
 mod endpoints;
 mod history;
-mod keys;
 mod keyspaces;
 mod kubernetes;
+mod kv;
 mod leases;
+mod load_test;
 mod locks;
 mod maintenance;
 mod members;
 mod mirror;
-pub(super) mod page;
+pub(super) mod output;
 pub(super) mod password;
 pub(super) mod snapshot;
 mod survey;
@@ -37,15 +37,16 @@ mod txn;
 mod upgrade;
 mod watch;
 
+use super::Exit;
+use super::common::{help_examples, man_pages, normalize_args, terminal};
 use super::utl::SnapshotFile;
-use super::{Exit, command_line, examples, manual, terminal};
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::error::{ContextKind, ErrorKind};
 use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
-use connect::{ClientChannel, Connection};
-use page::{Format, Printable, Renderings};
+use connection::{ClientChannel, Connection};
+use output::{Format, Printable, Renderings};
 use password::Input;
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use std::ffi::{OsStr, OsString};
 use std::fmt::Arguments;
 use std::future::Future;
@@ -104,16 +105,16 @@ struct Ctl {
 #[derive(Subcommand)]
 enum Command {
     /// Get a key, or the keys in the range [KEY, END)
-    Get(keys::Get),
+    Get(kv::Get),
     /// Set the value of a key
-    Put(keys::Put),
+    Put(kv::Put),
     /// Delete a key, or the keys in the range [KEY, END), and print the number deleted
-    Del(keys::Del),
+    Del(kv::Del),
     /// Read a transaction from standard input and execute it atomically
     #[command(long_about = txn::HELP)]
     Txn(txn::Txn),
     /// Compact the key history: discard old versions of keys before a revision
-    Compaction(keys::Compaction),
+    Compaction(kv::Compaction),
     /// Watch a key, or the keys in the range [KEY, END), and print each change
     Watch(watch::Watch),
     /// Grant, renew, inspect and revoke leases
@@ -157,7 +158,7 @@ enum Command {
     MakeMirror(mirror::MakeMirror),
     /// Run load tests against the cluster
     #[command(subcommand)]
-    Check(check::Check),
+    Check(load_test::Check),
     /// Show each member's role, load, latency and size, refreshed periodically
     Top(top::Top),
     /// Check the cluster for problems and suggest a fix for each. The exit code is 1 if a problem is found
@@ -172,7 +173,7 @@ enum Command {
     /// Print the version
     Version,
     /// Print a shell completion script
-    Completion(manual::Completion),
+    Completion(man_pages::Completion),
     /// Print the global options
     #[command(hide = true)]
     Options,
@@ -244,7 +245,7 @@ impl From<std::io::Error> for Failure {
 /// Formats a gRPC status in the same way as etcd's client.
 pub(super) fn text(status: Status) -> String {
     let (code, message) = (status.code(), status.message());
-    let closed = connect::why_closed(&status).unwrap_or_default();
+    let closed = connection::why_closed(&status).unwrap_or_default();
     match code {
         _ if message.starts_with("etcdserver: ") || message.starts_with("auth: ") => {
             message.to_string()
@@ -273,7 +274,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
 
 /// Returns the clap definition of `quoratectl`, including its examples.
 pub fn command() -> clap::Command {
-    examples::add_examples(Cli::command(), examples::CTL)
+    help_examples::add_examples(Cli::command(), help_examples::CTL)
 }
 
 /// Returns a warning for each `ETCDCTL_*` environment variable that the tool does not read.
@@ -366,7 +367,7 @@ fn parse_as<T: FromArgMatches>(
         });
         names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
     }
-    let args = command_line::normalize(&command, args.into_iter().map(Into::into).collect());
+    let args = normalize_args::normalize(&command, args.into_iter().map(Into::into).collect());
     T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
 }
 
@@ -438,7 +439,7 @@ impl Cli {
                 Ok(())
             }
             Command::Completion(completion) => {
-                say!("{}", manual::completion_as_called(command(), completion.shell));
+                say!("{}", man_pages::completion_as_called(command(), completion.shell));
                 Ok(())
             }
             Command::Options => {
@@ -529,7 +530,10 @@ fn number(text: &str) -> Result<i64, String> {
     text.parse().map_err(|_| not_a_number("ParseInt", text))
 }
 fn not_a_number(what: &str, text: &str) -> String {
-    format!("strconv.{what}: parsing {}: invalid syntax", super::go_text::quote(text.as_bytes()))
+    format!(
+        "strconv.{what}: parsing {}: invalid syntax",
+        super::common::go_quote::quote(text.as_bytes())
+    )
 }
 
 /// Returns the range end for all keys that start with `prefix`: the prefix up to its last byte

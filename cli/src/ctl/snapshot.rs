@@ -1,19 +1,19 @@
 //! The `snapshot save` command, which downloads the cluster's state into a file. If the snapshot
 //! lacks keyspaces, the file is kept but the command fails.
 
-use super::connect::ClientChannel;
+use super::connection::ClientChannel;
 use super::{CommandResult, Ctl, Failure, INTERRUPTED, text};
-use crate::progress::Progress;
+use crate::common::progress::Progress;
 use crate::with_suffix;
 use clap::Subcommand;
-use quorate::api::naming::LEFT_OUT_HEADER;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
 use quorate::api::proto::quorate::KeyspaceExportRequest;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::routing::keyspace_selection::LEFT_OUT_HEADER;
 use quorate::backup::{self, MissingKeyspace, Source};
-use quorate::io::{Disk, OpenMode, OsDisk};
-use quorate::node::{RestoreError, RestoreSource as _};
+use quorate::member::{RestoreError, RestoreSource as _};
+use quorate_engine::io::{Disk, OpenMode, OsDisk};
 use ring::digest::{Context, SHA256};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -1,13 +1,13 @@
 //! Collects the status and metrics of all members, for `top` and `diagnose`. A survey is read-only,
 //! except that authenticating adds an entry to the Raft log if auth is enabled.
 
-use super::connect::Connection;
+use super::connection::Connection;
 use super::{BAD_CONNECTION, Ctl, Failure, text};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
-use quorate::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;

@@ -1,14 +1,14 @@
 //! The `top` command, which shows each member's role, load, latency and size as a table or as JSON.
 
-use super::connect::timeout;
-use super::page::Format;
+use super::connection::timeout;
+use super::output::Format;
 use super::survey::{EndpointReport, Survey};
 use super::{CommandResult, Ctl, Failure, interrupted};
-use crate::print::{human_limit, human_size, table};
-use crate::terminal;
+use crate::common::format::{human_limit, human_size, table};
+use crate::common::terminal;
 use clap::Args;
 use quorate::api::proto::etcdserverpb::Member;
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use serde_json::json;
 use std::collections::BTreeSet;
 use std::io::Write as _;

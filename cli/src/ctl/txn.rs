@@ -1,10 +1,10 @@
 //! The `txn` command. It reads the comparisons, the success requests and the failure requests from
 //! standard input, one per line.
 
-use super::keys::{Del, Get, Put};
-use super::page::{Printable, Printer, Renderings, list, object};
+use super::kv::{Del, Get, Put};
+use super::output::{Printable, Printer, Renderings, list, object};
 use super::{CommandResult, Ctl, Failure, INVALID_INPUT, lease_id, number, parse};
-use crate::go_text;
+use crate::common::go_quote;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::compare::{CompareResult, CompareTarget, TargetUnion};
@@ -88,10 +88,10 @@ impl Txn {
 fn compare(line: &str) -> Result<pb::Compare, String> {
     let malformed = || format!("malformed comparison: {line}");
     let (target, rest) = line.split_once('(').ok_or_else(malformed)?;
-    let (key, rest) = go_text::unquote(rest.trim_start()).ok_or_else(malformed)?;
+    let (key, rest) = go_quote::unquote(rest.trim_start()).ok_or_else(malformed)?;
     let rest = rest.trim_start().strip_prefix(')').ok_or_else(malformed)?.trim_start();
     let (sign, value) = rest.split_at(rest.find([' ', '"']).ok_or_else(malformed)?);
-    let (value, _) = go_text::unquote(value.trim_start()).ok_or_else(malformed)?;
+    let (value, _) = go_quote::unquote(value.trim_start()).ok_or_else(malformed)?;
     let result = match sign {
         "=" => CompareResult::Equal,
         "!=" => CompareResult::NotEqual,
@@ -121,7 +121,7 @@ fn compare(line: &str) -> Result<pb::Compare, String> {
 
 fn request(line: &str) -> Result<pb::RequestOp, String> {
     let invalid = || format!("invalid txn request: {line}");
-    let words = go_text::words(line).ok_or_else(invalid)?;
+    let words = go_quote::words(line).ok_or_else(invalid)?;
     if words.len() < 2 {
         return Err(format!("invalid txn compare request: {line}"));
     }

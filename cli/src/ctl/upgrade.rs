@@ -1,8 +1,8 @@
 //! The `upgrade status` and `upgrade finalize` commands, which report the members' releases and
 //! raise the cluster version.
 
-use super::connect::ClientChannel;
-use super::page::{Format, Printer, Renderings};
+use super::connection::ClientChannel;
+use super::output::{Format, Printer, Renderings};
 use super::{CommandResult, Ctl, Failure};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::MemberListRequest;
@@ -34,7 +34,7 @@ impl Upgrade {
         let rows: Vec<Vec<String>> = status.members.iter().map(row).collect();
         let simple = |out: &mut Printer| {
             out.line(format_args!("{}", summary(&status)));
-            out.line(format_args!("{}", crate::print::table(&COLUMNS, &rows).trim_end()));
+            out.line(format_args!("{}", crate::common::format::table(&COLUMNS, &rows).trim_end()));
         };
         // A table has no summary line, so each row carries the cluster version.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();

@@ -1,15 +1,15 @@
 //! The `watch` command. All watches share one stream, which resumes on another member if the
 //! connection fails.
 
-use super::page::{Printable as _, Printer, Renderings, list, object};
-use super::{ByteArg, CommandResult, Ctl, Failure, INTERRUPTED, INVALID_INPUT, keys, parse};
-use crate::go_text;
+use super::output::{Printable as _, Printer, Renderings, list, object};
+use super::{ByteArg, CommandResult, Ctl, Failure, INTERRUPTED, INVALID_INPUT, kv, parse};
+use crate::common::go_quote;
 use clap::{Args, Parser};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use quorate::api::proto::mvccpb::event::EventType;
-use quorate::io::biased_select;
+use quorate_engine::io::biased_select;
 use std::io::BufRead as _;
 use std::process::Command;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
@@ -58,7 +58,7 @@ impl Watch {
         let end = variable("ETCDCTL_WATCH_RANGE_END");
         let args = match (key, end) {
             (None, Some(end)) => {
-                let end = go_text::quote(end.as_bytes());
+                let end = go_quote::quote(end.as_bytes());
                 let why =
                     format!("ETCDCTL_WATCH_KEY is empty but got ETCDCTL_WATCH_RANGE_END={end}");
                 return Err(Failure::usage(why));
@@ -86,7 +86,7 @@ impl Watch {
         if self.prefix && args.len() == 2 {
             return Err(Failure::usage("`range_end` and `--prefix` are mutually exclusive"));
         }
-        let (key, range_end) = keys::range(args, self.prefix, false)?;
+        let (key, range_end) = kv::range(args, self.prefix, false)?;
         Ok(pb::WatchCreateRequest {
             key,
             range_end,
@@ -135,7 +135,7 @@ async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
         let Some(line) = line else {
             return Err(Failure::new(INVALID_INPUT, "error reading watch request line: EOF"));
         };
-        match go_text::words(&line).map(parse) {
+        match go_quote::words(&line).map(parse) {
             Some(Ok(InputLine::Watch(watch))) => match watch.create() {
                 Ok(create) => {
                     watches.add(create);
@@ -215,7 +215,7 @@ impl Watches<'_> {
             let Some((_, stream)) = &mut self.stream else {
                 match self.open().await {
                     Err(failure) if !self.has_connected => return Err(failure),
-                    Err(_) => tokio::time::sleep(super::connect::RETRY_DELAY).await,
+                    Err(_) => tokio::time::sleep(super::connection::RETRY_DELAY).await,
                     Ok(()) => {}
                 }
                 continue;
@@ -230,7 +230,7 @@ impl Watches<'_> {
                 Err(status) if status.code() == Code::PermissionDenied => return Err(status.into()),
                 Ok(None) | Err(_) => {
                     self.stream = None;
-                    tokio::time::sleep(super::connect::RETRY_DELAY).await;
+                    tokio::time::sleep(super::connection::RETRY_DELAY).await;
                 }
             }
         }
@@ -286,8 +286,8 @@ fn run(
         .args(args)
         .env("ETCD_WATCH_REVISION", revision.to_string())
         .env("ETCD_WATCH_EVENT_TYPE", format!("\"{}\"", kind(event)))
-        .env("ETCD_WATCH_KEY", go_text::quote(&kv.key))
-        .env("ETCD_WATCH_VALUE", go_text::quote(&kv.value))
+        .env("ETCD_WATCH_KEY", go_quote::quote(&kv.key))
+        .env("ETCD_WATCH_VALUE", go_quote::quote(&kv.value))
         .status();
     let why = match ended {
         Ok(status) if status.success() => return Ok(()),

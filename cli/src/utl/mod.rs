@@ -1,26 +1,27 @@
 //! `quorateutl`, the tool for snapshots, continuous backups and the data directories of stopped
 //! members. The commands, flags and output of `snapshot` and `hashkv` match etcdutl.
 
-pub(super) mod follow;
-mod packed;
-pub(super) mod place;
+pub(super) mod backup;
+mod backup_file;
+pub(super) mod backup_location;
+mod decompress;
 mod restore;
 mod snapshot;
-mod source;
 mod verify;
 
-pub(super) use place::temporary;
-pub(super) use source::WalFlags;
+pub(super) use backup_file::WalFlags;
+pub(super) use backup_location::temporary;
 
-use super::ctl::page::Format;
+use super::Exit;
+use super::common::format::human_bytes;
+use super::common::progress::Progress;
+use super::common::{help_examples, man_pages};
+use super::ctl::output::Format;
 use super::ctl::read;
-use super::print::human_bytes;
-use super::progress::Progress;
-use super::{Exit, examples, manual};
 use clap::{CommandFactory as _, Parser, Subcommand};
-use quorate::io::{Disk, OsDisk};
-use quorate::node::boot;
-use quorate::node::rewrite::rewrite;
+use quorate_engine::boot;
+use quorate_engine::boot::rewrite::rewrite;
+use quorate_engine::io::{Disk, OsDisk};
 use std::ffi::OsString;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
@@ -35,7 +36,7 @@ struct Cli {
     write_out: String,
     /// In etcdutl 3.7, how long to wait for a locked data directory. Has no effect: Quorate fails
     /// at once if the directory is locked
-    #[arg(long, global = true, hide = true, value_parser = super::ctl::connect::time)]
+    #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
     command: Command,
@@ -46,7 +47,7 @@ enum Command {
     /// Print the version
     Version,
     /// Print a shell completion script
-    Completion(manual::Completion),
+    Completion(man_pages::Completion),
     /// Write man pages and shell completion scripts for the server and its tools into a directory
     #[command(hide = true)]
     Manual { dir: PathBuf },
@@ -83,7 +84,7 @@ enum Command {
     /// Run, list and verify continuous backups of a Quorate or etcd cluster, for point-in-time
     /// restore
     #[command(subcommand)]
-    Backup(follow::Backup),
+    Backup(backup::Backup),
     /// Print the hash of a snapshot's key history, as the HashKV RPC computes it
     Hashkv {
         /// Snapshot file, or a copy of a member's store file (member/snap/db)
@@ -157,7 +158,7 @@ pub fn run(args: Vec<OsString>) -> Exit {
 
 /// Returns the clap definition of `quorateutl`, including its examples.
 pub fn command() -> clap::Command {
-    examples::add_examples(Cli::command(), examples::UTL)
+    help_examples::add_examples(Cli::command(), help_examples::UTL)
 }
 
 /// The etcd versions that `migrate` accepts. Quorate uses the same data directory for all of them.
@@ -218,9 +219,9 @@ impl Cli {
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
             Command::Completion(completion) => {
-                Ok(Exit::print(manual::completion_as_called(command(), completion.shell)))
+                Ok(Exit::print(man_pages::completion_as_called(command(), completion.shell)))
             }
-            Command::Manual { dir } => match manual::write(dir) {
+            Command::Manual { dir } => match man_pages::write(dir) {
                 Ok(()) => Ok(Exit::print("")),
                 Err(error) => Err(format!("{}: {error}", dir.display())),
             },

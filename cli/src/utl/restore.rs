@@ -4,19 +4,20 @@
 //! The flags have the same meaning as the server's. The member and cluster IDs are computed by the
 //! same code that bootstraps a cluster.
 
-use super::follow::{StateFlags, describe};
-use super::packed::UnpackedFile;
-use super::place::{Purpose, is_location};
-use super::source::{WalFlags, describe_restored};
-use crate::config::parse_cluster;
-use crate::progress::Progress;
-use crate::{Exit, serve, server_config};
+use super::backup::{StateFlags, describe};
+use super::backup_file::{WalFlags, describe_restored};
+use super::backup_location::{Purpose, is_location};
+use super::decompress::UnpackedFile;
+use crate::common::progress::Progress;
+use crate::server::config::parse_cluster;
+use crate::{Exit, server, server_config};
 use clap::Args;
 use quorate::backup::{self, Checksum, RestoreOptions, RestoreReport};
 use quorate::continuous;
-use quorate::io::{Disk, OsDisk, tokio_backend};
-use quorate::node::restore::RestoreError;
-use quorate::node::{Bootstrap, RestoreConfig};
+use quorate::member::RestoreConfig;
+use quorate::member::restore::RestoreError;
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::io::{Disk, OsDisk, tokio_backend};
 use rustix::fs::Access;
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -110,7 +111,7 @@ impl Restore {
         let runtime =
             runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
         let io = tokio_backend::io(runtime.handle().clone());
-        let boot = runtime.block_on(serve::boot_config(&config, &io))?;
+        let boot = runtime.block_on(server::boot_config(&config, &io))?;
         let Bootstrap::New { members, .. } = boot.bootstrap else {
             unreachable!("an empty data directory always bootstraps a new cluster")
         };

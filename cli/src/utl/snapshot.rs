@@ -1,16 +1,17 @@
 //! The `snapshot status`, `snapshot save` and `hashkv` commands of `quorateutl`.
 
-use super::source::{self, WalFlags};
-use crate::ctl::page::{Format, Printer, Renderings, Table};
-use crate::print::{human_bytes, human_limit};
-use crate::progress::Progress;
+use super::backup_file;
+use super::backup_file::WalFlags;
+use crate::common::format::{human_bytes, human_limit};
+use crate::common::progress::Progress;
+use crate::ctl::output::{Format, Printer, Renderings, Table};
 use crate::{Exit, with_suffix};
 use quorate::backup::{Image, KeyspaceSummary, MissingKeyspace, SnapshotWriter, Source, WalSource};
-use quorate::btree::{Store, StoreIdentity, StoreOptions};
-use quorate::io::Disk;
-use quorate::mvcc::{KeyspaceView, ReadError};
-use quorate::node::restore::{RestoreError, RestoreSource, StoreSource};
-use quorate::types::GroupId;
+use quorate::kv::mvcc::{KeyspaceView, ReadError};
+use quorate::kv::types::GroupId;
+use quorate::member::restore::{RestoreError, RestoreSource, StoreSource};
+use quorate_engine::io::Disk;
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use serde_json::json;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -39,7 +40,7 @@ pub fn keyspaces(file: &Path, wal: &WalFlags, format: Format) -> Result<Exit, St
     let text = |error: RestoreError| error.to_string();
     let source = wal.open(file).map_err(text)?;
     let (held, missing) = (source.keyspaces().map_err(text)?, source.missing().map_err(text)?);
-    let is_terminal = crate::terminal::stdout_is_terminal();
+    let is_terminal = crate::common::terminal::stdout_is_terminal();
     let no_quota = if is_terminal { "none" } else { "-" };
     let size: fn(u64) -> String = if is_terminal { human_limit } else { human_bytes };
     let (mut rows, mut objects) = (Vec::new(), Vec::new());
@@ -156,7 +157,7 @@ pub fn save(
     for (store, data_dir) in stores.iter().zip(data_dirs) {
         let warnings = store.warnings().map_err(text)?.into_iter();
         let warnings: Vec<_> = warnings.map(|it| format!("{}: {it}", data_dir.display())).collect();
-        err += &source::warnings(&warnings, &[]);
+        err += &backup_file::warnings(&warnings, &[]);
     }
     let missing = image.missing();
     let partial = with_suffix(file, "part");

@@ -3,11 +3,14 @@
 
 use crate::Exit;
 use quorate::backup;
-use quorate::btree::{Store, StoreOptions, VerifyReport};
-use quorate::io::Disk;
-use quorate::mvcc::Keyspace;
-use quorate::node::{BootConfig, Bootstrap, CoreConfig, boot};
+use quorate::kv::BootConfig;
+use quorate::kv::mvcc::Keyspace;
 use quorate::startup::{self, Action, Location};
+use quorate_engine::boot;
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::Disk;
+use quorate_storage::btree::{Store, StoreOptions, VerifyReport};
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -102,7 +105,8 @@ mod tests {
     #[test]
     fn problems_of_the_store_are_listed() {
         let mut report = VerifyReport { problem_count: 1, ..VerifyReport::default() };
-        report.problems = vec![quorate::btree::Problem { offset: 7, what: "torn".to_string() }];
+        report.problems =
+            vec![quorate_storage::btree::Problem { offset: 7, what: "torn".to_string() }];
         let exit = report_to_exit(Path::new("db"), &report);
         assert_eq!(exit.code, 1);
         assert!(exit.err.contains("offset 7: torn\nError: 1 problems\n"), "{}", exit.err);

@@ -68,7 +68,7 @@ fn method(method: &Method) -> String {
         _ if !method.client_streaming => String::new(),
         // `WatchFrame` has the same wire format, but holds events that were encoded once for all
         // watchers.
-        "WatchResponse" => "as crate::api::wire::WatchFrame".to_string(),
+        "WatchResponse" => "as crate::api::responses::encoding::WatchFrame".to_string(),
         same => format!("as {same}"),
     };
     format!("\"{proto_name}\" {name}({input_type}) -> {output_type} {sent};")

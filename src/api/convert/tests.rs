@@ -1,5 +1,5 @@
 use super::*;
-use crate::codec::arbitrary;
+use crate::kv::codec::arbitrary;
 use bytes::Bytes;
 use proptest::prelude::*;
 

@@ -1,6 +1,6 @@
 //! Converts messages to and from JSON, and formats errors as grpc-gateway does.
 
-use super::writer::Writer;
+use super::json_writer::Writer;
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;
 use prost_reflect::{DeserializeOptions, DynamicMessage, Kind, MessageDescriptor};
@@ -96,11 +96,11 @@ pub fn http_status(code: Code) -> u16 {
 mod tests {
     use super::super::super::proto::etcdserverpb as pb;
     use super::super::super::proto::etcdserverpb::request_op::Request;
-    use super::super::paths;
     use super::*;
+    use crate::api::gateway::routes;
 
     fn request<M: prost::Message + Default>(path: &str, text: &str) -> Result<M, String> {
-        let route = paths::find(path).expect(path);
+        let route = routes::find(path).expect(path);
         let bytes = to_message(&route.input, text.as_bytes());
         let bytes = bytes.map_err(|status| {
             assert_eq!(status.code(), Code::InvalidArgument);
@@ -110,7 +110,7 @@ mod tests {
     }
 
     fn answer<M: prost::Message>(path: &str, message: &M) -> String {
-        let route = paths::find(path).expect(path);
+        let route = routes::find(path).expect(path);
         let text = from_message(&route.output, message.encode_to_vec().into(), "<", ">");
         String::from_utf8(text.expect("JSON")).expect("UTF-8")
     }

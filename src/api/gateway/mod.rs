@@ -18,19 +18,19 @@
 //!
 //! WebSockets and trailing response metadata are not supported.
 
-mod answer;
 mod json;
-mod paths;
+mod json_writer;
 mod request;
-mod writer;
+mod response;
+mod routes;
 
-use super::front::Front;
-use super::rpcs::{Kind, RPCS};
+use super::routing::dispatch::Front;
+use super::routing::rpc_table::{Kind, RPCS};
 use bytes::Bytes;
 use http_body::Frame;
-use paths::Route;
-pub use paths::descriptors;
 use request::Requests;
+use routes::Route;
+pub use routes::descriptors;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tonic::Status;
@@ -46,20 +46,20 @@ pub fn owns(path: &str) -> bool {
 pub async fn answer(front: Front, request: Request<TonicBody>) -> Response<TonicBody> {
     match call_rpc(front, request).await {
         Ok(response) => response,
-        Err(status) => answer::refusal(&status),
+        Err(status) => response::refusal(&status),
     }
 }
 
 /// Builds the JSON error response for `status`.
 pub fn refusal(status: &Status) -> Response<TonicBody> {
-    answer::refusal(status)
+    response::refusal(status)
 }
 
 async fn call_rpc(
     front: Front,
     request: Request<TonicBody>,
 ) -> Result<Response<TonicBody>, Status> {
-    let route = paths::find(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
+    let route = routes::find(request.uri().path()).ok_or_else(|| Status::not_found("Not Found"))?;
     if request.method() != Method::POST {
         return Err(Status::unimplemented("Method Not Allowed"));
     }
@@ -76,9 +76,9 @@ async fn call_rpc(
     };
     let response = front.rpc(grpc_request(route, &head.headers, body), None).await;
     match kind {
-        Kind::Unary => answer::unary(response, &route.output).await,
+        Kind::Unary => response::unary(response, &route.output).await,
         Kind::ServerStream | Kind::BidiStream => {
-            Ok(answer::stream(response, route.output.clone()).await)
+            Ok(response::stream(response, route.output.clone()).await)
         }
     }
 }

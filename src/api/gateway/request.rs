@@ -3,8 +3,8 @@
 //! An object ends at its closing brace, so a client may send several on one connection at any time,
 //! with or without line breaks between them. The size of an incomplete object is limited.
 
-use super::super::unfold::unfold;
 use super::{StreamBody, json};
+use crate::api::responses::step_stream::unfold;
 use bytes::{BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
 use std::future::poll_fn;
@@ -169,8 +169,8 @@ impl ObjectScanner {
 
 #[cfg(test)]
 mod tests {
-    use super::super::paths;
     use super::*;
+    use crate::api::gateway::routes;
     use prost::Message as _;
     use tonic::Code;
 
@@ -184,7 +184,7 @@ mod tests {
         let chunks: Vec<Result<Bytes, Status>> =
             text.as_bytes().chunks(size).map(|chunk| Ok(Bytes::copy_from_slice(chunk))).collect();
         let body = TonicBody::new(StreamBody(tonic::codegen::tokio_stream::iter(chunks)));
-        let kind = paths::find("/v3/lease/keepalive").expect("a route").input.clone();
+        let kind = routes::find("/v3/lease/keepalive").expect("a route").input.clone();
         let mut requests = Requests::new(body, kind, 1000);
         let mut found = Vec::new();
         poll(async {
@@ -236,7 +236,7 @@ mod tests {
     #[test]
     fn a_stream_goes_on_to_the_first_text_that_is_no_message() {
         let body = TonicBody::new("{\"ID\":2} {\"ID\":[]} {\"ID\":3}".to_string());
-        let kind = paths::find("/v3/lease/keepalive").expect("a route").input.clone();
+        let kind = routes::find("/v3/lease/keepalive").expect("a route").input.clone();
         let mut stream = Requests::new(body, kind, 1000).stream(EMPTY);
         let mut data = Vec::new();
         poll(async {

@@ -8,8 +8,8 @@
 
 pub mod client;
 mod codec;
-mod plain;
 pub mod server;
+mod unary_fast_path;
 
 /// Defines a service's server and client modules. `proto/generate` emits one call per service. For
 /// a bidirectional stream, the type after `as` is what the server sends.

@@ -2,7 +2,7 @@
 //! response.
 
 use super::codec::{self, AnyCodec, Outgoing};
-use super::plain;
+use super::unary_fast_path;
 use bytes::Bytes;
 use prost::Message;
 use std::pin::Pin;
@@ -32,10 +32,10 @@ impl Incoming {
             return self.any_unary(method);
         }
         Box::pin(async move {
-            match plain::message(self.request.body_mut(), self.message_bytes_max).await {
+            match unary_fast_path::message(self.request.body_mut(), self.message_bytes_max).await {
                 Some(message) => {
                     let outcome = method(Request::from_http(self.request.map(|_| message))).await;
-                    outcome.and_then(plain::respond).unwrap_or_else(Status::into_http)
+                    outcome.and_then(unary_fast_path::respond).unwrap_or_else(Status::into_http)
                 }
                 None => self.any_unary(method).await,
             }

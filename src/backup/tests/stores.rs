@@ -4,15 +4,15 @@ use super::start_restored_cluster;
 use crate::backup::{
     Image, RestoreOptions, RestoreReport, SnapshotWriter, WalSource, restore_file,
 };
-use crate::io::{Disk, MemDisk, OpenMode};
-use crate::mvcc::KeyspaceView;
-use crate::node::Action;
-use crate::node::restore::{RestoreConfig, RestoreError, StoreSource};
-use crate::node::tests::cluster::{Cluster, group_ids};
-use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
-use crate::types::placement::{Members, PlaceCommand};
-use crate::types::prng::Prng;
-use crate::types::{GroupId, NodeId, RootCommand};
+use crate::kv::Action;
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::{ClusterCommand, GroupId, NodeId};
+use crate::member::restore::{RestoreConfig, RestoreError, StoreSource};
+use crate::member::tests::cluster::{Cluster, group_ids};
+use crate::member::tests::restores::{dyn_disk, new_rows, restore_config};
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::types::placement::{Members, PlaceCommand};
+use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
 
 const DB: &str = "/data/member/snap/db";
@@ -169,8 +169,8 @@ fn a_store_lacks_the_keyspaces_of_other_members_and_all_stores_together_have_the
     old.run(2_000);
     let (name, away) = ("placed".to_string(), Members::new());
     let create = PlaceCommand::Create { name, quota_bytes: 5 << 20, load: None, copies: 1, away };
-    let command = RootCommand::Place(create);
-    old.call(ids[0], |token| Action::ProposeRoot { token, command }).unwrap();
+    let command = ClusterCommand::Place(create);
+    old.call(ids[0], |token| Action::ProposeCluster { token, command }).unwrap();
     old.run(3_000);
     let homes = old.member(ids[0]).core.root().catalogue.placement(TENANT).unwrap().homes.clone();
     let home = *homes.first().unwrap();

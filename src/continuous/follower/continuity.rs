@@ -4,7 +4,7 @@
 use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, Stop, WATCH_IDLE_TIMEOUT};
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
 use crate::continuous::source::{Probe, Protocol, Watch};
-use crate::io::yield_now;
+use quorate_engine::io::yield_now;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

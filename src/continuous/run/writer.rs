@@ -6,7 +6,7 @@ use crate::continuous::follower::RETRY_INTERVAL;
 use crate::continuous::format::compress;
 use crate::continuous::journal::{KeyspaceStatus, Status};
 use crate::continuous::{Error, lock, millis, prune};
-use crate::io::until;
+use quorate_engine::io::until;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;

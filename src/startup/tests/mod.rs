@@ -1,24 +1,28 @@
 //! Tests of startup on in-memory disks. Each fixture's data is one lease and no keys, so a start
 //! that mistakes "revision 1" or "has never run" for "empty" loses the lease.
 
-mod table;
+mod decision_table;
 mod takeover;
 
 use super::{
     ClusterOptions, InitialClusterState, InitialMember, Options, RefusalKind, StartError, start,
 };
-use crate::backup::{self, Contents, SnapshotWriter};
-use crate::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
-use crate::node::handle::RequestLimits;
-use crate::node::start::{StartConfig, close};
-use crate::node::survivor::{self, Tail};
-use crate::node::telling::SlowThresholds;
-use crate::node::tests::cluster::Cluster;
-use crate::node::tests::restores::{dyn_disk, new_rows, restore_config};
-use crate::node::{Action, BootConfig, Bootstrap, CoreConfig, restore};
-use crate::types::url::Url;
-use crate::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
+use crate::backup;
+use crate::backup::{Contents, SnapshotWriter};
+use crate::kv::types::{ClusterId, Command, GroupId, Incarnation, LeaseId, NodeId};
+use crate::kv::{Action, BootConfig, Request};
+use crate::member::handle::RequestLimits;
+use crate::member::restore;
+use crate::member::start::{StartConfig, close};
+use crate::member::tests::cluster::Cluster;
+use crate::member::tests::restores::{dyn_disk, new_rows, restore_config};
+use crate::telemetry::logger::SlowThresholds;
 use prost::encoding::{bytes, uint64};
+use quorate_engine::boot::force_new_cluster::Tail;
+use quorate_engine::boot::{Bootstrap, force_new_cluster};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Disk, Io, MemDisk, OpenMode, tokio_backend};
+use quorate_engine::types::url::Url;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
@@ -76,12 +80,18 @@ impl Fixtures {
         let id = cluster.ids()[0];
         let empty_store = cluster.nodes[&id].disk.contents(DB).unwrap();
         let command = Command::LeaseGrant { id: LeaseId(77), ttl_seconds: 600 };
-        cluster.call(id, |token| Action::Propose { group: GroupId::ROOT, token, command }).unwrap();
+        cluster
+            .call(id, |token| Action::Propose {
+                group: GroupId::ROOT,
+                token,
+                command: Request::from(command),
+            })
+            .unwrap();
         let crashed =
             MemberFiles { db: empty_store, ..MemberFiles::of(&cluster.nodes[&id].disk, DB) };
 
         let (backups, file) = (MemDisk::new(1), Path::new("/snapshot"));
-        let contents = Contents::of_applier(&cluster.member(id).state.applier);
+        let contents = Contents::from_applier(&cluster.member(id).state.applier);
         SnapshotWriter::new(contents).write_file(&backups, file).unwrap();
         let restored = |seed| {
             let (disk, mut config) = (MemDisk::new(seed), restore_config(&new_rows(1), 0, seed));
@@ -94,7 +104,7 @@ impl Fixtures {
         let disk = MemDisk::new(4);
         let mut config = cluster.nodes[&id].config.clone();
         config.core.incarnation = Incarnation(0xb007);
-        drop(crate::node::boot(dyn_disk(&disk), config).unwrap());
+        drop(quorate_engine::boot::boot(dyn_disk(&disk), config).unwrap());
         Fixtures {
             crashed,
             restored: restored(2),
@@ -215,7 +225,7 @@ async fn outcome(disk: &MemDisk, options: Options) -> Outcome {
     let mut options = options;
     options.boot.data_dir = super::plan(&io.disk, &options.location()).unwrap().data_dir;
     let config = super::boot_config(&io, &options).await.unwrap();
-    let member = survivor::caught_up(io.disk, config, Tail::Kept).unwrap();
+    let member = force_new_cluster::caught_up(io.disk, config, Tail::Kept).unwrap();
     match member.state.applier.view(GroupId::ROOT).unwrap().leases().unwrap().len() {
         0 => Outcome::Empty,
         _ => Outcome::Data,

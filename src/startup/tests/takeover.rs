@@ -1,8 +1,8 @@
 //! Tests of takeovers that are repeated, are interrupted, or fail.
 
 use super::*;
-use crate::io::mem_disk::{Fault, FaultKind, FaultOp};
 use crate::startup::{Action, plan};
+use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
 
 fn etcd_disk(fixtures: &Fixtures, wal_dir: Option<&str>, seed: u64) -> MemDisk {
     let disk = MemDisk::new(seed);

@@ -23,7 +23,7 @@ mod settings;
 mod tool_forms;
 mod tools;
 
-use quorate::types::prng::Prng;
+use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;

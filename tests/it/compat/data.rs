@@ -2,11 +2,11 @@
 //! with all their content.
 
 use super::fixture::{Fixture, start, tool};
-use quorate::btree::{Store, StoreOptions, format_of};
-use quorate::io::OsDisk;
-use quorate::multiraft::meta::GroupMeta;
-use quorate::mvcc::BY_KEY_BUFFER;
-use quorate::types::GroupId;
+use quorate::kv::mvcc::BY_KEY_BUFFER;
+use quorate::kv::types::GroupId;
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::io::OsDisk;
+use quorate_storage::btree::{Store, StoreOptions, format_of};
 use std::path::Path;
 use std::sync::Arc;
 

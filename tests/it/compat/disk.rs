@@ -7,7 +7,7 @@ use super::version1::{self, BY_KEY, BY_KEY_BUFFER, Directory, META, ROOT};
 use super::wire::min_version;
 use super::{assert_none, lines_by_version, source};
 use crate::harness::{Member, free_port};
-use quorate::types::version::ClusterVersion;
+use quorate_engine::types::version::ClusterVersion;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;

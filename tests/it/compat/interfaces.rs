@@ -36,7 +36,7 @@ fn second_word(line: &str) -> &str {
 #[test]
 fn server_flags_and_variables_are_still_accepted() {
     let accepts = |args: Vec<OsString>, env: Environment| {
-        quorate_cli::flags::parse(args, env).is_ok_and(|typed| {
+        quorate_cli::server::config::flags::parse(args, env).is_ok_and(|typed| {
             typed.problems.is_empty() && !typed.warnings.iter().any(|it| it.contains("ETCD_"))
         })
     };

@@ -1,6 +1,7 @@
 //! Tests that this build stays compatible with the files, messages and interfaces of earlier
 //! releases. The recordings are in tests/compat/, whose README says how each was made.
 
+#[allow(deprecated, reason = "it also compiles against earlier releases")]
 #[path = "../../compat/record/codec.rs"]
 mod codec;
 mod data;
@@ -21,7 +22,7 @@ mod version1;
 mod wire;
 
 use crate::harness::repository;
-use quorate::types::version::ClusterVersion;
+use quorate_engine::types::version::ClusterVersion;
 use std::path::{Path, PathBuf};
 
 /// The recordings of released versions, each with the first half of its SHA-256. These files must

@@ -3,11 +3,11 @@
 use super::codec::{Value, complete, computed, decode, encode, hex};
 use super::{assert_none, lines_by_version, source};
 use bytes::Bytes;
-use quorate::multiraft::wire::NodeMessage;
-use quorate::transport::frame::Greeting;
-use quorate::transport::handshake::{Fingerprint, Refusal, Verdict};
-use quorate::types::NodeId;
-use quorate::types::version::ClusterVersion;
+use quorate::kv::types::NodeId;
+use quorate_engine::multiraft::wire::NodeMessage;
+use quorate_engine::transport::frame::Greeting;
+use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
+use quorate_engine::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The types that `Value` wraps. Every type that they contain is also sent to peers or written to
@@ -37,7 +37,7 @@ const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
         Value::Proposal(proposal) => proposal.command.min_version(),
-        Value::Node(message) => NodeMessage::min_version(message),
+        Value::Node(message) => message.min_version(),
         _ => ClusterVersion::V1,
     }
 }

@@ -6,7 +6,7 @@ use quorate::continuous::{
     self, Backup, Chunks, Connection, Connector, Location, MemoryStore, Object, ObjectStore,
     Observer, Options, Selection, Sink, Status,
 };
-use quorate::io::{BoxFutureRef, OsDisk, tokio_backend};
+use quorate_engine::io::{BoxFutureRef, OsDisk, tokio_backend};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Derives problems and their remedies from a survey of the members.
 
+use crate::common::format::{human_limit, human_size};
 use crate::ctl::keyspaces::health::alarmed_keyspace;
 use crate::ctl::survey::{AUTH_ERROR_PREFIX, EndpointReport, Survey};
-use crate::print::{human_limit, human_size};
 use quorate::api::proto::etcdserverpb::StatusResponse;
 use serde_json::json;
 use std::collections::BTreeSet;

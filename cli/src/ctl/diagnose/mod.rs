@@ -3,7 +3,7 @@
 mod findings;
 
 use super::keyspaces::health::Unhealthy;
-use super::page::{Format, Printable as _};
+use super::output::{Format, Printable as _};
 use super::survey::{EndpointReport, Survey};
 use super::{CommandResult, Ctl, Failure, upgrade};
 use clap::Args;

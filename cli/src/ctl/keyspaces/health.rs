@@ -1,12 +1,12 @@
 //! Fetches keyspace health, even during an outage, and describes it for `keyspace list` and
 //! `diagnose`.
 
-use super::super::connect::ClientChannel;
 use super::super::{Ctl, Failure};
-use quorate::api::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
+use crate::ctl::connection::ClientChannel;
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::quorate::{KeyspacePhase as Phase, KeyspaceState as State};
+use quorate::api::services::keyspaces::health::{COUNT_METRIC, STATES, UNHEALTHY_METRIC, label};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tonic::{Code, Status};

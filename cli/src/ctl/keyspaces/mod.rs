@@ -1,12 +1,12 @@
 //! The `keyspace` commands, which have no equivalent in etcdctl.
 
-mod copy;
 pub mod health;
-mod places;
+mod placement;
+mod restore;
 mod tables;
 
-use super::connect::{ClientChannel, Connection};
-use super::page::{Printer, Renderings};
+use super::connection::{ClientChannel, Connection};
+use super::output::{Printer, Renderings};
 use super::{BAD_CONNECTION, CommandResult, Ctl, Failure, auth, snapshot};
 use clap::Subcommand;
 use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
@@ -15,9 +15,9 @@ use quorate::api::proto::etcdserverpb::{AuthStatusRequest, AuthUserAddRequest, M
 use quorate::api::proto::quorate as pb;
 use quorate::api::proto::quorate::KeyspacePhase as Phase;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
-use quorate::types::ApiError;
-use quorate::types::auth::ROOT;
-use quorate::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::ApiError;
+use quorate::kv::types::auth::ROOT;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -93,9 +93,9 @@ pub enum Keyspace {
     /// users
     Restore {
         #[command(flatten)]
-        new: copy::NewKeyspace,
+        new: restore::NewKeyspace,
         #[command(flatten)]
-        origin: copy::Origin,
+        origin: restore::Origin,
     },
     /// Create a keyspace as a copy of another; the data passes through a temporary file on this
     /// machine
@@ -103,7 +103,7 @@ pub enum Keyspace {
         /// Keyspace to copy
         source: String,
         #[command(flatten)]
-        new: copy::NewKeyspace,
+        new: restore::NewKeyspace,
     },
     /// Stop serving a keyspace but keep its data. If the keyspace is scheduled for deletion, the deletion is canceled
     Suspend {
@@ -124,7 +124,7 @@ pub enum Keyspace {
         now: bool,
     },
     #[command(flatten)]
-    Places(places::PlacementCommand),
+    Places(placement::PlacementCommand),
 }
 
 /// Parses a size such as `500MB` or `2GiB`. `K` means 1000 and `Ki` 1024, and the final `B` is
@@ -171,7 +171,7 @@ fn history(text: &str) -> Result<History, String> {
     let parsed = match text.strip_suffix("revisions") {
         Some(count) => count.trim().parse().ok().map(by_count),
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
-        None => crate::duration::nanos(text).map(by_time),
+        None => crate::common::go_duration::nanos(text).map(by_time),
     };
     // Reject `0s` and `0revisions`. They look like "keep nothing", but 0 selects the members'
     // setting, which may keep everything.
@@ -289,7 +289,7 @@ impl Keyspace {
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
                 let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
                 // Scripts get the same wording as in earlier releases.
-                let how = match (is_gone, crate::terminal::stdout_is_terminal()) {
+                let how = match (is_gone, crate::common::terminal::stdout_is_terminal()) {
                     (true, true) => "deleted permanently",
                     (false, true) => "deleted; `keyspace resume` can undo this within 24 hours",
                     (true, false) => "is gone",

@@ -5,10 +5,10 @@
 //! place of `-`.
 
 use super::{ALL_REVISIONS, health};
-use crate::ctl::page::{Format, Printable, Printer, Renderings, Table};
+use crate::common::format::{human_limit, human_size};
+use crate::common::terminal;
+use crate::ctl::output::{Format, Printable, Printer, Renderings, Table};
 use crate::ctl::{CommandResult, Ctl};
-use crate::print::{human_limit, human_size};
-use crate::terminal;
 use quorate::api::proto::quorate as pb;
 
 const UNKNOWN: &str = "unknown";
@@ -74,7 +74,7 @@ fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
     let of = keyspace.limits.unwrap_or_default();
     let count = |limit: Option<u64>| limit.map(|count| count.to_string());
     let history = match (of.history_ms, of.history_revisions) {
-        (Some(ms), _) => Some(crate::duration::text(ms)),
+        (Some(ms), _) => Some(crate::common::go_duration::text(ms)),
         (_, Some(ALL_REVISIONS..)) => Some("all".to_string()),
         (_, count) => count.map(|count| format!("{count}revisions")),
     };

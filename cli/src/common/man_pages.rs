@@ -1,0 +1,109 @@
+//! Generates man pages and shell completions from the definitions that parse the command lines.
+
+use crate::server::config::flag_table::{Flag, GROUPS, Support, Value};
+use crate::{ctl, utl};
+use clap::{Arg, ArgAction, Command};
+use clap_complete::Shell;
+use std::io;
+use std::path::Path;
+
+#[derive(clap::Args)]
+pub struct Completion {
+    /// Shell to generate the script for
+    pub shell: Shell,
+    /// Accepted for compatibility with etcdctl 3.4 and 3.5; has no effect
+    #[arg(long, hide = true)]
+    no_descriptions: bool,
+}
+
+/// Describes the server's flags as a clap command, for man pages and completions only. The `flags`
+/// module does the actual parsing.
+fn server() -> Command {
+    let arg = |heading: &'static str, flag: &Flag| {
+        let arg = Arg::new(flag.name).long(flag.name).help(flag.help).help_heading(heading);
+        let arg = match flag.value {
+            Value::Switch => arg.action(ArgAction::SetTrue),
+            Value::Named(value) => arg.value_name(value),
+        };
+        match flag.default {
+            "" | "false" => arg,
+            value => arg.default_value(value),
+        }
+    };
+    let groups = GROUPS.iter().flat_map(|(heading, flags)| {
+        let implemented = flags.iter().filter(|flag| flag.support == Support::Implemented);
+        implemented.map(|flag| arg(heading, flag))
+    });
+    let about = "A replicated key-value store that is compatible with the etcd v3 API";
+    let more = "Runs one member of a Quorate cluster until it receives SIGTERM or SIGINT. Every \
+                flag can also be set by an environment variable, such as ETCD_INITIAL_CLUSTER for \
+                --initial-cluster. For `quorate ctl` see quoratectl(1), and for `quorate utl` see \
+                quorateutl(1).";
+    Command::new("quorate").about(about).long_about(more).args(groups)
+}
+
+fn all() -> [Command; 3] {
+    [server(), ctl::command(), utl::command()]
+}
+
+/// Returns the completion script for the name under which the program was invoked.
+pub fn completion_as_called(tool: Command, shell: Shell) -> String {
+    let called = std::env::args_os().next().unwrap_or_default();
+    match Path::new(&called).file_name().and_then(|name| name.to_str()) {
+        Some("quorate") => completion(server(), shell),
+        Some("etcdctl") => completion(tool.name("etcdctl"), shell),
+        Some("etcdutl") => completion(tool.name("etcdutl"), shell),
+        _ => completion(tool, shell),
+    }
+}
+
+fn completion(mut command: Command, shell: Shell) -> String {
+    let name = command.get_name().to_string();
+    if name == "quorate" {
+        command = command.subcommands([ctl::command().name("ctl"), utl::command().name("utl")]);
+    }
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut command, name, &mut script);
+    String::from_utf8(script).expect("a script is text")
+}
+
+/// Writes all man pages and completion scripts into `dir`, creating it if necessary.
+pub fn write(dir: &Path) -> io::Result<()> {
+    std::fs::create_dir_all(dir)?;
+    for command in all() {
+        let name = command.get_name().to_string();
+        for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
+            let script = completion(command.clone(), shell);
+            std::fs::write(dir.join(format!("{name}.{shell}")), script)?;
+        }
+        clap_mangen::generate_to(command, dir)?;
+    }
+    // clap_mangen titles a command's `after_help` text "EXTRA". Here that text holds the examples.
+    for page in std::fs::read_dir(dir)? {
+        let page = page?.path();
+        if page.extension().is_some_and(|ending| ending == "1") {
+            let text = std::fs::read_to_string(&page)?;
+            std::fs::write(&page, text.replace(".SH EXTRA\nExamples:\n", ".SH EXAMPLES\n.nf\n"))?;
+        }
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_tool_has_its_pages() {
+        let dir = std::env::temp_dir().join(format!("quorate-manual-{}", std::process::id()));
+        write(&dir).expect("it can be written");
+        let read = |name: &str| std::fs::read_to_string(dir.join(name)).expect(name);
+        assert!(read("quorate.1").contains("initial\\-cluster"));
+        assert!(read("quoratectl-snapshot-save.1").contains("FILE"));
+        assert!(read("quorateutl-verify.1").contains(".SH EXAMPLES"));
+        assert!(read("quorateutl.bash").contains("verify"));
+        assert!(read("quorate.fish").contains("quota-backend-bytes"));
+        assert!(read("quorate.bash").contains("move-leader"));
+        std::fs::remove_dir_all(dir).expect("remove the test directory");
+    }
+}

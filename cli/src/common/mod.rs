@@ -1,0 +1,15 @@
+//! What the server and the tools share: argument parsing, output formats and help.
+
+#[macro_use]
+pub(crate) mod terminal;
+
+pub(crate) mod format;
+pub(crate) mod go_duration;
+pub(crate) mod go_number;
+pub(crate) mod go_quote;
+pub(crate) mod help_examples;
+pub(crate) mod man_pages;
+pub(crate) mod normalize_args;
+pub(crate) mod progress;
+#[cfg(feature = "inside")]
+pub mod reference_docs;

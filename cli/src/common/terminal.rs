@@ -1,0 +1,38 @@
+//! Escapes control characters in output, so that untrusted names, keys and error texts cannot
+//! control the user's terminal.
+
+use super::go_quote::escape_controls;
+use std::io::{IsTerminal as _, Write as _};
+use std::sync::LazyLock;
+
+/// Replaces the standard `eprint!` in this crate, so that every message is escaped.
+macro_rules! eprint {
+    ($($text:tt)*) => { $crate::common::terminal::write_error(&format!($($text)*)) };
+}
+
+/// Replaces the standard `eprintln!` in this crate, so that every message is escaped.
+macro_rules! eprintln {
+    ($($text:tt)*) => { $crate::common::terminal::write_error(&(format!($($text)*) + "\n")) };
+}
+
+/// Escapes control characters other than line breaks and tabs.
+fn escaped(text: &str) -> String {
+    escape_controls(text, &['\n', '\t'])
+}
+
+pub fn write_error(text: &str) {
+    // If standard error is closed, there is nowhere to report that.
+    let _ = std::io::stderr().write_all(escaped(text).as_bytes());
+}
+
+/// Returns whether standard output is a terminal. If it is not, the output must match etcdctl's
+/// byte for byte.
+pub fn stdout_is_terminal() -> bool {
+    static IS_TERMINAL: LazyLock<bool> = LazyLock::new(|| std::io::stdout().is_terminal());
+    *IS_TERMINAL
+}
+
+/// Escapes `text` if standard output is a terminal, and otherwise returns it unchanged.
+pub fn for_output(text: String) -> String {
+    if stdout_is_terminal() { escaped(&text) } else { text }
+}

@@ -1,0 +1,536 @@
+//! The client's connection to a member: the connection flags, dialing, TLS and authentication.
+
+use super::address::{Address, Scheme};
+use super::password::{self, Input};
+use super::{BAD_CONNECTION, Failure, text};
+use crate::common::go_duration::nanos_or_zero;
+use crate::common::progress::Progress;
+use crate::server::discovery;
+use bytes::Bytes;
+use clap::{ArgAction, Args};
+use http_body::Frame;
+use hyper_util::rt::TokioIo;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::quorate::KeyspaceListRequest;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::routing::keyspace_selection::KEYSPACE_HEADER;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_engine::io::sockets;
+use quorate_engine::io::sockets::SocketAddress;
+use quorate_engine::tls::stream::{Peekable, Stream};
+use quorate_engine::tls::{Port, TlsContext, TlsOptions};
+use std::fmt;
+use std::future::Future;
+use std::io;
+use std::path::PathBuf;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll};
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::task::JoinSet;
+use tonic::body::Body;
+use tonic::codegen::BoxFuture;
+use tonic::codegen::Service;
+use tonic::codegen::http::{HeaderValue, Request, Uri};
+use tonic::transport::{Channel, Endpoint};
+
+/// Maximum size of an HTTP response. `/metrics` is large when there are many keyspaces.
+const PAGE_BYTES_MAX: u64 = 64 << 20;
+const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
+/// Minimum interval between pings, as in gRPC's Go client. etcd closes an idle connection that is
+/// pinged more often than every 5 s.
+const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
+/// The timeout that gRPC's Go client uses for a `--keepalive-timeout` of 0.
+const KEEPALIVE_TIMEOUT_UNSET: Duration = Duration::from_secs(20);
+/// Delay between attempts to reach a member that does not respond.
+pub const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+#[derive(Args, Clone, Debug, PartialEq, Eq)]
+pub struct Connection {
+    /// Client endpoints to connect to, as HOST:PORT or URLs, comma-separated
+    #[arg(long, global = true, value_delimiter = ',', default_value = "127.0.0.1:2379")]
+    #[arg(env = "ETCDCTL_ENDPOINTS", value_parser = endpoint)]
+    pub endpoints: Vec<String>,
+    /// Domain whose DNS SRV records list the endpoints; overrides --endpoints
+    #[arg(short = 'd', long, global = true, env = "ETCDCTL_DISCOVERY_SRV")]
+    #[arg(value_name = "DOMAIN")]
+    pub discovery_srv: Option<String>,
+    /// Suffix added to the DNS SRV service name, to distinguish clusters in the same domain
+    #[arg(long, global = true, env = "ETCDCTL_DISCOVERY_SRV_NAME")]
+    #[arg(value_name = "NAME")]
+    pub discovery_srv_name: Option<String>,
+    /// Also accept non-TLS endpoints found in DNS SRV records
+    #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(require_equals = true, default_missing_value = "true")]
+    #[arg(env = "ETCDCTL_INSECURE_DISCOVERY", hide = true)]
+    pub insecure_discovery: bool,
+    /// Timeout for connecting to an endpoint, such as 2s or 500ms
+    #[arg(long, global = true, default_value = "2s", value_parser = time)]
+    #[arg(env = "ETCDCTL_DIAL_TIMEOUT", value_name = "DURATION")]
+    pub dial_timeout: Duration,
+    /// Timeout for short-running commands, such as 5s or 1m; a bare number means seconds
+    #[arg(long, global = true, default_value = "5s", value_parser = time)]
+    #[arg(env = "ETCDCTL_COMMAND_TIMEOUT", value_name = "DURATION")]
+    pub command_timeout: Duration,
+    /// Interval between pings on an idle connection; 0 disables pings. Other values below 10s are treated as 10s
+    #[arg(long, global = true, default_value = "2s", value_parser = time, hide = true)]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIME", value_name = "DURATION")]
+    pub keepalive_time: Duration,
+    /// Time to wait for the reply to a ping before closing the connection
+    #[arg(long, global = true, default_value = "6s", value_parser = time, hide = true)]
+    #[arg(env = "ETCDCTL_KEEPALIVE_TIMEOUT", value_name = "DURATION")]
+    pub keepalive_timeout: Duration,
+    /// Accepted for etcdctl compatibility; the client does not limit the size of requests
+    #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_REQUEST_BYTES")]
+    pub max_request_bytes: Option<i64>,
+    /// Accepted for etcdctl compatibility; the client does not limit the size of responses
+    #[arg(long, global = true, hide = true, env = "ETCDCTL_MAX_RECV_BYTES")]
+    pub max_recv_bytes: Option<i64>,
+    /// Set to false to use TLS even if no certificate flag is given
+    #[arg(long, global = true, default_value_t = true, action = ArgAction::Set, num_args = 0..=1)]
+    #[arg(require_equals = true, default_missing_value = "true")]
+    #[arg(env = "ETCDCTL_INSECURE_TRANSPORT", hide = true)]
+    pub insecure_transport: bool,
+    /// Do not verify the server's certificate (insecure: allows man-in-the-middle attacks)
+    #[arg(long, global = true, env = "ETCDCTL_INSECURE_SKIP_TLS_VERIFY")]
+    pub insecure_skip_tls_verify: bool,
+    /// CA certificates for verifying the server (PEM)
+    #[arg(long, global = true, env = "ETCDCTL_CACERT", value_name = "FILE")]
+    pub cacert: Option<PathBuf>,
+    /// Client certificate (PEM)
+    #[arg(long = "cert", global = true, env = "ETCDCTL_CERT", requires = "key_file")]
+    pub cert_file: Option<PathBuf>,
+    /// Private key for --cert (PEM)
+    #[arg(long = "key", global = true, env = "ETCDCTL_KEY", requires = "cert_file")]
+    pub key_file: Option<PathBuf>,
+    /// User to authenticate as: NAME:PASSWORD, or NAME to be prompted for the password
+    #[arg(long, global = true, env = "ETCDCTL_USER", hide_env_values = true)]
+    pub user: Option<Secret>,
+    /// Password for --user. If set, --user is read as a plain user name, not as NAME:PASSWORD
+    #[arg(long, global = true, env = "ETCDCTL_PASSWORD", hide_env_values = true)]
+    pub password: Option<Secret>,
+    /// JWT to authenticate with instead of --user
+    #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
+    pub auth_jwt_token: Option<Secret>,
+    /// Keyspace to use. Without this flag, the default keyspace is used, unless the server maps the endpoint's host name or port to another keyspace
+    #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
+    pub keyspace: Option<String>,
+}
+
+impl Default for Connection {
+    /// Returns the flags' defaults, with no endpoints, and ignores the environment.
+    fn default() -> Connection {
+        Connection {
+            endpoints: Vec::new(),
+            discovery_srv: None,
+            discovery_srv_name: None,
+            insecure_discovery: true,
+            dial_timeout: Duration::from_secs(2),
+            command_timeout: Duration::from_secs(5),
+            keepalive_time: Duration::from_secs(2),
+            keepalive_timeout: Duration::from_secs(6),
+            max_request_bytes: None,
+            max_recv_bytes: None,
+            insecure_transport: true,
+            insecure_skip_tls_verify: false,
+            cacert: None,
+            cert_file: None,
+            key_file: None,
+            user: None,
+            password: None,
+            auth_jwt_token: None,
+            keyspace: None,
+        }
+    }
+}
+
+/// A credential that is redacted in `Debug` output.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Secret(pub String);
+
+impl From<String> for Secret {
+    fn from(text: String) -> Secret {
+        Secret(text)
+    }
+}
+
+impl fmt::Debug for Secret {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("***")
+    }
+}
+
+/// Trims whitespace and quotes from one endpoint, because etcdctl parses the list as CSV.
+fn endpoint(text: &str) -> Result<String, std::convert::Infallible> {
+    Ok(text.trim().trim_matches('"').to_string())
+}
+
+/// Parses a duration in Go's syntax, or a bare number of seconds.
+pub fn time(text: &str) -> Result<Duration, String> {
+    // The seconds are limited to `u32`, because a larger value could overflow an `Instant`.
+    let seconds = text.parse::<u32>().ok().map(|seconds| Duration::from_secs(seconds.into()));
+    let time = seconds.or_else(|| nanos_or_zero(text).map(Duration::from_nanos));
+    time.ok_or_else(|| "expected a duration such as 5s, 1m or 500ms".to_string())
+}
+pub fn timeout(text: &str) -> Result<Duration, String> {
+    time(text).and_then(|time| match time.is_zero() {
+        true => Err("the duration must be greater than 0".to_string()),
+        false => Ok(time),
+    })
+}
+
+/// A gRPC channel that adds the auth token and the keyspace name to every request.
+#[derive(Clone)]
+pub struct ClientChannel {
+    channel: Channel,
+    token: Option<HeaderValue>,
+    keyspace: Option<HeaderValue>,
+}
+
+impl Service<Request<Body>> for ClientChannel {
+    type Response = <Channel as Service<Request<Body>>>::Response;
+    type Error = <Channel as Service<Request<Body>>>::Error;
+    type Future = BoxFuture<Self::Response, Self::Error>;
+
+    fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        self.channel.poll_ready(cx)
+    }
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        if let Some(token) = &self.token {
+            request.headers_mut().insert("token", token.clone());
+        }
+        if let Some(keyspace) = &self.keyspace {
+            request.headers_mut().insert(KEYSPACE_HEADER, keyspace.clone());
+        }
+        let is_range = request.uri().path().ends_with("KV/Range");
+        let answer = self.channel.call(request);
+        let shown = move |body| match is_range {
+            true => Body::new(RangeBody { body, progress: None }),
+            false => body,
+        };
+        Box::pin(async move { Ok(answer.await?.map(shown)) })
+    }
+}
+
+/// Minimum size of a Range response for which a progress thread is started.
+const LARGE_RANGE_BYTES: u64 = 1 << 20;
+
+/// The body of a Range response, which shows the download's progress. The total size comes from the
+/// 5-byte gRPC message header.
+struct RangeBody {
+    body: Body,
+    /// `None` until the first frame arrives, and `Some(None)` if the response is too small to show
+    /// progress.
+    progress: Option<Option<Progress>>,
+}
+
+impl http_body::Body for RangeBody {
+    type Data = Bytes;
+    type Error = tonic::Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Self::Error>>> {
+        let frame = std::task::ready!(Pin::new(&mut self.body).poll_frame(cx));
+        if let Some(Ok(frame)) = &frame
+            && let Some(data) = frame.data_ref()
+        {
+            let begin = || {
+                let total = 5 + u64::from(u32::from_be_bytes(*data.get(1..)?.first_chunk()?));
+                (total >= LARGE_RANGE_BYTES).then(|| Progress::of_bytes("get", total))
+            };
+            self.progress
+                .get_or_insert_with(begin)
+                .iter_mut()
+                .for_each(|it| it.add(data.len() as u64));
+        }
+        Poll::Ready(frame)
+    }
+}
+
+impl Connection {
+    /// Returns the endpoints from DNS if `--discovery-srv` is set, and otherwise from
+    /// `--endpoints`.
+    pub async fn resolve_endpoints(&self) -> Result<Vec<String>, Failure> {
+        let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
+        let service = self.discovery_srv_name.as_deref().unwrap_or("");
+        let mut found = discovery::servers("etcd-client", domain, service).await?;
+        found.retain(|url| self.insecure_discovery || url.scheme().is_secure());
+        Ok(found.iter().map(ToString::to_string).collect())
+    }
+
+    /// Prompts for the password if `--user` is set without a password or a JWT.
+    pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
+        let Some(Secret(user)) = &self.user else { return Ok(()) };
+        if user.contains(':') {
+            self.password.take_if(|Secret(password)| password.is_empty());
+        } else if self.password.is_none() && self.auth_jwt_token.is_none() {
+            self.password = Some(Secret(password::ask(prompt, input)?));
+        }
+        Ok(())
+    }
+
+    /// Connects to `endpoint`. Requests on the channel time out after `--command-timeout`.
+    pub async fn channel(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first(&[endpoint.to_string()], Some(self.command_timeout)).await
+    }
+
+    /// Like `channel`, but makes only one connection attempt, for callers that report a member's
+    /// current state.
+    pub async fn channel_without_retry(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first_until(
+            &[endpoint.to_string()],
+            Some(self.command_timeout),
+            Instant::now(),
+        )
+        .await
+    }
+
+    /// Connects to any endpoint. Requests on the channel time out after `--command-timeout`.
+    pub async fn any(&self) -> Result<ClientChannel, Failure> {
+        self.connect_first(&self.resolve_endpoints().await?, Some(self.command_timeout)).await
+    }
+
+    /// Connects to any endpoint, without a request timeout. Used for streams and long calls, such
+    /// as watches and locks.
+    pub async fn any_stream(&self) -> Result<ClientChannel, Failure> {
+        self.connect_first(&self.resolve_endpoints().await?, None).await
+    }
+
+    /// Connects to `endpoint`, without a request timeout. Used for streams and long calls, such as
+    /// snapshots.
+    pub async fn stream_channel(&self, endpoint: &str) -> Result<ClientChannel, Failure> {
+        self.connect_first(&[endpoint.to_string()], None).await
+    }
+
+    /// Dials all `endpoints` concurrently and uses the first that connects. Retries until
+    /// `--command-timeout` expires, because a member that has just started needs a moment.
+    async fn connect_first(
+        &self,
+        endpoints: &[String],
+        request_timeout: Option<Duration>,
+    ) -> Result<ClientChannel, Failure> {
+        self.connect_first_until(endpoints, request_timeout, Instant::now() + self.command_timeout)
+            .await
+    }
+
+    async fn connect_first_until(
+        &self,
+        endpoints: &[String],
+        request_timeout: Option<Duration>,
+        until: Instant,
+    ) -> Result<ClientChannel, Failure> {
+        if request_timeout == Some(Duration::ZERO) {
+            return Err("context deadline exceeded (--command-timeout is 0)".to_string().into());
+        }
+        // As in etcdctl, a malformed endpoint is skipped if there is a valid one.
+        let is_valid = |endpoint: &&String| Address::parse(endpoint).is_ok();
+        let has_valid = endpoints.iter().any(|endpoint| is_valid(&endpoint));
+        loop {
+            let mut attempts = JoinSet::new();
+            for endpoint in endpoints.iter().filter(|it| !has_valid || is_valid(it)) {
+                let (place, connect) = self.dialer(endpoint, Port::Clients)?;
+                let place = request_timeout.into_iter().fold(place, Endpoint::timeout);
+                attempts.spawn(async move { place.connect_with_connector(connect).await });
+            }
+            let mut why = "no endpoint is given".to_string();
+            while let Some(attempt) = attempts.join_next().await {
+                match attempt.map_err(|error| error.to_string())? {
+                    Ok(channel) => return self.authenticate_channel(channel).await,
+                    Err(error) => why = root_cause(&error),
+                }
+            }
+            if Instant::now() + RETRY_DELAY >= until || endpoints.is_empty() {
+                return Err(format!("context deadline exceeded ({why})").into());
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    /// Wraps `channel` for the selected keyspace, and authenticates if credentials were given.
+    async fn authenticate_channel(&self, channel: Channel) -> Result<ClientChannel, Failure> {
+        let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
+        let keyspace = self.keyspace.as_deref().map(value).transpose()?;
+        let client_channel = ClientChannel { channel, token: None, keyspace };
+        self.check_keyspaces_exist(&client_channel).await?;
+        let token =
+            |text: &str| Ok(ClientChannel { token: Some(value(text)?), ..client_channel.clone() });
+        if let Some(Secret(signed)) = &self.auth_jwt_token {
+            return token(signed);
+        }
+        let Some(Secret(user)) = &self.user else { return Ok(client_channel) };
+        let (name, password) = match (&self.password, user.split_once(':')) {
+            (Some(Secret(password)), _) => (user.clone(), password.clone()),
+            (None, Some((name, password))) => (name.to_string(), password.to_string()),
+            (None, None) => (user.clone(), String::new()),
+        };
+        let request = pb::AuthenticateRequest { name, password };
+        match AuthClient::new(client_channel.clone()).authenticate(request).await {
+            Ok(response) => token(&response.into_inner().token),
+            // Credentials are ignored while auth is disabled.
+            Err(status) if status.message().contains("authentication is not enabled") => {
+                Ok(client_channel)
+            }
+            Err(status) => Err(Failure::new(BAD_CONNECTION, text(status))),
+        }
+    }
+
+    /// Fails if a named keyspace is selected but the server does not support keyspaces. etcd would
+    /// ignore the keyspace header and silently use its only keyspace.
+    async fn check_keyspaces_exist(&self, client_channel: &ClientChannel) -> Result<(), Failure> {
+        let name =
+            self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
+        let Some(name) = name else { return Ok(()) };
+        // Quorate rejects this RPC immediately inside a named keyspace, but not with
+        // `Unimplemented`.
+        let mut client = KeyspacesClient::new(client_channel.clone());
+        let list_call = client.list(KeyspaceListRequest { name: name.clone() });
+        match tokio::time::timeout(self.wait_limit(), list_call).await {
+            Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(format!(
+                "--keyspace={name}: the server has no keyspaces because it is not Quorate; remove \
+                 the flag and unset QUORATE_KEYSPACE"
+            )
+            .into()),
+            // A transport error does not reveal whether the server is Quorate.
+            Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(status.into()),
+            Ok(_) => Ok(()),
+            Err(_) => Err("context deadline exceeded".to_string().into()),
+        }
+    }
+
+    /// Returns the longer of the command timeout and the dial timeout, or no limit if both are 0.
+    fn wait_limit(&self) -> Duration {
+        let limit = self.command_timeout.max(self.dial_timeout);
+        if limit.is_zero() { Duration::MAX } else { limit }
+    }
+
+    /// Builds the tonic endpoint and the connector for `endpoint`.
+    fn dialer(&self, endpoint: &str, port: Port) -> Result<(Endpoint, Connect), Failure> {
+        let Address { place, scheme, server_name, authority } = Address::parse(endpoint)?;
+        let asks_for_tls =
+            self.cacert.is_some() || self.cert_file.is_some() || !self.insecure_transport;
+        let is_tls = match scheme {
+            Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
+            stated => stated == Scheme::Tls,
+        };
+        let side = is_tls.then(|| self.side(port)).transpose()?;
+        // Allow a fallback to plaintext only where the user does not expect an authenticated server
+        // on a network: for a local socket, or for --insecure-skip-tls-verify alone, which means
+        // plaintext to etcdctl 3.5 and TLS to 3.6.
+        let may_be_plain = scheme == Scheme::Unstated
+            && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
+        let host = self.discovery_srv.clone().unwrap_or(server_name);
+        // This URI only sets the request headers. The connector decides which address is dialed.
+        let mut builder = Endpoint::from_shared(format!("http://{authority}"))
+            .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
+            // A large window keeps streams that are not being read from blocking the other streams.
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+        if !self.keepalive_time.is_zero() {
+            let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());
+            builder = builder
+                .http2_keep_alive_interval(self.keepalive_time.max(KEEPALIVE_TIME_MIN))
+                .keep_alive_timeout(timeout.unwrap_or(KEEPALIVE_TIMEOUT_UNSET));
+        }
+        // A `--dial-timeout` of 0 falls back to the command timeout.
+        let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
+        let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
+        Ok((builder, Connect { place, host, side, may_be_plain }))
+    }
+
+    fn side(&self, port: Port) -> Result<Arc<TlsContext>, String> {
+        let options = TlsOptions {
+            trusted_ca_file: self.cacert.clone(),
+            client_cert_file: self.cert_file.clone(),
+            client_key_file: self.key_file.clone(),
+            // `auto` skips verification of the server, as it does between members with self-signed
+            // certificates.
+            auto: self.insecure_skip_tls_verify,
+            ..TlsOptions::default()
+        };
+        TlsContext::open(&options, port)
+    }
+
+    /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
+    pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
+        // Use the TLS settings for peer ports, which do not offer HTTP/2 through ALPN.
+        let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
+        let host = match &self.discovery_srv {
+            Some(domain) => domain.clone(),
+            None => Address::parse(endpoint)?.authority,
+        };
+        let read = async {
+            let mut stream = connect.call(Uri::default()).await?.into_inner();
+            let request = format!("GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n");
+            stream.write_all(request.as_bytes()).await?;
+            let mut text = String::new();
+            stream.take(PAGE_BYTES_MAX).read_to_string(&mut text).await?;
+            Ok::<String, io::Error>(text)
+        };
+        let page = tokio::time::timeout(self.command_timeout, read).await;
+        let page = page.map_err(|_| "context deadline exceeded".to_string())??;
+        let (head, body) = page.split_once("\r\n\r\n").unwrap_or((&page, ""));
+        match head.split(' ').nth(1) {
+            Some("200") => Ok(body.to_string()),
+            _ => Err(format!("{endpoint}{path}: {}", head.lines().next().unwrap_or("")).into()),
+        }
+    }
+}
+
+/// Returns a hint to append to the text of a status that was caused by a broken connection. In TLS
+/// 1.3, a server rejects a client certificate only after the client has finished its handshake, so
+/// the rejection shows up as such a status.
+pub fn why_closed(status: &tonic::Status) -> Option<String> {
+    let why = root_cause(std::error::Error::source(status)?);
+    (why != tonic::TimeoutExpired(()).to_string()).then(|| {
+        format!(
+            " (the connection was closed: {why}. If the server requires TLS or a client certificate, \
+             check the endpoint's scheme, --cert and --key; the server logs why it refuses a client)"
+        )
+    })
+}
+
+/// Returns the text of the innermost cause of `error`.
+fn root_cause(error: &dyn std::error::Error) -> String {
+    let mut error = error;
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    error.to_string()
+}
+
+#[derive(Clone)]
+struct Connect {
+    place: SocketAddress,
+    /// The host name that the member's certificate must be valid for.
+    host: String,
+    side: Option<Arc<TlsContext>>,
+    /// Whether to fall back to plaintext if the server does not speak TLS.
+    may_be_plain: bool,
+}
+
+impl Service<Uri> for Connect {
+    type Response = TokioIo<Stream>;
+    type Error = io::Error;
+    type Future = Pin<Box<dyn Future<Output = io::Result<TokioIo<Stream>>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, _: Uri) -> Self::Future {
+        let Connect { place, host, side, may_be_plain } = self.clone();
+        Box::pin(async move {
+            if let Some(side) = side {
+                match side.dial(sockets::dial(&place).await?, &host).await {
+                    // Do not fall back after a certificate error, which shows that the server
+                    // speaks TLS.
+                    Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}
+                    outcome => return outcome.map(TokioIo::new),
+                }
+            }
+            Ok(TokioIo::new(Stream::Plain(Peekable::new(sockets::dial(&place).await?))))
+        })
+    }
+}

@@ -1,0 +1,189 @@
+//! The commands `keyspace placement`, `place`, `members`, `zone` and `drain`. A member can be given
+//! by name or by ID.
+
+use super::super::{CommandResult, Ctl, Failure};
+use super::{explain, health, tables};
+use crate::common::progress::Progress;
+use crate::ctl::connection::ClientChannel;
+use clap::Subcommand;
+use quorate::api::proto::quorate as pb;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use std::time::{Duration, Instant};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// How long to keep waiting while no replica is being moved.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Subcommand)]
+pub enum PlacementCommand {
+    /// Show the members that host each keyspace, its leader, and any replica move in progress
+    #[command(alias = "where")]
+    Placement {
+        /// Show only this keyspace
+        name: Option<String>,
+    },
+    /// Change a keyspace's replica count, or pin its replicas to specific members. Waits until the
+    /// replicas have moved
+    Place {
+        /// Name of a keyspace that was created with --replicas
+        name: String,
+        /// New replica count; the cluster chooses which members store the replicas
+        #[arg(long = "replicas", alias = "copies", value_name = "N")]
+        #[arg(required_unless_present = "on", conflicts_with = "on")]
+        copies: Option<u64>,
+        /// Members that must each host one replica of the keyspace, as names or IDs,
+        /// comma-separated
+        #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
+        on: Vec<String>,
+    },
+    /// List the members with their zone, their state and how many replicas each one hosts
+    Members,
+    /// Assign a member to a zone (failure domain); a keyspace's replicas are spread across zones
+    Zone {
+        /// Member name or ID
+        member: String,
+        /// Zone name, such as a rack or an availability zone
+        zone: String,
+    },
+    /// Move keyspace leaders and replicas off a member, and wait until the replicas have moved. Replicas move only for keyspaces that were created with --replicas
+    Drain {
+        /// Member name or ID
+        member: String,
+        /// Undo a drain: allow the member to host keyspace replicas and to lead keyspaces again
+        #[arg(long)]
+        undo: bool,
+    },
+}
+
+struct Cluster {
+    client: KeyspacesClient<ClientChannel>,
+    member_list: pb::SitesResponse,
+}
+
+impl PlacementCommand {
+    pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<ClientChannel>) -> CommandResult {
+        let mut cluster = Cluster { client, member_list: pb::SitesResponse::default() };
+        // `placement` must work without a quorum.
+        if !matches!(self, PlacementCommand::Placement { .. }) {
+            cluster.update_members(0, None, None).await?;
+        }
+        match self {
+            PlacementCommand::Placement { name } => {
+                return cluster.print_placement(ctl, name.as_deref().unwrap_or("")).await;
+            }
+            PlacementCommand::Place { name, copies, on } => {
+                if let Err(failure) = cluster.place(name, *copies, on).await {
+                    return Err(explain(ctl, name, copies.unwrap_or(0), failure).await);
+                }
+                return cluster.print_placement(ctl, name).await;
+            }
+            PlacementCommand::Members => {}
+            PlacementCommand::Zone { member, zone } => {
+                cluster.update_members(cluster.site(member)?.id, Some(zone.clone()), None).await?;
+            }
+            PlacementCommand::Drain { member, undo } => {
+                cluster.update_members(cluster.site(member)?.id, None, Some(!undo)).await?;
+                if !undo {
+                    cluster.wait_until_empty(member).await?;
+                }
+            }
+        }
+        tables::members(ctl, &cluster.member_list)
+    }
+}
+
+impl Cluster {
+    /// Refreshes the member list, after setting the zone or drain state of `member` unless that ID
+    /// is 0.
+    async fn update_members(
+        &mut self,
+        member: u64,
+        zone: Option<String>,
+        drained: Option<bool>,
+    ) -> CommandResult {
+        self.member_list =
+            self.client.sites(pb::SitesRequest { member, zone, drained }).await?.into_inner();
+        self.member_list.sites.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        Ok(())
+    }
+
+    fn site(&self, member: &str) -> Result<&pb::Site, String> {
+        let is_meant = |site: &&pb::Site| {
+            site.name == member || u64::from_str_radix(member, 16) == Ok(site.id)
+        };
+        match self.member_list.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+            [site] => Ok(site),
+            [] => Err(format!(
+                "there is no member {member}: run `keyspace members` to list the member names \
+                 and IDs"
+            )),
+            _ => Err(format!("several members are named {member}: use the member ID")),
+        }
+    }
+
+    async fn list(&mut self, name: &str) -> Result<pb::KeyspaceListResponse, Failure> {
+        Ok(self.client.list(pb::KeyspaceListRequest { name: name.to_string() }).await?.into_inner())
+    }
+
+    async fn place(&mut self, name: &str, copies: Option<u64>, on: &[String]) -> CommandResult {
+        let pins =
+            on.iter().map(|member| Ok(self.site(member)?.id)).collect::<Result<_, String>>()?;
+        let copies = copies.or(Some(on.len() as u64));
+        let change = pb::KeyspaceChangeRequest {
+            name: name.to_string(),
+            copies,
+            pins,
+            ..Default::default()
+        };
+        self.client.change(change).await?;
+        let mut moved = Instant::now();
+        loop {
+            let it = self
+                .list(name)
+                .await?
+                .keyspaces
+                .pop()
+                .and_then(|it| it.placement)
+                .unwrap_or_default();
+            let is_placed =
+                it.homes.len() as u64 == it.copies && (it.pins.is_empty() || it.pins == it.homes);
+            if is_placed && it.moving_to.is_empty() {
+                return Ok(());
+            }
+            self.poll_moves(&mut moved).await?;
+        }
+    }
+
+    async fn wait_until_empty(&mut self, member: &str) -> CommandResult {
+        let (mut left, mut moved) = (self.site(member)?.copies, Instant::now());
+        let mut progress = Progress::of_steps("drain", left);
+        while left > 0 {
+            self.poll_moves(&mut moved).await?;
+            let before = std::mem::replace(&mut left, self.site(member)?.copies);
+            progress.add(before.saturating_sub(left));
+        }
+        Ok(())
+    }
+
+    async fn poll_moves(&mut self, moved: &mut Instant) -> CommandResult {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        self.update_members(0, None, None).await?;
+        if self.member_list.moving > 0 {
+            *moved = Instant::now();
+        }
+        let why = "no replica has moved for 15 seconds. Either no member is available to take the \
+         replicas, or too few of the members that now host them are reachable; run `keyspace \
+         members` to \
+                   check. You do not need to repeat this command: the replicas will move as soon \
+                   as they can";
+        if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
+    }
+
+    async fn print_placement(&mut self, ctl: &Ctl, name: &str) -> CommandResult {
+        let status = health::status(&mut self.client, name).await?;
+        health::warn(&status);
+        let pb::KeyspaceStatusResponse { keyspaces, mut members, .. } = status;
+        members.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        tables::placement(ctl, &pb::KeyspaceListResponse { keyspaces }, &members)
+    }
+}

@@ -1,0 +1,337 @@
+//! The `keyspace restore` and `keyspace clone` commands, which create a keyspace from a backup. The
+//! new keyspace is either loaded completely or removed.
+
+mod settings;
+
+use super::super::{CommandResult, Ctl, Failure, INTERRUPTED, interrupted, snapshot};
+use super::{bytes, explain, print_keyspace};
+use crate::common::progress::Progress;
+use crate::ctl::connection::RETRY_DELAY;
+use crate::utl::backup::{StateFlags, describe};
+use crate::utl::backup_location::{Purpose, is_location};
+use crate::utl::{WalFlags, temporary};
+use bytes::BytesMut;
+use clap::{Args, value_parser};
+use quorate::api::proto::quorate as pb;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::backup::{self, Image, Snapshot, SnapshotWriter, Source};
+use quorate::continuous::{self, Target};
+use quorate::kv::codec::load::encode_chunk;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::load::LoadChunk;
+use quorate::kv::types::{GroupId, Phase};
+use quorate::member::{RestoreError, RestoreSource as _};
+use quorate_engine::io::{Disk, OsDisk, biased_select};
+use quorate_engine::types::version::QUORATE_VERSION;
+use ring::digest::{SHA256, digest};
+use settings::Settings;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tonic::Code;
+
+/// How long one chunk is retried while members are unavailable.
+const CHUNK_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Args)]
+pub struct NewKeyspace {
+    /// Name of the new keyspace
+    name: String,
+    /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
+    #[arg(long, value_parser = value_parser!(i64).range(1..))]
+    rev: Option<i64>,
+    /// Add this number to the new keyspace's revision and compact its history, so that clients that
+    /// cache data, such as Kubernetes, reload their caches
+    #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
+    bump_revision: i64,
+    /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
+    #[arg(long, value_name = "SIZE", value_parser = bytes)]
+    quota: Option<u64>,
+    /// Replica count: how many members store the keyspace; 0 means every member (default: same as
+    /// the source keyspace)
+    #[arg(long = "replicas", alias = "copies", value_name = "N")]
+    copies: Option<u64>,
+}
+
+/// What `keyspace restore` reads.
+#[derive(Args)]
+pub struct Origin {
+    /// A snapshot, a copy of a member's store file, or the location of a continuous backup
+    file: PathBuf,
+    /// Keyspace to read from the backup. Without this flag, keyspace NAME is read from a continuous
+    /// backup, and the default keyspace is read from a file. The flag is required if the file
+    /// contains a keyspace called NAME as well as the default keyspace
+    #[arg(long)]
+    from: Option<String>,
+    #[command(flatten)]
+    state: StateFlags,
+    /// For a continuous backup: if the keyspace's backup ends before the requested time, restore
+    /// its last backed-up state instead of failing
+    #[arg(long)]
+    allow_incomplete: bool,
+    #[command(flatten)]
+    wal: WalFlags,
+}
+
+/// Yields the chunks of a keyspace, and then `None`.
+type ChunkSource<'a> = &'a mut dyn FnMut() -> Result<Option<LoadChunk>, RestoreError>;
+
+impl From<RestoreError> for Failure {
+    fn from(error: RestoreError) -> Failure {
+        error.to_string().into()
+    }
+}
+
+/// Opens a snapshot that this process has just written.
+fn open_own(file: &Path) -> Result<Snapshot, Failure> {
+    match backup::open(&(Arc::new(OsDisk) as Arc<dyn Disk>), file)? {
+        Source::Snapshot(snapshot) => Ok(snapshot),
+        Source::Store(_) => Err(format!("{} is not a snapshot", file.display()).into()),
+    }
+}
+
+impl NewKeyspace {
+    pub(super) async fn clone_of(&self, ctl: &Ctl, source: &str) -> CommandResult {
+        let file = temporary("clone");
+        let done = async {
+            snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
+            // Exports of older members do not record the settings.
+            let list = pb::KeyspaceListRequest { name: source.into() };
+            let listed = match source {
+                DEFAULT_KEYSPACE => None,
+                _ => {
+                    let mut client = KeyspacesClient::new(ctl.member().await?);
+                    client.list(list).await?.into_inner().keyspaces.pop()
+                }
+            };
+            let settings = listed.map(Settings::from).unwrap_or_default();
+            self.create_from(ctl, &open_own(&file)?, GroupId::ROOT, settings).await
+        };
+        let done = done.await;
+        let _ = OsDisk.unlink(&file);
+        done
+    }
+
+    pub(super) async fn restore(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
+        if is_location(&origin.file) {
+            return self.restore_continuous(ctl, origin).await;
+        }
+        origin.state.refuse_for_file()?;
+        self.restore_file(ctl, &origin.file, origin.from.as_deref(), &origin.wal).await
+    }
+
+    async fn restore_continuous(&self, ctl: &Ctl, origin: &Origin) -> CommandResult {
+        let mut selection = origin.state.selection(origin.allow_incomplete);
+        selection.keyspace = Some(origin.from.clone().unwrap_or_else(|| self.name.clone()));
+        match (self.rev, selection.target) {
+            (None, _) => {}
+            (Some(revision), Target::Latest) => selection.target = Target::Revision(revision),
+            (Some(_), _) => {
+                return Err(Failure::usage("give only one of --rev, --to-revision and --to-time"));
+            }
+        }
+        let name = origin.file.to_string_lossy();
+        let place = origin.state.place.open(&name, Purpose::Read(None))?;
+        let prepared = continuous::prepare(&place.location, &selection).await.map_err(|error| {
+            let is_unknown = origin.from.is_none() && error.to_string().contains("has no keyspace");
+            format!(
+                "{name}: {error}{}",
+                if is_unknown { "; select the source keyspace with --from" } else { "" }
+            )
+        })?;
+        let (report, (info, replicas)) = (&prepared.report, prepared.settings());
+        let settings = Settings::of(info, replicas);
+        let load_inputs = format!("{:?}", (report, self.bump_revision, QUORATE_VERSION));
+        let mut replay = prepared.replay()?;
+        self.create(ctl, &load_inputs, &mut || replay.next_chunk(self.bump_revision), settings)
+            .await?;
+        eprint!("{}", describe(report));
+        Ok(())
+    }
+
+    /// Restores the file's keyspace named `from`, or its default keyspace if `from` is `None`.
+    async fn restore_file(
+        &self,
+        ctl: &Ctl,
+        file: &Path,
+        from: Option<&str>,
+        wal: &WalFlags,
+    ) -> CommandResult {
+        let source = wal.open(file)?;
+        source.verify_checksum()?;
+        let name = &self.name;
+        let has_namesake = source.missing()?.iter().any(|it| it.name == *name)
+            || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
+        if from.is_none() && has_namesake {
+            return Err(format!(
+                "{} is a backup of a cluster that has a keyspace {name}, so you must choose which \
+                 keyspace to restore: pass --from={name} for that keyspace, or --from=default to \
+                 restore the backup's default keyspace under the name {name}",
+                file.display()
+            )
+            .into());
+        }
+        let from = from.unwrap_or(DEFAULT_KEYSPACE);
+        let is_wanted = |group, name: &str| {
+            name == from || (group == GroupId::ROOT && from == DEFAULT_KEYSPACE)
+        };
+        let found = source.keyspaces()?.into_iter().find(|it| is_wanted(it.group, &it.info.name));
+        let Some(keyspace) = found else {
+            let missing = source.missing()?.into_iter().find(|keyspace| keyspace.name == from);
+            let why = missing.map_or(
+                "run `snapshot status --keyspaces` to list the keyspaces in the file".into(),
+                |it| it.reason,
+            );
+            return Err(format!("{} has no keyspace {from}: {why}", file.display()).into());
+        };
+        if keyspace.info.phase == Phase::Loading {
+            return Err(format!(
+                "keyspace {from} is incomplete: it was being restored when the snapshot was taken"
+            )
+            .into());
+        }
+        let settings = Settings::from(&keyspace);
+        match source {
+            Source::Snapshot(snapshot) => {
+                self.create_from(ctl, &snapshot, keyspace.group, settings).await
+            }
+            Source::Store(store) => {
+                let image = Image::export_from_store(&store, keyspace.group);
+                let export = temporary("export");
+                let written = SnapshotWriter::of_image(image.expect("the store has listed it"))
+                    .write_file(&OsDisk, &export)
+                    .map_err(|error| error.to_string().into());
+                let snapshot = written.and_then(|_| open_own(&export));
+                // The open file stays readable after it is unlinked.
+                let _ = OsDisk.unlink(&export);
+                self.create_from(ctl, &snapshot?, GroupId::ROOT, settings).await
+            }
+        }
+    }
+
+    /// Creates the keyspace and loads the snapshot's `group` into it. The flags override `settings`.
+    async fn create_from(
+        &self,
+        ctl: &Ctl,
+        snapshot: &Snapshot,
+        group: GroupId,
+        settings: Settings,
+    ) -> CommandResult {
+        let mut pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
+        // List every input that determines the chunks, so that rerunning a killed command resumes
+        // its load.
+        let load_inputs =
+            (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
+        self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_chunk(), settings).await
+    }
+
+    /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
+    /// determines the chunks, and its hash is the load ID.
+    async fn create(
+        &self,
+        ctl: &Ctl,
+        load_inputs: &str,
+        chunks: ChunkSource<'_>,
+        mut settings: Settings,
+    ) -> CommandResult {
+        let interrupted = interrupted()?;
+        let load_inputs = digest(&SHA256, load_inputs.as_bytes());
+        let copies = match self.copies {
+            Some(copies) => copies,
+            None => settings.possible_replicas(ctl, &self.name).await?,
+        };
+        settings.quota_bytes = self.quota.unwrap_or(settings.quota_bytes);
+        let create = pb::KeyspaceCreateRequest {
+            name: self.name.clone(),
+            quota_bytes: self.quota.unwrap_or(0),
+            to_load: true,
+            load_id: u64::from_be_bytes(*load_inputs.as_ref().first_chunk().expect("32 bytes")),
+            copies,
+        };
+        let mut client = KeyspacesClient::new(ctl.member().await?);
+        let created = match client.create(create).await {
+            Ok(reply) => reply.into_inner(),
+            Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
+        };
+        if created.phase() != pb::KeyspacePhase::Loading {
+            // The keyspace may have been modified since the earlier restore, so reporting success
+            // would wrongly suggest that it matches the backup.
+            return Err(format!(
+                "keyspace {} was already restored from this source by an earlier command, so this \
+                 command changed nothing",
+                created.name
+            )
+            .into());
+        }
+        let loaded = biased_select! {
+            () = interrupted => Err(Failure::new(INTERRUPTED, "interrupted")),
+            loaded = load(ctl, created.clone(), chunks, &settings) => loaded,
+        };
+        match loaded {
+            Ok(keyspace) => print_keyspace(ctl, &keyspace),
+            Err(mut failure) => {
+                if delete_partial(ctl, &created).await.is_err() {
+                    failure.text += &format!(
+                        "; a partial keyspace may remain: run `keyspace list {}` to check",
+                        created.name
+                    );
+                }
+                Err(failure)
+            }
+        }
+    }
+}
+
+async fn load(
+    ctl: &Ctl,
+    mut keyspace: pb::Keyspace,
+    chunks: ChunkSource<'_>,
+    settings: &Settings,
+) -> Result<pb::Keyspace, Failure> {
+    let mut client = KeyspacesClient::new(ctl.member().await?);
+    let mut progress = Progress::of_bytes("restore", 0);
+    while let Some(piece) = chunks()? {
+        let mut bytes = BytesMut::new();
+        encode_chunk(&piece, &mut bytes);
+        let pb::Keyspace { name, cluster_id, .. } = keyspace;
+        let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
+        let until = Instant::now() + CHUNK_RETRY_TIMEOUT;
+        keyspace = loop {
+            let attempt = async {
+                // Apply the settings just before the last chunk, which opens the keyspace to
+                // clients, and no earlier: the source may have been at its quota, and its rate
+                // limits would slow down the load.
+                if piece.end.is_some() {
+                    settings.apply(ctl, &request.name).await?;
+                }
+                client.load(request.clone()).await
+            };
+            match attempt.await {
+                Ok(response) => break response.into_inner(),
+                Err(status) if is_final(&status) || Instant::now() > until => {
+                    return Err(status.into());
+                }
+                Err(_) => tokio::time::sleep(RETRY_DELAY).await,
+            }
+            client = ctl.member().await.map_or(client, KeyspacesClient::new);
+        };
+        progress.add(request.piece.len() as u64);
+    }
+    Ok(keyspace)
+}
+
+fn is_final(status: &tonic::Status) -> bool {
+    match status.code() {
+        Code::ResourceExhausted => !status.message().ends_with("too many requests"),
+        Code::InvalidArgument | Code::NotFound | Code::PermissionDenied | Code::DataLoss => true,
+        _ => false,
+    }
+}
+
+/// Deletes the partially loaded keyspace, unless its load has completed in the meantime.
+async fn delete_partial(ctl: &Ctl, created: &pb::Keyspace) -> CommandResult {
+    let (name, cluster_id) = (created.name.clone(), created.cluster_id);
+    let delete = pb::KeyspaceDeleteRequest { name, cluster_id, now: true, only_loading: true };
+    KeyspacesClient::new(ctl.member().await?).delete(delete).await?;
+    Ok(())
+}

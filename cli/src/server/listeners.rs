@@ -1,0 +1,136 @@
+//! Opens all of the member's listeners before its data is modified. A port in use or an unusable
+//! certificate therefore fails the start early, and clients that connect during startup wait
+//! instead of being refused.
+
+use super::config::Config;
+use quorate::api::connection::server;
+use quorate::api::connection::server::{Endpoint, OpenPort, ServerOptions, Serves};
+use quorate_engine::io::sockets::SocketOptions;
+use quorate_engine::tls::{AcceptedConnection, PeerNet, Port, TlsContext, TlsOptions, net};
+use quorate_engine::types::url::Url;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::mpsc;
+
+/// The member's bound peer and client listeners.
+pub struct Listeners {
+    pub peers: PeerNet,
+    pub clients: ClientPorts,
+}
+
+pub struct ClientPorts {
+    pub open: Vec<OpenPort>,
+    pub options: ServerOptions,
+    /// Connections to the peer ports that speak HTTP instead of the peer protocol.
+    pub peer_http: mpsc::Receiver<AcceptedConnection>,
+}
+
+impl Listeners {
+    pub fn open(config: &Config) -> Result<Listeners, String> {
+        let socket = SocketOptions { reuse_port: config.reuse_port };
+        let clients = endpoints(config);
+        let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
+        // The metrics URLs get no warning, because probes and scrapers use that separate port
+        // without TLS.
+        warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
+        let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
+        warn_if_plaintext(&config.client_tls, of_keyspaces);
+        warn_if_plaintext(&config.peer_tls, config.listen_peer_urls.iter());
+        let options = ServerOptions {
+            secure: tls_config(config, &config.client_tls, Port::Clients, &urls, false)?,
+            socket,
+            streams_max: config.concurrent_streams_max,
+            keepalive_interval: match config.keepalive.interval_ms {
+                0 => None,
+                ms => Some(Duration::from_millis(ms)),
+            },
+            keepalive_timeout: Duration::from_millis(config.keepalive.timeout_ms),
+        };
+        let open = server::open(&clients, &options).map_err(|error| {
+            format!(
+                "{error}; change --listen-client-urls, or stop the process that uses the \
+                     address"
+            )
+        })?;
+
+        let (http_channel, peer_http) = net::http_channel();
+        let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
+        // Other members may have TLS URLs even if this member listens without TLS.
+        let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
+        let dials = known.any(|url| url.scheme().is_secure());
+        let secure = tls_config(config, &config.peer_tls, Port::Peers, &urls, dials)?;
+        let peers = PeerNet::new(secure, Some(http_channel));
+        for url in urls {
+            peers.bind(&url.address(), socket).map_err(|error| {
+                format!(
+                    "cannot listen at {url}: {error}; change --listen-peer-urls, or stop the \
+                     process that uses the address"
+                )
+            })?;
+        }
+        Ok(Listeners { peers, clients: ClientPorts { open, options, peer_http } })
+    }
+}
+
+fn endpoints(config: &Config) -> Vec<Endpoint> {
+    // If HTTP has its own URLs, the client URLs serve only gRPC.
+    let main = match config.listen_client_http_urls.is_empty() {
+        true => Serves::Everything,
+        false => Serves::Grpc,
+    };
+    [
+        (&config.listen_client_urls, main),
+        (&config.listen_client_http_urls, Serves::Http),
+        (&config.listen_metrics_urls, Serves::Status),
+    ]
+    .into_iter()
+    .flat_map(|(urls, serves)| {
+        urls.iter().map(move |url| Endpoint { url: url.clone(), serves, keyspace: None })
+    })
+    .chain(config.listen_keyspace_urls.iter().map(|(name, url)| Endpoint {
+        url: url.clone(),
+        serves: Serves::Everything,
+        keyspace: Some(name.clone()),
+    }))
+    .collect()
+}
+
+fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Url>) {
+    for url in urls.filter(|url| options.is_enabled() && !url.scheme().is_secure()) {
+        tracing::warn!(
+            %url,
+            "scheme is http or unix while key and cert files are present; this URL is served \
+             without TLS"
+        );
+    }
+}
+
+/// Loads the TLS configuration for client or peer connections. Returns `None` if no URL in `urls`
+/// uses TLS and this member dials no TLS URL.
+fn tls_config(
+    config: &Config,
+    options: &TlsOptions,
+    port: Port,
+    urls: &[&Url],
+    dials: bool,
+) -> Result<Option<Arc<TlsContext>>, String> {
+    let prefix = if port == Port::Peers { "peer-" } else { "" };
+    if !dials && !urls.iter().any(|url| url.scheme().is_secure()) {
+        return Ok(None);
+    }
+    let folder = if port == Port::Peers { "peer" } else { "client" };
+    let named = urls.iter().filter(|url| !url.scheme().is_unix() && !url.host().is_empty());
+    let hosts: Vec<String> = named.map(|url| url.host().to_string()).collect();
+    let options = options.resolve(&config.data_dir.join("fixtures").join(folder), &hosts)?;
+    let side = TlsContext::open_with_reverse_dns(&options, port, Some(super::reverse_dns::names))
+        .map_err(|error| format!("--{prefix}cert-file and related flags: {error}"))?;
+    let shown = |file: &Option<std::path::PathBuf>| file.clone().unwrap_or_default();
+    tracing::info!(
+        "cert-file" = %shown(&options.cert_file).display(),
+        "trusted-ca-file" = %shown(&options.trusted_ca_file).display(),
+        "client-cert-auth" = options.client_cert_auth,
+        "crl-file" = %shown(&options.crl_file).display(),
+        "starting with {folder} TLS"
+    );
+    Ok(Some(side))
+}

@@ -1,0 +1,398 @@
+//! The server's log output, in etcd's format: one line per event, on standard error by default.
+//!
+//! A line looks like
+//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/core.rs:12","msg":"..."}`,
+//! with the event's fields following `msg` in their original order. Spans are not shown.
+
+use super::log_rotation::{RotatingFile, Rotation, append_to};
+use std::fmt::{Debug, Write as _};
+use std::fs::File;
+use std::io::{self, Write as _};
+use std::os::unix::net::UnixDatagram;
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::time::{SystemTime, UNIX_EPOCH};
+use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
+use tracing::{Event, Level, Metadata, Subscriber};
+use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
+
+/// Path of journald's socket.
+const JOURNAL: &str = "/run/systemd/journal/socket";
+
+/// The settings of the `--log-*` flags.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LogOptions {
+    pub level: LevelFilter,
+    pub format: Format,
+    /// The log destinations, without duplicates.
+    pub outputs: Vec<Output>,
+    /// Rotation settings for the file in `outputs`.
+    pub rotation: Option<Rotation>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Format {
+    Json,
+    /// Tab-separated columns, for people to read.
+    Console,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Output {
+    Stderr,
+    Stdout,
+    Journal,
+    File(PathBuf),
+}
+
+/// Parses one of etcd's level names. Quorate logs nothing above `error`, so the higher levels map
+/// to `error`.
+pub fn level(name: &str) -> Option<LevelFilter> {
+    Some(match name.to_lowercase().as_str() {
+        "debug" => LevelFilter::DEBUG,
+        "info" | "" => LevelFilter::INFO,
+        "warn" | "warning" => LevelFilter::WARN,
+        "error" | "dpanic" | "panic" | "fatal" => LevelFilter::ERROR,
+        _ => return None,
+    })
+}
+
+/// Installs the process-wide logger; a second call has no effect. The error names the output that
+/// cannot be opened.
+pub fn install(options: &LogOptions) -> Result<(), String> {
+    let open = |output| Sink::open(output, options.rotation);
+    let sinks: Vec<Sink> = options.outputs.iter().map(open).collect::<Result<_, _>>()?;
+    let layer = Lines {
+        level: options.level,
+        format: options.format,
+        wall: || SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_micros() as u64),
+        write: move |level: Level, line: &[u8]| {
+            for sink in &sinks {
+                sink.write(level, line);
+            }
+        },
+    };
+    let _ = tracing::subscriber::set_global_default(tracing_subscriber::registry().with(layer));
+    Ok(())
+}
+
+/// An open log destination. Each line is one write, so that lines from different threads do not
+/// interleave.
+enum Sink {
+    Stderr,
+    Stdout,
+    Journal(UnixDatagram),
+    File(File),
+    Rotating(Mutex<RotatingFile>),
+}
+
+impl Sink {
+    fn open(output: &Output, rotation: Option<Rotation>) -> Result<Sink, String> {
+        Ok(match output {
+            Output::Stderr => Sink::Stderr,
+            Output::Stdout => Sink::Stdout,
+            Output::Journal => Sink::Journal(journal(Path::new(JOURNAL)).map_err(|error| {
+                format!(
+                    "--log-outputs=systemd/journal: cannot connect to the journal at {JOURNAL}: \
+                     {error}"
+                )
+            })?),
+            Output::File(path) => {
+                let invalid = |error| format!("--log-outputs={}: {error}", path.display());
+                match rotation {
+                    Some(rotation) => {
+                        let file = RotatingFile::open(path, rotation).map_err(invalid)?;
+                        Sink::Rotating(Mutex::new(file))
+                    }
+                    None => Sink::File(append_to(path).map_err(invalid)?),
+                }
+            }
+        })
+    }
+
+    fn write(&self, level: Level, line: &[u8]) {
+        let written = match self {
+            Sink::Stderr => Ok(()),
+            Sink::Stdout => io::stdout().write_all(line),
+            Sink::Journal(socket) => socket.send(&journal_entry(level, line)).map(|_| ()),
+            Sink::File(file) => (&mut &*file).write_all(line),
+            Sink::Rotating(file) => {
+                file.lock().unwrap_or_else(std::sync::PoisonError::into_inner).write(line)
+            }
+        };
+        // Fall back to standard error if the write failed. If that fails too, there is nowhere to
+        // report it.
+        if written.is_err() || matches!(self, Sink::Stderr) {
+            let _ = io::stderr().write_all(line);
+        }
+    }
+}
+
+fn journal(path: &Path) -> io::Result<UnixDatagram> {
+    let socket = UnixDatagram::unbound()?;
+    socket.connect(path)?;
+    Ok(socket)
+}
+
+/// Formats a log line in journald's native protocol of `FIELD=value` lines. This is safe because a
+/// log line contains no newline except the final one.
+fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
+    let priority = match level {
+        Level::ERROR => 3,
+        Level::WARN => 4,
+        Level::INFO => 6,
+        Level::DEBUG | Level::TRACE => 7,
+    };
+    let mut entry =
+        format!("PRIORITY={priority}\nSYSLOG_IDENTIFIER=quorate\nMESSAGE=").into_bytes();
+    entry.extend_from_slice(line);
+    entry
+}
+
+/// A `tracing` layer that formats events as lines. The clock and the writer are parameters, so that
+/// tests can replace them.
+pub struct Lines<C, W> {
+    level: LevelFilter,
+    format: Format,
+    /// Returns the wall-clock time in microseconds since the Unix epoch.
+    wall: C,
+    write: W,
+}
+
+impl<S, C, W> Layer<S> for Lines<C, W>
+where
+    S: Subscriber,
+    C: Fn() -> u64 + 'static,
+    W: Fn(Level, &[u8]) + 'static,
+{
+    /// Shows only errors from third-party libraries, unless the level is `debug`. Clients can
+    /// trigger those libraries' warnings at will, and the warnings do not help an operator.
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        let is_ours = metadata.target().starts_with("quorate") || self.level >= LevelFilter::DEBUG;
+        *metadata.level() <= if is_ours { self.level } else { LevelFilter::ERROR }
+    }
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(self.level)
+    }
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let metadata = event.metadata();
+        let level = match *metadata.level() {
+            Level::ERROR => "error",
+            Level::WARN => "warn",
+            Level::INFO => "info",
+            Level::DEBUG | Level::TRACE => "debug",
+        };
+        let file = metadata.file().unwrap_or("?");
+        // Make the caller's path relative to `src/`, so that it does not depend on the build
+        // directory.
+        let file = file.rsplit_once("src/").map_or(file, |(_, inside)| inside);
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let (time, at) = (timestamp((self.wall)()), metadata.line().unwrap_or(0));
+        let line = match self.format {
+            Format::Json => {
+                let mut line = format!(
+                    "{{\"level\":\"{level}\",\"ts\":\"{time}\",\"caller\":\"{file}:{at}\",\"msg\":"
+                );
+                put_string(&mut line, &fields.message);
+                line + &fields.rest + "}\n"
+            }
+            Format::Console => {
+                // Skip the leading comma of the field list.
+                let rest =
+                    fields.rest.get(1..).map_or(String::new(), |rest| format!("\t{{{rest}}}"));
+                let message = fields.message.replace('\n', "\\n");
+                format!("{time}\t{level}\t{file}:{at}\t{message}{rest}\n")
+            }
+        };
+        (self.write)(*metadata.level(), line.as_bytes());
+    }
+}
+
+#[derive(Default)]
+struct Fields {
+    message: String,
+    /// `,"name":value` for each field.
+    rest: String,
+}
+
+impl Fields {
+    fn name(&mut self, field: &Field) {
+        self.rest.push(',');
+        put_string(&mut self.rest, field.name());
+        self.rest.push(':');
+    }
+    fn plain(&mut self, field: &Field, value: impl std::fmt::Display) {
+        self.name(field);
+        write!(self.rest, "{value}").expect("writing to a String cannot fail");
+    }
+}
+
+impl Visit for Fields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        if field.name() == "message" {
+            self.message.push_str(value);
+        } else {
+            self.name(field);
+            put_string(&mut self.rest, value);
+        }
+    }
+    fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
+        // `tracing` passes both the message and `%` fields to this method.
+        self.record_str(field, &format!("{value:?}"));
+    }
+    fn record_bool(&mut self, field: &Field, value: bool) {
+        self.plain(field, value);
+    }
+    fn record_i64(&mut self, field: &Field, value: i64) {
+        self.plain(field, value);
+    }
+    fn record_u64(&mut self, field: &Field, value: u64) {
+        self.plain(field, value);
+    }
+    fn record_f64(&mut self, field: &Field, value: f64) {
+        if value.is_finite() {
+            self.plain(field, value);
+        } else {
+            // JSON cannot represent NaN or infinity.
+            self.record_str(field, &value.to_string());
+        }
+    }
+    fn record_error(&mut self, field: &Field, value: &(dyn std::error::Error + 'static)) {
+        self.record_str(field, &value.to_string());
+    }
+}
+
+fn put_string(out: &mut String, text: &str) {
+    out.push_str(&serde_json::Value::from(text).to_string());
+}
+
+/// Formats microseconds since the Unix epoch as an RFC 3339 time in UTC.
+pub(crate) fn timestamp(micros: u64) -> String {
+    let seconds = micros / 1_000_000;
+    let (year, month, day) = civil_date(seconds / 86_400);
+    let of_day = seconds % 86_400;
+    format!(
+        "{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}.{:06}Z",
+        of_day / 3600,
+        of_day / 60 % 60,
+        of_day % 60,
+        micros % 1_000_000
+    )
+}
+
+/// Converts days since 1970-01-01 to year, month and day. The algorithm uses years that begin in
+/// March, so that the leap day comes last, and identical eras of 400 years (146,097 days).
+fn civil_date(days: u64) -> (u64, u64, u64) {
+    // There are 719,468 days between 0000-03-01 and 1970-01-01.
+    let days = days + 719_468;
+    let era = days / 146_097;
+    let of_era = days % 146_097;
+    let year_of_era = (of_era - of_era / 1460 + of_era / 36_524 - of_era / 146_096) / 365;
+    let of_year = of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    let march_month = (5 * of_year + 2) / 153;
+    let day = of_year - (153 * march_month + 2) / 5 + 1;
+    let month = if march_month < 10 { march_month + 3 } else { march_month - 9 };
+    (era * 400 + year_of_era + u64::from(month <= 2), month, day)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::{Arc, Mutex};
+
+    fn text(format: Format, level: LevelFilter, log: impl FnOnce()) -> String {
+        let out = Arc::new(Mutex::new(Vec::new()));
+        let sink = out.clone();
+        let layer = Lines {
+            level,
+            format,
+            wall: || 1_767_323_045_678_901,
+            write: move |_, line: &[u8]| sink.lock().expect("one thread").extend_from_slice(line),
+        };
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer), log);
+        String::from_utf8(out.lock().expect("one thread").clone()).expect("UTF-8")
+    }
+
+    fn lines(level: LevelFilter, log: impl FnOnce()) -> Vec<serde_json::Value> {
+        let text = text(Format::Json, level, log);
+        text.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect()
+    }
+
+    #[test]
+    fn a_line_is_an_object_of_etcds_shape() {
+        let seen = lines(LevelFilter::INFO, || {
+            let peer = "a\"b";
+            tracing::info!(
+                "local-member-id" = %7u8, count = 3, share = 0.5, lost = f64::NAN, ok = true, peer,
+                list = ?[1, 2], "it is {}", "so\n"
+            );
+            tracing::debug!("not shown");
+            tracing::error!("shown");
+        });
+        let first = &seen[0];
+        assert_eq!(first["level"], "info");
+        assert_eq!(first["ts"], "2026-01-02T03:04:05.678901Z");
+        let caller = first["caller"].as_str().expect("a caller");
+        assert!(caller.starts_with("logging.rs:"), "{caller}");
+        assert_eq!(first["msg"], "it is so\n");
+        assert_eq!(first["local-member-id"], "7");
+        assert_eq!(first["count"], 3);
+        assert_eq!(first["share"], 0.5);
+        assert_eq!(first["lost"], "NaN");
+        assert_eq!(first["ok"], true);
+        assert_eq!(first["peer"], "a\"b");
+        assert_eq!(first["list"], "[1, 2]");
+        assert_eq!(seen[1]["level"], "error");
+        assert_eq!(seen.len(), 2);
+    }
+
+    #[test]
+    fn the_console_has_columns() {
+        let seen = text(Format::Console, LevelFilter::INFO, || {
+            tracing::warn!(peer = "b", "a\nb");
+            tracing::info!("c");
+        });
+        let lines: Vec<Vec<&str>> = seen.lines().map(|line| line.split('\t').collect()).collect();
+        assert_eq!(lines[0][..2], ["2026-01-02T03:04:05.678901Z", "warn"]);
+        assert_eq!(lines[0][3..], ["a\\nb", r#"{"peer":"b"}"#]);
+        assert_eq!((lines[1].len(), lines[1][3]), (4, "c"));
+    }
+
+    #[test]
+    fn the_journal_gets_lines_with_their_priority() {
+        let path = std::env::temp_dir().join(format!("quorate-journal-{}", std::process::id()));
+        let journald = UnixDatagram::bind(&path).expect("bound");
+        let sink = Sink::Journal(journal(&path).expect("connected"));
+        sink.write(Level::WARN, b"{}\n");
+        let mut entry = [0; 100];
+        let length = journald.recv(&mut entry).expect("an entry");
+        let entry = std::str::from_utf8(&entry[..length]).expect("UTF-8");
+        assert_eq!(entry, "PRIORITY=4\nSYSLOG_IDENTIFIER=quorate\nMESSAGE={}\n");
+        std::fs::remove_file(&path).expect("removed");
+    }
+
+    #[test]
+    fn dates() {
+        let day = 86_400_000_000;
+        for (days, date) in [
+            (0, "1970-01-01"),
+            (59, "1970-03-01"),
+            (789, "1972-02-29"),
+            (11_016, "2000-02-29"),
+            (20_454, "2026-01-01"),
+            (47_540, "2100-02-28"),
+            (47_541, "2100-03-01"),
+        ] {
+            assert!(timestamp(days * day).starts_with(date), "{days}: {}", timestamp(days * day));
+        }
+    }
+
+    #[test]
+    fn levels() {
+        assert_eq!(level("debug"), Some(LevelFilter::DEBUG));
+        assert_eq!(level("fatal"), Some(LevelFilter::ERROR));
+        assert_eq!(level("loud"), None);
+    }
+}

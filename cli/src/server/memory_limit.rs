@@ -1,0 +1,123 @@
+//! Sizes the member's caches and buffers from the memory limit of its cgroup.
+//!
+//! A container may have many cores and little memory. Without this, the buffers of one client thread
+//! per core could together exceed the limit, and the kernel would kill the member under load.
+
+use quorate::kv::types::limits;
+use std::path::Path;
+
+/// Amount of the memory limit that is needed for each client thread.
+const BYTES_PER_THREAD: usize = 64 << 20;
+/// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
+const BUFFER_BYTES_MIN: usize = 8 << 20;
+
+/// The memory that the process may use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Memory {
+    /// The cgroup's memory limit, or `None` if there is no limit.
+    pub limit_bytes: Option<usize>,
+}
+
+impl Memory {
+    pub fn of_this_process() -> Memory {
+        let cgroups = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
+        Memory { limit_bytes: cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup")) }
+    }
+
+    /// Returns the memory limit divided by `parts`, clamped between `BUFFER_BYTES_MIN` and
+    /// `default`.
+    fn part(self, parts: usize, default: usize) -> usize {
+        self.limit_bytes.map_or(default, |limit| (limit / parts).clamp(BUFFER_BYTES_MIN, default))
+    }
+
+    pub fn cache_bytes(self) -> usize {
+        self.part(4, limits::CACHE_BYTES_DEFAULT)
+    }
+    pub fn watch_bytes(self) -> usize {
+        self.part(16, limits::WATCH_BUFFERS_BYTES_MAX)
+    }
+    pub fn waiting_write_bytes(self) -> usize {
+        self.part(16, limits::WAITING_WRITES_BYTES_MAX)
+    }
+    /// Returns the size of each of a client thread's two buffers.
+    pub fn client_buffer_bytes(self, threads: usize) -> usize {
+        self.part(threads.max(1).saturating_mul(16), limits::CLIENT_BUFFER_BYTES_MAX)
+    }
+    pub fn client_threads(self, cores: usize) -> usize {
+        self.limit_bytes.map_or(cores, |limit| cores.min(limit / BYTES_PER_THREAD).max(1))
+    }
+}
+
+/// Returns the lowest memory limit of the process's cgroup and its ancestors, under cgroup v1 or
+/// v2.
+///
+/// `cgroups` is the content of /proc/self/cgroup. In a container, the path given there may not
+/// exist under `mount`; the root of `mount` is then the container's own cgroup.
+fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
+    let mut limits = Vec::new();
+    for line in cgroups.lines() {
+        let mut fields = line.splitn(3, ':').skip(1);
+        let (Some(controllers), Some(path)) = (fields.next(), fields.next()) else { continue };
+        let (root, file) = match controllers {
+            "" => (mount.to_path_buf(), "memory.max"),
+            _ if controllers.split(',').any(|name| name == "memory") => {
+                (mount.join("memory"), "memory.limit_in_bytes")
+            }
+            _ => continue,
+        };
+        for cgroup in Path::new(path.trim_start_matches('/')).ancestors() {
+            let text = std::fs::read_to_string(root.join(cgroup).join(file)).unwrap_or_default();
+            limits.extend(text.trim().parse::<u64>());
+        }
+    }
+    // For "no limit", v2 writes `max` and v1 a number near 2^63.
+    limits.into_iter().filter(|limit| *limit < 1 << 62).min()?.try_into().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_lowest_limit_on_the_way_to_the_root_counts() {
+        let mount = std::env::temp_dir().join(format!("quorate-cgroup-{}", std::process::id()));
+        for (file, limit) in [
+            ("pod/memory.max", "1000\n"),
+            ("pod/member/memory.max", "max\n"),
+            ("free/memory.max", "max\n"),
+            ("memory/memory.limit_in_bytes", "9223372036854771712\n"),
+            ("memory/member/memory.limit_in_bytes", "2000\n"),
+        ] {
+            let path = mount.join(file);
+            std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+            std::fs::write(path, limit).unwrap();
+        }
+        let found = [
+            "0::/pod/member",
+            "0::/free",
+            "5:cpu:/pod\n4:memory:/member\n0::/",
+            "4:memory:/",
+            "nonsense",
+        ]
+        .map(|cgroups| cgroup_limit(cgroups, &mount));
+        let in_container = cgroup_limit("0::/path/on/the/host", &mount.join("pod"));
+        std::fs::remove_dir_all(&mount).unwrap();
+        assert_eq!(found, [Some(1000), None, Some(2000), None, None]);
+        assert_eq!(in_container, Some(1000));
+    }
+
+    #[test]
+    fn buffers_fit_into_the_limit_however_many_cores_there_are() {
+        for limit in [128 << 20, 512 << 20, 2 << 30, 64 << 30] {
+            let memory = Memory { limit_bytes: Some(limit) };
+            let threads = memory.client_threads(192);
+            let total = memory.cache_bytes()
+                + memory.watch_bytes()
+                + 2 * memory.waiting_write_bytes()
+                + 2 * threads * memory.client_buffer_bytes(threads);
+            assert!(total <= limit / 4 * 3, "{total} bytes under a limit of {limit}");
+        }
+        let unlimited = Memory { limit_bytes: None };
+        assert_eq!((unlimited.client_threads(192), unlimited.cache_bytes()), (192, 256 << 20));
+    }
+}

@@ -1,0 +1,374 @@
+//! Runs a member from a validated configuration, from startup to shutdown.
+//!
+//! The order of the steps ensures that a refused start modifies no data: validate the flags,
+//! inspect the data directory, open the listeners, and only then write or serve anything. The
+//! startup logic itself is in `quorate::startup`.
+
+pub mod config;
+pub(crate) mod discovery;
+pub mod force_new_cluster;
+pub(crate) mod lifecycle_log;
+pub(crate) mod listeners;
+pub(crate) mod log_rotation;
+pub mod logging;
+pub(crate) mod memory_limit;
+pub(crate) mod reverse_dns;
+pub(crate) mod systemd;
+
+use super::common::progress::Progress;
+use config::Config;
+use listeners::{ClientPorts, Listeners};
+use memory_limit::Memory;
+use quorate::api::admission::tokens::AuthOptions;
+use quorate::api::monitoring::traces::Tracer;
+use quorate::api::routing::dispatch::{Front, Setup};
+use quorate::api::routing::http_endpoints::HttpOptions;
+use quorate::api::routing::keyspace_selection::Naming;
+use quorate::api::routing::rpc_table::Counters;
+use quorate::kv::BootConfig;
+use quorate::kv::types::command::AlarmKind;
+use quorate::kv::types::{ClusterId, Incarnation, NodeId, limits};
+use quorate::member::handle::RequestLimits;
+use quorate::member::start::StartConfig;
+use quorate::member::{NodeHandle, Running, start};
+use quorate::startup;
+use quorate::startup::{Action, Options, Plan};
+use quorate::telemetry::logger::SlowThresholds;
+use quorate_engine::boot::{Bootstrap, boot};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend};
+use quorate_engine::multiraft::host::TrimPolicy;
+use quorate_engine::runtime::shared::ExitReason;
+use quorate_engine::types::url::Url;
+use quorate_storage::btree::StoreOptions;
+use std::borrow::Cow;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Interval between checks of whether the member is ready.
+const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Delay before a removed member exits, as in etcd.
+const REMOVED_WAIT: Duration = Duration::from_secs(1);
+/// Interval between checkpoints of a long lease's remaining TTL. etcd also uses 5 minutes.
+const LEASE_CHECKPOINT_MS: u64 = 300_000;
+
+/// The error that stopped the server. The text says what the operator should do.
+#[derive(Debug)]
+pub struct Failure {
+    pub text: String,
+    /// Whether a restart would not help, or would make the problem worse.
+    pub is_final: bool,
+}
+
+impl From<String> for Failure {
+    fn from(text: String) -> Failure {
+        Failure { text, is_final: false }
+    }
+}
+
+/// Runs the member until it receives a stop signal or fails.
+pub fn serve(config: &Config) -> Result<(), Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .on_thread_park(quorate_engine::io::memory::release_freed)
+        .build()
+        .map_err(|error| format!("cannot start the async runtime: {error}"))?;
+    let mut io = tokio_backend::io(runtime.handle().clone());
+    if config.unsafe_no_fsync {
+        tracing::warn!("--unsafe-no-fsync is set: a power failure can lose or corrupt all data");
+        io.disk = Arc::new(UnsyncedDisk);
+    }
+    if config.memory_lock {
+        use rustix::mm::{MlockAllFlags, mlockall};
+        // Without ONFAULT, the address space that the allocator reserves would all become resident.
+        mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
+            |error| {
+                format!(
+                    "--memory-mlock: cannot lock memory: {error}; raise the locked-memory limit \
+                     (ulimit -l)"
+                )
+            },
+        )?;
+    }
+    let mut outcome = Ok(());
+    tokio_backend::block_on(&runtime, std::pin::pin!(async { outcome = run(config, io).await }));
+    lifecycle_log::closed(config, outcome.as_ref().err().map(|failure| failure.text.as_str()));
+    outcome
+}
+
+async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
+    // Inspect the data directory before opening the listeners, which may write certificates into
+    // it.
+    let plan = startup::plan(&io.disk, &config.location());
+    let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
+    let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
+    let store = config.data_dir.join("member/snap/db");
+    lifecycle_log::starting(config, io.disk.exists(&store).unwrap_or(false));
+    let Plan { action, .. } = plan.map_err(|error| error.to_string())?;
+    descriptors::raise_limit();
+    let listeners = Listeners::open(config)?;
+    io.net = Arc::new(listeners.peers);
+
+    let tokens = config.auth_token.open()?;
+    let options = AuthOptions { tokens, bcrypt_cost: config.bcrypt_cost };
+    let config = &*match action {
+        Action::Bootstrap => discovery::discover_members(config, &io).await?,
+        _ => Cow::Borrowed(config),
+    };
+    let is_takeover = matches!(action, Action::TakeOver | Action::ResumeTakeover);
+    let progress = is_takeover.then(|| Progress::of_reading("taking over", &store, 1));
+    let started = startup::start(&io, startup_options(config)).await;
+    drop(progress);
+    let running = started.map_err(|error| error.to_string())?;
+    // Install the handlers only now, so that a signal during startup simply kills the process.
+    let stop = stop_signal()?;
+    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
+    let outcome = serve_clients(config, options, listeners.clients, &running, &io, stop).await;
+    // Shut down gracefully, even if serving failed.
+    let ended = start::close(&running, &*io.clock).await;
+    outcome?;
+    let text = match ended {
+        ExitReason::Asked => return Ok(()),
+        ExitReason::Removed => {
+            // The operator that removed the member may be about to send SIGTERM. That counts as a
+            // clean exit.
+            biased_select! {
+                _ = terminate.recv() => return Ok(()),
+                () = io.clock.sleep_until(io.clock.now() + REMOVED_WAIT) => {},
+            }
+            "this member has been removed from the cluster".to_string()
+        }
+        ExitReason::IncarnationRefused => {
+            "this member's data directory is not the one registered with the cluster \
+             (the directory was wiped or replaced). Remove the member, add it again, and start it \
+             with an empty data directory and --initial-cluster-state existing"
+                .to_string()
+        }
+        ExitReason::OlderCopy { acked, last } => {
+            format!(
+                "this member's Raft log ends at index {last}, but the member had acknowledged \
+                 index {acked}, so its data directory is an older copy. To recover, remove the \
+                 member, add it again, and start it with an empty data directory and \
+                 --initial-cluster-state existing"
+            )
+        }
+        // A restart is unsafe: after a failed write, the kernel may serve data that never reached
+        // the disk.
+        ExitReason::Storage(error) => format!("stopped: {error}"),
+    };
+    Err(Failure { text, is_final: true })
+}
+
+/// Serves clients until a stop signal arrives or the member stops by itself.
+async fn serve_clients(
+    config: &Config,
+    options: AuthOptions,
+    ports: ClientPorts,
+    running: &Running,
+    io: &Io,
+    stop: impl Future<Output = ()>,
+) -> Result<(), String> {
+    let handle = running.handle.clone();
+    let mut stop = std::pin::pin!(stop);
+    if config.initial_corrupt_check {
+        biased_select! {
+            () = &mut stop => return Ok(()),
+            checked = check_for_corruption(config, &handle, io) => checked?,
+        }
+    }
+    let shards = Counters::shards(config.client_threads);
+    let buffer_bytes = Memory::of_this_process().client_buffer_bytes(config.client_threads);
+    shards.iter().for_each(|shard| shard.limit_buffers(buffer_bytes));
+    if config.metrics_extensive {
+        shards.iter().for_each(|shard| shard.time());
+    }
+    let options = Arc::new(options);
+    let http = Arc::new(HttpOptions {
+        gateway: config.grpc_gateway,
+        console: config.console,
+        origins: config.cors.clone(),
+        hosts: config.host_whitelist.clone(),
+        json_streams: (config.concurrent_streams_max < u32::MAX)
+            .then(|| Arc::new(Semaphore::new(config.concurrent_streams_max as usize))),
+    });
+    let traces = config.traces.clone().map(|traces| Tracer::start(traces, io)).transpose()?;
+    let ClientPorts { open, options: server_options, peer_http } = ports;
+    let naming = Arc::new(Naming { domain: config.keyspace_domain.clone() });
+    let server = Front::serve(open, peer_http, &server_options, &shards, &|counters| {
+        let (http, naming, traces) = (http.clone(), naming.clone(), traces.clone());
+        let setup = Setup::new(options.clone(), counters, shards.clone());
+        Front::new(&handle, Setup { http, naming, traces, ..setup })
+    })
+    .map_err(|error| format!("cannot serve clients: {error}"))?;
+    let ready = async {
+        while !is_ready(&handle) {
+            io.clock.sleep_until(io.clock.now() + READY_POLL_INTERVAL).await;
+        }
+        for address in server.addresses() {
+            tracing::info!(%address, "ready to serve client requests");
+        }
+        for url in config.listen_client_urls.iter().filter(|url| url.scheme().is_unix()) {
+            tracing::info!(address = url.host(), "ready to serve client requests");
+        }
+        systemd::ready();
+        let defragmented = defragment_at_start(handle.clone(), config.defrag_threshold_bytes);
+        io.tasks.spawn("defragment", TaskKind::Shared, Box::pin(defragmented));
+        systemd::run_watchdog(&handle, io).await;
+    };
+    biased_select! {
+        () = &mut stop => {},
+        () = handle.stopping() => {},
+        () = ready => {},
+    }
+    systemd::stopping();
+    lifecycle_log::closing(config);
+    // Transfer leadership while in-flight requests can still be answered.
+    running.stop();
+    server.stop().await;
+    Ok(())
+}
+
+/// Defragments the store if it has at least `threshold_bytes` of free space. A threshold of 0
+/// disables this.
+async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
+    if threshold_bytes == 0 {
+        return;
+    }
+    let now = handle.status();
+    let free_bytes = now.db_bytes.saturating_sub(now.db_bytes_in_use);
+    if free_bytes < threshold_bytes {
+        tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
+        return;
+    }
+    // The outcome is logged elsewhere. Only a member that is stopping abandons the defragmentation.
+    let _ = handle.defragment().await;
+}
+
+/// Completes on the first SIGTERM or SIGINT after this call, also one that arrives before it is polled.
+fn stop_signal() -> Result<impl Future<Output = ()>, String> {
+    let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
+    let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;
+    Ok(async move {
+        biased_select! {
+            _ = terminate.recv() => tracing::info!(signal = "terminated", "received signal; shutting down"),
+            _ = interrupt.recv() => tracing::info!(signal = "interrupt", "received signal; shutting down"),
+        }
+    })
+}
+
+fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::Signal, String> {
+    tokio::signal::unix::signal(kind)
+        .map_err(|error| format!("cannot install a signal handler: {error}"))
+}
+
+/// Waits for the leader to compare this member's state hash with the other members' hashes, and
+/// fails if that raised a CORRUPT alarm. The wait for a leader is limited to the request timeout.
+async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
+    let id = node.member_id();
+    tracing::info!("local-member-id" = %id, "starting initial corruption check");
+    let election = Duration::from_millis(config.election_ms);
+    let clock = &io.clock;
+    let deadline = clock.now() + Duration::from_secs(5) + 2 * election;
+    while !is_ready(node) && clock.now() < deadline {
+        clock.sleep_until(clock.now() + READY_POLL_INTERVAL).await;
+    }
+    clock.sleep_until(clock.now() + election).await;
+    let view = node.view();
+    let alarms = view.alarms(Some(AlarmKind::Corrupt));
+    if alarms.iter().any(|(member, _)| *member == id) {
+        return Err(format!(
+            "{:016x} found data inconsistency with peers: remove the member, add it again, and \
+             start it with an empty data directory and --initial-cluster-state existing",
+            id.0
+        ));
+    }
+    tracing::info!("local-member-id" = %id, "initial corruption checking passed; no corruption");
+    Ok(())
+}
+
+/// A member is ready once it has published itself to the cluster and knows a leader (etcd's rule),
+/// and its replica has caught up.
+fn is_ready(handle: &NodeHandle) -> bool {
+    handle.has_leader()
+        && handle.is_current()
+        && handle
+            .members()
+            .iter()
+            .any(|member| member.id == handle.member_id() && member.incarnation.is_some())
+}
+
+/// Builds the member's start settings that do not concern the data directory.
+pub fn start_config(config: &Config) -> StartConfig {
+    StartConfig {
+        listen_peers: config.listen_peer_urls.iter().map(Url::address).collect(),
+        peer_urls: config.advertise_peer_urls.iter().map(Url::to_string).collect(),
+        ask_peers: config
+            .initial_cluster
+            .iter()
+            .filter(|member| member.name != config.name)
+            .flat_map(|member| member.peer_urls.iter().map(Url::address))
+            .collect(),
+        limits: RequestLimits {
+            request_bytes_max: config.request_bytes_max,
+            txn_ops_max: config.txn_ops_max,
+            token_ttl_ms: config.auth_token_ttl_ms,
+        },
+        checkpoint_entries: config.snapshot_count,
+        progress_interval_ms: config.progress_interval_ms,
+        expected: SlowThresholds {
+            round_trip: Duration::from_millis(config.heartbeat_ms),
+            apply: Duration::from_millis(config.warning_apply_ms),
+            request: Duration::from_millis(config.warning_request_ms),
+        },
+        observer: None,
+    }
+}
+
+/// Builds the settings for bootstrapping a new member or recovering the existing one in the data
+/// directory. Waits for other members only when joining a cluster.
+pub async fn boot_config(config: &Config, io: &Io) -> Result<BootConfig, String> {
+    startup::boot_config(io, &startup_options(config)).await.map_err(|error| error.to_string())
+}
+
+/// Builds the options for `startup::start`.
+pub fn startup_options(config: &Config) -> Options {
+    // The IDs are placeholders, which `startup::start` fills in.
+    let mut core = CoreConfig::new(ClusterId(0), NodeId::NONE, Incarnation(0), 0);
+    core.client_urls = config.advertise_client_urls.iter().map(Url::to_string).collect();
+    core.tick_ms = config.heartbeat_ms;
+    core.election_ticks =
+        u32::try_from(config.election_ms / config.heartbeat_ms.max(1)).unwrap_or(u32::MAX);
+    core.trim = TrimPolicy {
+        keep_entries: config.catchup_entries.min(config.snapshot_count),
+        keep_bytes: limits::TRIM_KEEP_BYTES,
+        step_entries: 1_000.min(config.snapshot_count.max(1)),
+    };
+    core.pre_vote = config.pre_vote;
+    core.request_bytes_max = config.request_bytes_max;
+    let memory = Memory::of_this_process();
+    // The queue of waiting writes must have space for a request of the maximum size.
+    core.waiting_bytes_max =
+        memory.waiting_write_bytes().max(config.request_bytes_max.saturating_mul(2));
+
+    core.lost_ms = config.lost_ms;
+    core.upgrade.hold = config.hold_cluster_version;
+    core.upgrade.finalize_after_ms = config.finalize_upgrade_after_ms;
+    core.learners_max = config.learners_max;
+    core.strict_reconfig = config.strict_reconfig;
+    core.quota_bytes = config.quota_bytes.unwrap_or(0);
+    let mut boot = BootConfig::new(&config.data_dir, core, Bootstrap::Never);
+    boot.extension.watch_bytes_max = memory.watch_bytes();
+    boot.extension.auto_compaction = config.auto_compaction;
+    boot.extension.lease_checkpoint_ms = config.lease_checkpoints.then_some(LEASE_CHECKPOINT_MS);
+    boot.wal_dir = config.wal_dir.clone();
+    boot.store = StoreOptions { cache_bytes: config.cache_bytes };
+    boot.checkpoint.buffer_bytes = quorate::kv::types::limits::buffer_bytes(config.cache_bytes);
+    Options {
+        cluster: config.cluster(),
+        boot,
+        fallback_data_dir: config.fallback_data_dir.clone(),
+        force_new_cluster: config.force_new_cluster,
+        start: start_config(config),
+    }
+}

@@ -1,0 +1,399 @@
+//! The `backup` commands: the flags, credentials, signal handling and output around
+//! `quorate::continuous`.
+
+use super::backup_location::{LocationFlags, Purpose};
+use crate::common::format::human_bytes;
+use crate::ctl::connection::Connection;
+use crate::ctl::password::Input;
+use crate::{Exit, with_suffix};
+use clap::{Args, Subcommand};
+use quorate::continuous::{
+    self, Connector, HistoryListing, Observer, Options, Report, Selection, Status, Target,
+    format_time,
+};
+use quorate::telemetry::metrics::{Page, Type};
+use quorate_engine::io::{BoxFutureRef, Clock, biased_select, tokio_backend};
+use std::fmt::Write as _;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+
+#[derive(Subcommand)]
+pub enum Backup {
+    /// Back up a running cluster continuously: snapshot all keyspaces, then record every change
+    Run(Box<BackupRun>),
+    /// List the revisions, times and keyspaces that can be restored from a continuous backup. The list is grouped by history: a history is one cluster's unbroken sequence of revisions
+    List {
+        /// Backup location: a directory, or an s3://, gs:// or az:// URL
+        #[arg(value_name = "LOCATION")]
+        place: String,
+        #[command(flatten)]
+        flags: LocationFlags,
+    },
+    /// Check a continuous backup: run a trial restore in a scratch directory, and check the backup's other files for damage
+    Verify {
+        /// Backup location: a directory, or an s3://, gs:// or az:// URL
+        #[arg(value_name = "LOCATION")]
+        place: String,
+        #[command(flatten)]
+        state: StateFlags,
+        /// Succeed even if some keyspaces are missing from the backup, or were not backed up as far
+        /// as the selected time or revision
+        #[arg(long)]
+        allow_incomplete: bool,
+    },
+}
+
+#[derive(Args)]
+pub struct BackupRun {
+    /// Backup location: a directory, or an s3://, gs:// or az:// URL
+    #[arg(value_name = "LOCATION")]
+    place: String,
+    #[command(flatten)]
+    connection: Connection,
+    /// How long changes are buffered before they are written to the backup, in seconds or as a
+    /// duration such as 500ms. If the cluster is lost, changes that are still buffered may be
+    /// missing from the backup
+    #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
+    lag: Duration,
+    /// Interval between full snapshots of each keyspace, in hours or as a duration such as 90m
+    #[arg(long, default_value = "24", value_name = "DURATION", value_parser = duration::<3600>)]
+    snapshot_every: Duration,
+    /// How long to keep backup data, in days or as a duration such as 36h. You can restore to any point in this period
+    #[arg(long, default_value = "14", value_name = "DURATION", value_parser = duration::<86_400>)]
+    keep: Duration,
+    /// File to write Prometheus metrics to, for node_exporter's textfile collector
+    #[arg(long)]
+    metrics_file: Option<PathBuf>,
+    /// Back up the cluster's current data and exit. The exit code is non-zero if a keyspace could not be backed up completely
+    #[arg(long)]
+    once: bool,
+    #[command(flatten)]
+    flags: LocationFlags,
+}
+
+/// Which state of a continuous backup a command reads.
+#[derive(Args, Clone)]
+pub struct StateFlags {
+    /// For a continuous backup: use the state at this revision (default: the latest)
+    #[arg(long, conflicts_with = "to_time")]
+    to_revision: Option<i64>,
+    /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
+    #[arg(long, value_parser = time)]
+    to_time: Option<Target>,
+    /// Name of the history to use, if a continuous backup contains several. A history is one
+    /// timeline of a cluster; a new one begins when the cluster is restored or re-created. Run
+    /// `backup list` to see the names
+    #[arg(long)]
+    history: Option<String>,
+    /// ID of the cluster whose data to use, if a continuous backup contains several clusters. If
+    /// that cluster has several histories (separate timelines), the newest is used; see `backup
+    /// list`
+    #[arg(long)]
+    cluster_id: Option<String>,
+    #[command(flatten)]
+    pub place: LocationFlags,
+}
+
+impl StateFlags {
+    pub fn selection(&self, allow_incomplete: bool) -> Selection {
+        Selection {
+            history: self.history.clone(),
+            cluster_id: self.cluster_id.clone(),
+            target: self.to_revision.map(Target::Revision).or(self.to_time).unwrap_or_default(),
+            keyspace: None,
+            allow_incomplete,
+        }
+    }
+
+    /// Rejects the flags that need a continuous backup. Called when the source is a snapshot file.
+    pub fn refuse_for_file(&self) -> Result<(), String> {
+        if self.to_revision.is_some() || self.to_time.is_some() || self.history.is_some() {
+            let why = "--to-revision, --to-time and --history need a continuous backup: a \
+                       snapshot holds only one point in time";
+            return Err(why.to_string());
+        }
+        Ok(())
+    }
+}
+
+/// Parses a duration. A bare number is multiplied by `SECONDS`.
+fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
+    let bare =
+        text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
+    let duration =
+        bare.or_else(|| crate::common::go_duration::nanos(text).map(Duration::from_nanos));
+    duration.ok_or_else(|| {
+        "expected a whole number, or a duration such as 500ms, 90m or 36h".to_string()
+    })
+}
+
+/// Parses an RFC 3339 time. A time without fractional seconds covers that whole second.
+fn time(text: &str) -> Result<Target, String> {
+    let time = chrono::DateTime::parse_from_rfc3339(text);
+    let time = time.map_err(|error| {
+        format!("{error}: expected an RFC 3339 time such as 2026-12-17T21:24:40Z")
+    })?;
+    let from_ms = u64::try_from(time.timestamp_millis()).unwrap_or(0);
+    Ok(Target::Time { from_ms, until_ms: from_ms + if text.contains('.') { 0 } else { 999 } })
+}
+
+fn to_the_second(time_ms: u64) -> String {
+    format_time(time_ms / 1000 * 1000).replace(".000Z", "Z")
+}
+
+impl Backup {
+    pub fn run(&self) -> Result<Exit, String> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+        let runtime =
+            runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?;
+        runtime.block_on(async {
+            match self {
+                Backup::Run(follow) => follow.run().await,
+                Backup::List { place: name, flags } => {
+                    let listed = continuous::list(&flags.open(name, Purpose::List)?.location).await;
+                    Ok(list(&listed.map_err(|error| format!("{name}: {error}"))?))
+                }
+                Backup::Verify { place: name, state, allow_incomplete } => {
+                    let place = state.place.open(name, Purpose::Read(None))?;
+                    let verified =
+                        continuous::verify(&place.location, &state.selection(*allow_incomplete))
+                            .await;
+                    let verified = verified.map_err(|error| format!("{name}: {error}"))?;
+                    let (report, default) = (&verified.report, &verified.report.keyspaces[0]);
+                    Ok(Exit::print(format!(
+                        "history {}: verified the base snapshot at revision {} and {} changes \
+                         made after that snapshot\n{}checked {} objects\n",
+                        report.history,
+                        default.base_revision,
+                        default.revision - default.base_revision,
+                        describe(report),
+                        verified.objects,
+                    )))
+                }
+            }
+        })
+    }
+}
+
+/// Describes the restored state, with one line for each keyspace and each warning.
+pub fn describe(report: &Report) -> String {
+    let mut out = String::new();
+    for keyspace in &report.keyspaces {
+        let time = format_time(keyspace.time_ms);
+        let _ = writeln!(
+            out,
+            "keyspace {}: revision {} as of {time}",
+            keyspace.name, keyspace.revision
+        );
+    }
+    for warning in &report.warnings {
+        let _ = writeln!(out, "Warning: {warning}");
+    }
+    out
+}
+
+fn list(histories: &[HistoryListing]) -> Exit {
+    let mut out = String::new();
+    for history in histories {
+        for base in &history.bases {
+            let _ = writeln!(
+                out,
+                "history {}: revisions {} to {}, {} to {}, {}",
+                history.name,
+                base.first_revision,
+                base.last_revision,
+                to_the_second(base.from_ms),
+                to_the_second(base.until_ms),
+                human_bytes(base.bytes),
+            );
+            if base.format == 1 {
+                out.push_str(
+                    "  format 1 (written by Quorate 0.1): named keyspaces can be restored only to \
+                     the time of the base snapshot (a full copy)\n",
+                );
+            }
+        }
+        for (from_ms, until_ms) in &history.covered {
+            let _ =
+                writeln!(out, "  covered: {} to {}", format_time(*from_ms), format_time(*until_ms));
+        }
+        for outage in &history.outages {
+            let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
+            let _ = writeln!(
+                out,
+                "  not covered: keyspace {}, {from} to {until}: {}",
+                outage.keyspace, outage.reason
+            );
+        }
+        for (keyspace, problem) in &history.keyspaces {
+            let state = match keyspace.revision {
+                0 => "not in the backup".to_string(),
+                revision => format!("revision {revision} as of {}", format_time(keyspace.time_ms)),
+            };
+            let problem = problem.as_ref().map(|why| format!(", not followed: {why}"));
+            let _ = writeln!(
+                out,
+                "  keyspace {}: {state}{}",
+                keyspace.name,
+                problem.unwrap_or_default()
+            );
+        }
+    }
+    let problems =
+        histories.iter().filter_map(|it| Some(format!("Error: {}\n", it.problem.as_ref()?)));
+    let problems: String = problems.collect();
+    if problems.is_empty() {
+        return Exit::print(out);
+    }
+    print!("{}", crate::common::terminal::for_output(out));
+    Exit::fail(1, problems)
+}
+
+impl BackupRun {
+    async fn run(&self) -> Result<Exit, String> {
+        let handler =
+            |kind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+        let mut connection = self.connection.clone();
+        connection.ask_password("Password: ", Input::Free)?;
+        let (mut interrupt, mut terminate) =
+            (handler(SignalKind::interrupt())?, handler(SignalKind::terminate())?);
+        let stop = async {
+            biased_select! {
+                _ = interrupt.recv() => {},
+                _ = terminate.recv() => {},
+            }
+        };
+        let place = self.flags.open(&self.place, Purpose::Write)?;
+        let io = tokio_backend::io(tokio::runtime::Handle::current());
+        let (lag, snapshot_every, keep, once) =
+            (self.lag, self.snapshot_every, self.keep, self.once);
+        let request_timeout = connection.command_timeout;
+        let (clock, metrics_file) = (io.clock.clone(), self.metrics_file.clone());
+        let backup = continuous::Backup {
+            connector: Arc::new(Cluster { connection, waits: once }),
+            observer: Arc::new(Output { clock, metrics_file, has_failed: AtomicBool::new(false) }),
+            clock: io.clock,
+            entropy: io.entropy,
+            options: Options { lag, snapshot_every, keep, request_timeout, once },
+        };
+        let outcome = continuous::run(&place.location, backup, stop).await;
+        place.close().await;
+        let unfollowed = outcome.map_err(|error| error.to_string())?.unfollowed;
+        let lines = unfollowed.iter().map(|(name, why)| {
+            format!("Error: keyspace {name} is not backed up to its latest revision: {why}\n")
+        });
+        let lines: String = lines.collect();
+        Ok(if unfollowed.is_empty() { Exit::print("") } else { Exit::fail(1, lines) })
+    }
+}
+
+struct Cluster {
+    connection: Connection,
+    /// Whether to wait for a member that is starting. Otherwise the next endpoint is tried at once.
+    waits: bool,
+}
+
+impl Connector for Cluster {
+    fn endpoints(&self) -> BoxFutureRef<'_, Result<Vec<String>, String>> {
+        Box::pin(async { Ok(self.connection.resolve_endpoints().await?) })
+    }
+
+    fn connect<'a>(
+        &'a self,
+        endpoint: &'a str,
+        keyspace: Option<&'a str>,
+    ) -> BoxFutureRef<'a, Result<continuous::Connection, String>> {
+        Box::pin(async move {
+            let mut connection = self.connection.clone();
+            connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
+            // The streaming channel has no timeout, not even for Authenticate, so limit the whole
+            // connection attempt.
+            let limit = connection.command_timeout * 2 + connection.dial_timeout;
+            if !self.waits && !connection.dial_timeout.is_zero() {
+                connection.command_timeout = Duration::ZERO;
+            }
+            let channel = tokio::time::timeout(limit, connection.stream_channel(endpoint)).await;
+            Ok(continuous::Connection::new(
+                channel.map_err(|_| format!("no response within {limit:?}"))??,
+            ))
+        })
+    }
+}
+
+struct Output {
+    clock: Arc<dyn Clock>,
+    metrics_file: Option<PathBuf>,
+    has_failed: AtomicBool,
+}
+
+impl Observer for Output {
+    fn log(&self, message: &str) {
+        eprintln!("{} {message}", to_the_second(self.clock.wall_ms()));
+    }
+
+    fn status(&self, status: &Status) {
+        let Some(file) = &self.metrics_file else { return };
+        let partial = with_suffix(file, "part");
+        // Write and then rename, so that a concurrent scrape never reads a partial file.
+        let written = std::fs::write(&partial, metrics(status))
+            .and_then(|()| std::fs::rename(&partial, file));
+        if let (false, Err(error)) =
+            (self.has_failed.swap(written.is_err(), Ordering::Relaxed), written)
+        {
+            self.log(&format!("warning: cannot write {}: {error}", file.display()));
+        }
+    }
+}
+
+fn metrics(status: &Status) -> String {
+    let mut page = Page::new();
+    let revision = status.keyspaces.first().map_or(0, |default| default.revision);
+    for (name, help, value) in [
+        (
+            "revision",
+            "Newest revision of the default keyspace that is stored in the backup.",
+            revision as f64,
+        ),
+        (
+            "lag_seconds",
+            "Age of the oldest change that has not been written to the backup yet.",
+            status.lag.as_secs_f64(),
+        ),
+        (
+            "alive_timestamp_seconds",
+            "Unix time at which the backup process last received a response from the cluster.",
+            (status.alive_ms / 1000) as f64,
+        ),
+        (
+            "covered_timestamp_seconds",
+            "Latest point in time to which all keyspaces can be restored, as a Unix timestamp.",
+            status.covered_ms as f64 / 1000.0,
+        ),
+    ] {
+        page.one(&format!("quorate_backup_{name}"), Type::Gauge, help, value);
+    }
+    let help = "Number of cleanup runs that failed to delete some expired backup objects.";
+    page.one("quorate_backup_prune_failures_total", Type::Counter, help, status.prune_failures);
+    let (followed, revision) =
+        ("quorate_backup_keyspace_followed", "quorate_backup_keyspace_revision");
+    page.family(
+        followed,
+        Type::Gauge,
+        "1 if the keyspace is being backed up, 0 if it cannot be backed up.",
+    );
+    for keyspace in &status.keyspaces {
+        page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
+    }
+    page.family(
+        revision,
+        Type::Gauge,
+        "Newest revision of the keyspace that is stored in the backup.",
+    );
+    for keyspace in &status.keyspaces {
+        page.value(revision, &[("keyspace", &keyspace.name)], keyspace.revision);
+    }
+    page.finish()
+}

@@ -1,0 +1,419 @@
+//! Opens the location of a continuous backup, which is a directory or a bucket, as a
+//! `continuous::ObjectStore`. Also manages the scratch directory for temporary files.
+
+use crate::ctl::connection::timeout;
+use bytes::Bytes;
+use clap::Args;
+use object_store::local::LocalFileSystem;
+use object_store::path::Path as Key;
+use object_store::{GetOptions, GetRange, MultipartUpload, ObjectStoreExt as _, PutPayload};
+use quorate::continuous::{Chunks, Location, Object, ObjectStore, Sink};
+use quorate_engine::io::{BoxFutureRef, OsDisk};
+use quorate_engine::tls::TlsOptions;
+use ring::rand::{SecureRandom as _, SystemRandom};
+use std::fs::{DirBuilder, File};
+use std::os::unix::fs::DirBuilderExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio_stream::StreamExt as _;
+
+/// Size of one part of a multipart upload. S3 accepts up to 10,000 parts of at least 5 MiB each.
+const PART_BYTES: usize = 8 << 20;
+/// Timeout of an upload request as a multiple of `--store-timeout`. It is longer because an upload
+/// shows no progress until it ends.
+const UPLOAD_TIMEOUTS: u32 = 10;
+/// Number of consecutive requests that deliver no data before a download fails.
+const DOWNLOAD_ATTEMPTS: u32 = 3;
+/// Age after which a partial file in a backup directory is assumed to be left over from a killed
+/// process.
+const PART_AGE: Duration = Duration::from_secs(3600);
+const SCRATCH_PREFIX: &str = ".quorate-scratch-";
+
+#[derive(Args, Clone)]
+pub struct LocationFlags {
+    /// For a continuous backup: how long to wait for a response from the object store before a request fails
+    #[arg(long, default_value = "30s", value_parser = timeout, env = "QUORATE_STORE_TIMEOUT")]
+    #[arg(value_name = "DURATION")]
+    store_timeout: Duration,
+    /// For a continuous backup: directory for temporary, uncompressed snapshot files. The directory must exist
+    #[arg(long, env = "QUORATE_SCRATCH_DIR")]
+    scratch_dir: Option<PathBuf>,
+}
+
+/// An opened location. Its scratch directory is removed when it is dropped.
+pub struct OpenLocation {
+    pub location: Location,
+    store: Arc<Store>,
+    _scratch: Option<Scratch>,
+}
+
+/// What a command does with a location.
+#[derive(Clone, Copy)]
+pub enum Purpose<'a> {
+    /// Writes a backup. The directory is created if it does not exist.
+    Write,
+    /// Lists the backup, which needs no scratch directory.
+    List,
+    /// Reads the backup. The path is the preferred parent of the scratch directory.
+    Read(Option<&'a Path>),
+}
+
+/// Returns whether a path that was given in place of a snapshot names a continuous backup.
+pub fn is_location(path: &Path) -> bool {
+    path.to_string_lossy().contains("://") || path.is_dir()
+}
+
+impl LocationFlags {
+    /// Opens the backup location `name`, which is a directory or a URL (`s3://bucket/path`, `gs://`
+    /// or `az://`).
+    pub fn open(&self, name: &str, purpose: Purpose<'_>) -> Result<OpenLocation, String> {
+        let directory = name.strip_prefix("file://").or((!name.contains("://")).then_some(name));
+        let opened = match directory {
+            Some(directory) => open_directory(Path::new(directory), purpose),
+            None => open_bucket(name),
+        };
+        let (inner, prefix) = opened.map_err(|why| format!("{name}: {why}"))?;
+        let store = Arc::new(Store {
+            inner,
+            prefix,
+            timeout: self.store_timeout,
+            aborts: Mutex::default(),
+        });
+        // Try several parents for the scratch directory, because a container image may have no
+        // temporary directory.
+        let (temporary, current) = (std::env::temp_dir(), Path::new("."));
+        let candidates: Vec<&Path> = match (&self.scratch_dir, purpose) {
+            (_, Purpose::List) => Vec::new(),
+            (Some(chosen), _) => vec![chosen],
+            (None, Purpose::Write) => {
+                [&temporary, current].into_iter().chain(directory.map(Path::new)).collect()
+            }
+            (None, Purpose::Read(preferred)) => {
+                preferred.into_iter().chain([&temporary, current]).collect()
+            }
+        };
+        let scratch = (!candidates.is_empty()).then(|| Scratch::create(&candidates)).transpose()?;
+        let path = scratch.as_ref().map(|scratch| scratch.path.clone()).unwrap_or_default();
+        let location = Location { store: store.clone(), disk: Arc::new(OsDisk), scratch: path };
+        Ok(OpenLocation { location, store, _scratch: scratch })
+    }
+}
+
+impl OpenLocation {
+    /// Waits until interrupted uploads have been aborted.
+    pub async fn close(self) {
+        let aborts =
+            std::mem::take(&mut *self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner));
+        aborts.join_all().await;
+    }
+}
+
+type Opened = (Box<dyn object_store::ObjectStore>, Key);
+
+fn text(error: impl std::fmt::Display) -> String {
+    error.to_string()
+}
+
+fn open_directory(directory: &Path, purpose: Purpose<'_>) -> Result<Opened, String> {
+    if matches!(purpose, Purpose::Write) {
+        // Keep the directory private, because a backup holds all of the cluster's secrets.
+        DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(text)?;
+        remove_partial_files(directory);
+    } else if !directory
+        .metadata()
+        .map_err(|error| format!("there is no backup at this location: {error}"))?
+        .is_dir()
+    {
+        return Err(
+            "a continuous backup must be a directory, but this location is a file".to_string()
+        );
+    }
+    let store = LocalFileSystem::new_with_prefix(directory).map_err(text)?;
+    Ok((Box::new(store.with_fsync(true).with_automatic_cleanup(true)), Key::default()))
+}
+
+fn open_bucket(url: &str) -> Result<Opened, String> {
+    if cfg!(not(feature = "cloud")) {
+        let why = "this build supports only directories as backup locations: for object storage, \
+                   install a release package or build with --features cloud";
+        return Err(why.to_string());
+    }
+    // rustls does not choose a provider by itself when several are compiled in.
+    let provider = quorate_engine::tls::suites::provider(&TlsOptions::default())?;
+    let _ = rustls::crypto::CryptoProvider::clone(&provider).install_default();
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
+    object_store::parse_url_opts(&url::Url::parse(url).map_err(text)?, options(variables))
+        .map_err(text)
+}
+
+/// Selects the cloud providers' environment variables as options for `object_store`. It would also
+/// accept generic names such as `token` and `region`, which mean something else in the environment.
+fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
+    let is_meant = |name: &str| {
+        // Azure's managed identities use `IDENTITY_ENDPOINT`, which has no prefix.
+        ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
+            || name == "IDENTITY_ENDPOINT"
+    };
+    // Disable the HTTP client's timeout, which covers the whole body. `Store` applies an idle
+    // timeout instead.
+    let defaults = [("timeout".to_string(), "30days".to_string())];
+    defaults.into_iter().chain(variables.filter(|(name, _)| is_meant(name))).collect()
+}
+
+fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {
+    std::fs::read_dir(directory).into_iter().flatten().flatten()
+}
+
+fn age(entry: &std::fs::DirEntry) -> Duration {
+    let written = entry.metadata().and_then(|meta| meta.modified()).ok();
+    written.and_then(|written| written.elapsed().ok()).unwrap_or_default()
+}
+
+fn remove_partial_files(directory: &Path) {
+    for file in entries(directory).flat_map(|history| entries(&history.path())) {
+        if file.file_name().to_string_lossy().contains(".gz#") && age(&file) > PART_AGE {
+            let _ = std::fs::remove_file(file.path());
+        }
+    }
+}
+
+struct Store {
+    inner: Box<dyn object_store::ObjectStore>,
+    prefix: Key,
+    timeout: Duration,
+    aborts: Mutex<JoinSet<()>>,
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    request: impl Future<Output = object_store::Result<T>>,
+) -> object_store::Result<T> {
+    tokio::time::timeout(limit, request).await.unwrap_or_else(|_| {
+        let source = format!("no response within {limit:?} (see --store-timeout)").into();
+        Err(object_store::Error::Generic { store: "object store", source })
+    })
+}
+
+/// A multipart upload that is aborted on drop unless it has completed. A bucket charges for the
+/// parts of an unfinished upload, but does not list them.
+struct Upload<'a> {
+    store: &'a Store,
+    upload: Option<Box<dyn MultipartUpload>>,
+}
+
+impl Drop for Upload<'_> {
+    fn drop(&mut self) {
+        let Some(mut upload) = self.upload.take() else { return };
+        let limit = self.store.timeout;
+        let mut aborts = self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner);
+        while aborts.try_join_next().is_some() {}
+        aborts.spawn(async move {
+            if let Err(error) = with_timeout(limit, upload.abort()).await {
+                eprintln!("warning: an unfinished upload could not be aborted: {error}");
+            }
+        });
+    }
+}
+
+/// Returns the next part of an upload, and whether it is the last part.
+async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
+    let (mut part, mut bytes) = (Vec::<Bytes>::new(), 0);
+    while bytes < PART_BYTES {
+        let Some(chunk) = chunks.next() else { break };
+        part.push(chunk?);
+        bytes += part[part.len() - 1].len();
+        // Yield, because chunks are compressed on the thread that also serves the watch streams.
+        tokio::task::yield_now().await;
+    }
+    Ok((part.into_iter().collect(), bytes < PART_BYTES))
+}
+
+impl Store {
+    fn key(&self, name: &str) -> Key {
+        name.split('/').fold(self.prefix.clone(), |key, part| key.join(part))
+    }
+
+    async fn upload(&self, key: Key, chunks: Chunks<'_>) -> Result<(), String> {
+        let limit = self.timeout * UPLOAD_TIMEOUTS;
+        let (mut part, mut is_last) = next_part(chunks).await?;
+        if is_last {
+            return with_timeout(limit, self.inner.put(&key, part)).await.map(drop).map_err(text);
+        }
+        let upload =
+            with_timeout(self.timeout, self.inner.put_multipart(&key)).await.map_err(text)?;
+        let mut guard = Upload { store: self, upload: None };
+        let upload = guard.upload.insert(upload);
+        while part.content_length() > 0 {
+            with_timeout(limit, upload.put_part(part)).await.map_err(text)?;
+            if is_last {
+                break;
+            }
+            (part, is_last) = next_part(chunks).await?;
+        }
+        with_timeout(limit, upload.complete()).await.map_err(text)?;
+        guard.upload = None;
+        Ok(())
+    }
+
+    /// Downloads an object. There is no time limit while data keeps arriving, and a broken request
+    /// is resumed at its last offset.
+    async fn download(&self, key: Key, sink: Sink<'_>) -> Result<(), String> {
+        let (mut offset, mut version, mut attempts) = (0, None, 0);
+        loop {
+            let range = (offset > 0).then_some(GetRange::Offset(offset));
+            let options = GetOptions { range, if_match: version.clone(), ..GetOptions::default() };
+            attempts += 1;
+            let error = match with_timeout(self.timeout, self.inner.get_opts(&key, options)).await {
+                Ok(answer) => {
+                    let size = answer.meta.size;
+                    version.clone_from(&answer.meta.e_tag);
+                    let mut body = answer.into_stream();
+                    loop {
+                        match with_timeout(self.timeout, async { body.next().await.transpose() })
+                            .await
+                        {
+                            Ok(Some(chunk)) => {
+                                (offset, attempts) = (offset + chunk.len() as u64, 0);
+                                sink(chunk)?;
+                            }
+                            _ if offset >= size => return Ok(()),
+                            Ok(None) => {
+                                break format!("the download ended after {offset} of {size} bytes");
+                            }
+                            Err(error) => break text(error),
+                        }
+                    }
+                }
+                Err(error @ object_store::Error::Generic { .. }) => text(error),
+                Err(error) => return Err(text(error)),
+            };
+            if attempts >= DOWNLOAD_ATTEMPTS {
+                return Err(error);
+            }
+        }
+    }
+}
+
+impl ObjectStore for Store {
+    fn list(&self) -> BoxFutureRef<'_, Result<Vec<Object>, String>> {
+        Box::pin(async move {
+            let (mut objects, mut found) = (self.inner.list(Some(&self.prefix)), Vec::new());
+            while let Some(object) =
+                with_timeout(self.timeout, async { objects.next().await.transpose() })
+                    .await
+                    .map_err(text)?
+            {
+                let parts = object.location.prefix_match(&self.prefix).into_iter().flatten();
+                let parts: Vec<String> = parts.map(|part| part.as_ref().to_string()).collect();
+                found.push(Object { name: parts.join("/"), bytes: object.size });
+            }
+            Ok(found)
+        })
+    }
+
+    fn get<'a>(&'a self, name: &'a str, sink: Sink<'a>) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(self.download(self.key(name), sink))
+    }
+
+    fn put<'a>(
+        &'a self,
+        name: &'a str,
+        chunks: Chunks<'a>,
+    ) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(self.upload(self.key(name), chunks))
+    }
+
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFutureRef<'a, Result<(), String>> {
+        Box::pin(async move {
+            match with_timeout(self.timeout, self.inner.delete(&self.key(name))).await {
+                Err(object_store::Error::NotFound { .. }) => Ok(()),
+                deleted => deleted.map_err(text),
+            }
+        })
+    }
+}
+
+/// A private scratch directory. It is locked while in use, so that directories left by killed
+/// processes can be recognized and removed.
+struct Scratch {
+    path: PathBuf,
+    _lock: File,
+}
+
+impl Scratch {
+    fn create(candidates: &[&Path]) -> Result<Scratch, String> {
+        let mut failures = Vec::new();
+        for parent in candidates {
+            match Scratch::create_in(parent) {
+                Ok(scratch) => return Ok(scratch),
+                Err(error) => failures.push(format!("{}: {error}", parent.display())),
+            }
+        }
+        Err(format!(
+            "cannot create a scratch directory ({}); choose a directory with --scratch-dir",
+            failures.join("; ")
+        ))
+    }
+
+    fn create_in(parent: &Path) -> std::io::Result<Scratch> {
+        for entry in entries(parent) {
+            // Skip recent directories, whose owner may not have locked them yet.
+            if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
+                && entry.file_type().is_ok_and(|kind| kind.is_dir())
+                && age(&entry) > Duration::from_secs(10)
+                && File::open(entry.path()).is_ok_and(|directory| directory.try_lock().is_ok())
+            {
+                let _ = std::fs::remove_dir_all(entry.path());
+            }
+        }
+        let mut random = [0; 8];
+        SystemRandom::new()
+            .fill(&mut random)
+            .map_err(|_| std::io::Error::other("cannot generate a random name"))?;
+        let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
+        DirBuilder::new().mode(0o700).create(&path)?;
+        let lock = File::open(&path)?;
+        // If the file system does not support locks, no other process can lock this directory
+        // either, so none will remove it.
+        let _ = lock.try_lock();
+        Ok(Scratch { path, _lock: lock })
+    }
+}
+
+impl Drop for Scratch {
+    fn drop(&mut self) {
+        let _ = std::fs::remove_dir_all(&self.path);
+    }
+}
+
+/// Returns a path for a temporary file of this process, and removes such files left by killed
+/// processes.
+pub fn temporary(what: &str) -> PathBuf {
+    let dir = Some(std::env::temp_dir()).filter(|dir| dir.is_dir()).unwrap_or_else(|| ".".into());
+    let prefix = format!("quorate-{what}-");
+    for entry in entries(&dir) {
+        let name = entry.file_name();
+        let process = name.to_str().and_then(|name| name.strip_prefix(&prefix));
+        let process = process.filter(|process| process.parse::<u32>().is_ok());
+        if process.is_some_and(|process| !Path::new("/proc").join(process).exists()) {
+            let _ = std::fs::remove_file(entry.path());
+        }
+    }
+    dir.join(format!("{prefix}{}", std::process::id()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_providers_variables_are_options() {
+        let names = ["TOKEN", "REGION", "ENDPOINT", "TIMEOUT", "AWS_REGION", "AZURE_CLIENT_ID"];
+        let taken = options(names.into_iter().map(|name| (name.to_string(), "x".to_string())));
+        let taken: Vec<_> = taken.iter().map(|(name, _)| name.as_str()).collect();
+        assert_eq!(taken, ["timeout", "AWS_REGION", "AZURE_CLIENT_ID"]);
+    }
+}

@@ -1,0 +1,126 @@
+//! Reads snapshots that are compressed with gzip or zip. The format is detected from the content,
+//! not the file name. The snapshot is unpacked into a temporary file, because reading it needs
+//! random access.
+
+use super::backup_location::temporary;
+use crate::common::progress::Progress;
+use flate2::read::{DeflateDecoder, MultiGzDecoder};
+use quorate::backup::WalSource;
+use rawzip::{CompressionMethod, RECOMMENDED_BUFFER_SIZE, ZipArchive};
+use std::error::Error;
+use std::fs::File;
+use std::io;
+use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+const GZIP: [u8; 3] = [0x1f, 0x8b, 8];
+const ZIP: [u8; 4] = *b"PK\x03\x04";
+
+/// An uncompressed backup file: the original, or a temporary unpacked copy that is deleted on drop.
+pub struct UnpackedFile {
+    pub path: PathBuf,
+    /// The file that the user named, if `path` is its unpacked copy.
+    packed: Option<PathBuf>,
+}
+
+impl UnpackedFile {
+    /// Unpacks `file` if it is compressed: into `dir` if that exists, and otherwise into the
+    /// temporary directory.
+    pub fn of(file: &Path, dir: Option<&Path>) -> Result<UnpackedFile, String> {
+        let mut magic = [0; 4];
+        let opened = File::open(file).ok().filter(|it| it.read_exact_at(&mut magic, 0).is_ok());
+        let Some(packed) = opened.filter(|_| magic == ZIP || magic.starts_with(&GZIP)) else {
+            // Resolve links and `..`, so that the WAL next to the file is found however the path is
+            // spelled.
+            let path = std::fs::canonicalize(file).unwrap_or_else(|_| file.to_path_buf());
+            return Ok(UnpackedFile { path, packed: None });
+        };
+        let mut path = temporary("unpacked");
+        if let (Some(dir), Some(name)) = (dir.filter(|dir| dir.is_dir()), path.file_name()) {
+            path = dir.join(name);
+        }
+        let failed = |error: &dyn Error| {
+            format!("cannot unpack {} into {}: {error}", file.display(), path.display())
+        };
+        // Remove a copy left by a killed process with the same PID. The new copy is private,
+        // because it holds the cluster's secrets.
+        let _ = std::fs::remove_file(&path);
+        let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
+        let mut copy = copy.map_err(|error| failed(&error))?;
+        let readable = UnpackedFile { path: path.clone(), packed: Some(file.to_path_buf()) };
+        let _progress = Progress::of_reading("unpack", file, 1);
+        unpack(packed, magic == ZIP, &mut copy).map_err(|error| failed(&*error))?;
+        Ok(readable)
+    }
+
+    /// Returns the WAL source to use. An unpacked copy has no WAL of its own, so no WAL is looked
+    /// for next to it.
+    pub fn wal(&self, requested: WalSource) -> WalSource {
+        match (requested, &self.packed) {
+            (WalSource::Beside, Some(_)) => WalSource::Ignore,
+            (requested, _) => requested,
+        }
+    }
+
+    /// Returns the text of `error`, with the temporary path replaced by the file name that the user
+    /// gave.
+    pub fn explain(&self, error: impl ToString) -> String {
+        let Some(packed) = &self.packed else { return error.to_string() };
+        let name = format!("the content of {}", packed.display());
+        error.to_string().replace(&*self.path.to_string_lossy(), &name)
+    }
+}
+
+impl Drop for UnpackedFile {
+    fn drop(&mut self) {
+        if self.packed.is_some() {
+            let _ = std::fs::remove_file(&self.path);
+        }
+    }
+}
+
+/// Decompresses `packed` into `copy`, and verifies the archive's checksum.
+fn unpack(packed: File, is_zip: bool, copy: &mut File) -> Result<(), Box<dyn Error>> {
+    let modified = packed.metadata()?.modified()?;
+    match is_zip {
+        true => unzip(packed, copy)?,
+        false => drop(io::copy(&mut MultiGzDecoder::new(packed), copy)?),
+    }
+    // Keep the modification time, because the age of an etcd snapshot is derived from it.
+    Ok(copy.set_modified(modified)?)
+}
+
+fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
+    let mut buffer = vec![0; RECOMMENDED_BUFFER_SIZE];
+    let archive = ZipArchive::from_file(packed, &mut buffer)?;
+    let (mut entries, mut found) = (archive.entries(&mut buffer), None);
+    while let Some(entry) = entries.next_entry()? {
+        // macOS adds an attribute file under `__MACOSX/` for each file.
+        if entry.is_dir() || entry.file_path().as_ref().starts_with(b"__MACOSX/") {
+            continue;
+        }
+        if entry.flags().is_encrypted() {
+            return Err("the archive is encrypted: extract the snapshot with unzip".into());
+        }
+        if found.replace((entry.wayfinder(), entry.compression_method())).is_some() {
+            return Err(
+                "the archive has more than one file: extract the snapshot with unzip".into()
+            );
+        }
+    }
+    let (position, method) = found.ok_or("the archive has no file")?;
+    let entry = archive.get_entry(position)?;
+    let content: Box<dyn io::Read> = match method {
+        CompressionMethod::STORE => Box::new(entry.reader()),
+        CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.reader())),
+        other => {
+            return Err(format!(
+                "compression method {other:?} is not supported: extract the \
+                                     snapshot with unzip"
+            )
+            .into());
+        }
+    };
+    io::copy(&mut entry.verifying_reader(content), copy)?;
+    Ok(())
+}

@@ -1,0 +1,141 @@
+//! The results of applying a batch of entries.
+
+use crate::StateMachine;
+use crate::cluster::state::ClusterState;
+use crate::extension::{ChangesOf, ErrorOf, ResponseOf};
+use crate::types::{
+    AlarmKind, ClusterReply, ConfChange, GroupId, LogIndex, Member, NodeId, RequestId, Term,
+};
+use quorate_raft::types::message::SnapshotMeta;
+use std::sync::Arc;
+/// The result of applying one entry, for the request that is waiting for it.
+#[derive(Debug)]
+pub struct AppliedEntry<M: StateMachine> {
+    /// The request that proposed the entry.
+    pub id: RequestId,
+    /// The entry's index.
+    pub index: LogIndex,
+    /// The entry's term.
+    pub term: Term,
+    /// The command's outcome, or the reason why it was refused.
+    pub result: Result<Outcome<ResponseOf<M>>, ErrorOf<M>>,
+}
+
+/// The outcome of a successful entry. The variant also determines which component replies to the
+/// client.
+#[derive(Clone, Debug, PartialEq)]
+pub enum Outcome<R> {
+    /// A reply that is sent as soon as the new state is visible to readers.
+    Reply(R),
+    /// A reply that the core sends after it has acted on the change, so that the client finds the
+    /// change in effect.
+    Followed(R),
+    /// The reply to a root command, which the core sends.
+    Root(ClusterReply),
+    /// The reply has already been sent.
+    Answered,
+    /// The result of a membership change.
+    Members {
+        /// The affected member, unless it was removed or the change affected several.
+        member: Option<Member>,
+        /// All members after the change.
+        members: Vec<Member>,
+    },
+    /// A member's removal has begun. The reply follows when the removal is complete.
+    Departing,
+    /// A reply that is held back until the group's background compaction is complete.
+    AfterCompaction(R),
+    /// The reply is being held back for a compaction, however long that takes.
+    Compacting,
+}
+
+/// Disk and memory usage, which drives checkpoints, the quota and backpressure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pressure {
+    /// Entry bytes of all groups that are applied but not yet checkpointed.
+    pub unsaved_bytes: u64,
+    /// Length of the store file.
+    pub file_bytes: u64,
+    /// Size of all trees, whether or not they are written yet. The quota applies to this.
+    pub in_use_bytes: u64,
+    /// Size of the modified tree nodes that are only in memory.
+    pub dirty_bytes: u64,
+    /// Size of all tree nodes in memory, clean and dirty.
+    pub cache_bytes: u64,
+    /// Space available to the store as of the last check: free disk space, free pages and the
+    /// reserve file.
+    pub free_bytes: u64,
+}
+
+/// The result of one apply job. Publish `view` to readers before notifying the core
+/// (`Action::Applied`), so that a read barrier never passes before its state is visible.
+#[derive(Debug)]
+pub struct AppliedBatch<M: StateMachine> {
+    /// The group whose entries were applied.
+    pub group: GroupId,
+    /// Index of the last entry processed. It is the group's applied index unless the entries were
+    /// skipped.
+    pub index: LogIndex,
+    /// Term of the entry at `index`.
+    pub term: Term,
+    /// The results of this process's own requests, in log order.
+    pub results: Vec<AppliedEntry<M>>,
+    /// What the commands changed, as the extension describes it.
+    pub changes: ChangesOf<M>,
+    /// Counts of applied commands, for metrics: (command name, whether it succeeded, count).
+    pub commands: Vec<(&'static str, bool, u32)>,
+    /// The index of each configuration change among the entries, with the change if Raft should
+    /// apply it.
+    pub confs: Vec<(LogIndex, Option<ConfChange>)>,
+    /// All active alarms, if they changed.
+    pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
+    /// The root state, if it changed.
+    pub root: Option<Arc<ClusterState>>,
+    /// The state after the last entry.
+    pub view: M::View,
+    /// Size of the group's trees after the last entry.
+    pub used_bytes: u64,
+    /// The rolling hash of the keyspace's state after the last entry.
+    pub state_hash: u64,
+    /// State hashes at sampled log indexes, for comparing replicas that are at different indexes.
+    pub sampled_hashes: Vec<(LogIndex, u64)>,
+    /// Disk and memory usage after the job.
+    pub pressure: Pressure,
+    /// Set if the batch installed a Raft snapshot instead of applying entries. `changes` then
+    /// describes the whole state. Raft is notified later (`Action::SnapshotDurable`).
+    pub replaced: Option<SnapshotMeta>,
+}
+
+/// Collects the results of a batch while its entries are applied.
+#[derive(Debug)]
+pub struct BatchBuilder<M: StateMachine> {
+    /// What the commands so far have changed.
+    pub changes: ChangesOf<M>,
+    /// Whether a command has given background compaction new work.
+    pub starts_compaction: bool,
+    pub(super) results: Vec<AppliedEntry<M>>,
+    pub(super) commands: Vec<(&'static str, bool, u32)>,
+    pub(super) confs: Vec<(LogIndex, Option<ConfChange>)>,
+    pub(super) root_changed: bool,
+}
+
+impl<M: StateMachine> BatchBuilder<M> {
+    pub(super) fn new(changes: ChangesOf<M>) -> BatchBuilder<M> {
+        BatchBuilder {
+            changes,
+            starts_compaction: false,
+            results: Vec::new(),
+            commands: Vec::new(),
+            confs: Vec::new(),
+            root_changed: false,
+        }
+    }
+
+    /// Counts one applied command, for metrics.
+    pub fn count(&mut self, name: &'static str, is_ok: bool) {
+        match self.commands.iter_mut().find(|(n, ok, _)| *n == name && *ok == is_ok) {
+            Some((_, _, count)) => *count += 1,
+            None => self.commands.push((name, is_ok, 1)),
+        }
+    }
+}

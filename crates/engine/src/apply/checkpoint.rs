@@ -1,0 +1,367 @@
+//! The applier's side of checkpoints: when one is due, what it covers, and what follows when it
+//! ends.
+//!
+//! The applier begins a checkpoint between two apply jobs, by freezing the trees and metadata of
+//! all groups that are not evicted. The store worker writes it, and the applier then finishes it. A
+//! checkpoint covers only applied entries, and the host hands out only entries that are durable in
+//! this node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
+//! snapshot (see `snapshots`).
+//!
+//! The WAL may be trimmed only up to the *older* of the store's two checkpoints. If the newer one
+//! turns out to be damaged, the older one and the WAL still yield the whole state.
+
+use super::meta::GroupMeta;
+use super::{Applier, GroupState, Pressure, adopt_checkpoint, flushed_trees};
+use crate::StateMachine;
+use crate::cluster::state::ROOT_TREE;
+use crate::extension::ApplyHooks;
+use crate::types::version::ClusterVersion;
+use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// Thresholds for checkpoints, defragmentation and eviction.
+#[derive(Clone, Copy, Debug)]
+pub struct CheckpointPolicy {
+    /// A checkpoint is due when this many entry bytes are applied but not yet checkpointed.
+    pub tail_bytes: u64,
+    /// A checkpoint is due when this many entries are applied but not yet checkpointed. Tests and
+    /// simulations use small values.
+    pub tail_entries: u64,
+    /// The file is defragmented once it exceeds 1.25 times the size of its contents by this many
+    /// bytes.
+    pub slack_bytes: u64,
+    /// A checkpointed keyspace is evicted after this many milliseconds without use.
+    pub fold_ms: u64,
+    /// Maximum size of a large keyspace's overwrite buffer (`btree::Buffered`).
+    pub buffer_bytes: u64,
+}
+
+impl Default for CheckpointPolicy {
+    fn default() -> CheckpointPolicy {
+        CheckpointPolicy {
+            tail_bytes: limits::WAL_TAIL_BYTES,
+            tail_entries: limits::WAL_TAIL_ENTRIES,
+            slack_bytes: limits::STORE_SLACK_BYTES,
+            fold_ms: 5_000,
+            buffer_bytes: limits::buffer_bytes(limits::CACHE_BYTES_DEFAULT),
+        }
+    }
+}
+
+/// A checkpoint this small is cheap no matter how often it is written.
+const CHEAP_BYTES: u64 = 1 << 20;
+/// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
+const SHORT_TAIL_BYTES: u64 = 4 << 20;
+
+/// Bytes of the store, broken down by what changed their pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Causes {
+    /// Bytes changed by applying entries.
+    pub requests: u64,
+    /// Bytes changed by background compaction.
+    pub compaction: u64,
+    /// Bytes moved by defragmentation.
+    pub defragmentation: u64,
+}
+
+impl Causes {
+    pub(super) fn background_bytes(&self) -> u64 {
+        self.compaction + self.defragmentation
+    }
+
+    /// Splits `bytes` among the causes, in the same proportions as `self`.
+    fn share(&self, bytes: u64) -> Causes {
+        let all = u128::from(self.requests + self.background_bytes()).max(1);
+        let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
+        let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
+        Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
+    }
+}
+
+/// The state of the checkpoint in progress.
+#[derive(Debug, Default)]
+pub(super) struct Running {
+    /// The bytes that were not yet checkpointed when it began. The next fields are the same for the
+    /// other counters.
+    bytes: u64,
+    entries: u64,
+    background_steps: u64,
+    dirty: Causes,
+    /// How many leading items of `Applier::pending_snapshots` the checkpoint covers.
+    pending_snapshots: usize,
+    /// The value of `Eviction::left` when the checkpoint began.
+    left: BTreeSet<GroupId>,
+}
+
+/// The result of a finished checkpoint, to be reported to the core.
+#[derive(Debug, Default)]
+pub struct CheckpointOutcome {
+    /// For each group in either of the two checkpoints, the applied index that both contain
+    /// (`Action::CheckpointDone`). An evicted group is listed only once after its eviction.
+    pub held: Vec<(GroupId, LogIndex)>,
+    /// Installed Raft snapshots that are now durable. Report each with `Action::SnapshotDurable`,
+    /// before `held`.
+    pub durable: Vec<(GroupId, SnapshotMeta)>,
+    /// The bytes that the checkpoint wrote, by cause.
+    pub written: Causes,
+}
+
+/// Returns the root group's index in `CheckpointOutcome::held`, or zero if it is absent.
+pub fn root_held(held: &[(GroupId, LogIndex)]) -> LogIndex {
+    held.iter().find(|(group, _)| *group == GroupId::ROOT).map_or(LogIndex::ZERO, |root| root.1)
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns the current disk and memory usage.
+    pub fn pressure(&self) -> Pressure {
+        let sizes = self.store.sizes();
+        Pressure {
+            unsaved_bytes: self.unsaved_bytes,
+            file_bytes: sizes.file_bytes,
+            in_use_bytes: sizes.in_use_bytes,
+            dirty_bytes: sizes.dirty_bytes,
+            cache_bytes: sizes.cache_bytes,
+            free_bytes: self.free_bytes,
+        }
+    }
+
+    /// Refreshes the free disk space. The applier does so itself as it applies entries and finishes
+    /// checkpoints. The driver must do so while idle, because other processes write to the same
+    /// disk. If the query fails, space counts as unlimited, since a failing write will report the
+    /// problem.
+    pub fn measure_disk(&mut self) {
+        self.free_checked_at_bytes = self.applied_bytes;
+        let reusable = self.store.reusable();
+        let own = reusable.free_bytes + reusable.releasable_bytes + self.space.reserve_file_bytes;
+        self.free_bytes = self.store.free_bytes().unwrap_or(u64::MAX).saturating_add(own);
+    }
+
+    /// Requests a checkpoint at the next opportunity, for example when idle, on SIGTERM or for the
+    /// operator.
+    pub fn request_checkpoint(&mut self) {
+        self.checkpoint_wanted |=
+            self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
+    }
+
+    /// Returns whether a checkpoint should begin now.
+    pub fn is_checkpoint_due(&self) -> bool {
+        if self.running.is_some() {
+            return false;
+        }
+        self.checkpoint_wanted
+            || self.unsaved_bytes >= self.policy.tail_bytes
+            || self.unsaved_entries >= self.policy.tail_entries
+            || (self.space.policy.is_short && self.unsaved_bytes >= SHORT_TAIL_BYTES)
+            || (self.has_changes_to_checkpoint()
+                && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
+    }
+
+    /// Returns whether a checkpoint would write little more than the WAL has since the last one. If
+    /// so, it may as well run early, which shortens the replay at startup. Scattered changes in a
+    /// large store are better checkpointed together, because each costs a page.
+    pub fn is_checkpoint_cheap(&self) -> bool {
+        self.store.sizes().dirty_bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
+    }
+
+    /// Returns whether there are changes to checkpoint. The dirty size cannot tell, because it
+    /// includes nodes that only old views hold, which a checkpoint would not clean.
+    fn has_changes_to_checkpoint(&self) -> bool {
+        self.unsaved_entries > 0 || self.pending_background_steps > 0
+    }
+
+    /// Returns the number of entries that are applied but not yet checkpointed.
+    pub fn unsaved_entries(&self) -> u64 {
+        self.unsaved_entries
+    }
+
+    /// Returns whether apply jobs should wait for the running checkpoint, as compaction does. Its
+    /// unwritten pages stay in memory, and new changes would add to them. While the driver waits,
+    /// Raft stops handing out entries and a leader refuses proposals, so memory stays bounded.
+    pub fn is_overfull(&self) -> bool {
+        let is_full = || self.store.sizes().dirty_bytes >= self.cache_bytes_max;
+        self.is_far_ahead() || self.running.is_some() && is_full()
+    }
+
+    /// The part of `is_overfull` that depends only on the applier. The dirty size also depends on
+    /// the checkpoint's thread.
+    pub(super) fn is_far_ahead(&self) -> bool {
+        self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
+    }
+
+    /// Returns whether the running checkpoint should write at full speed: a request is waiting for
+    /// it, disk space or memory is short, or writes would soon be held back, which happens at twice
+    /// `tail_bytes`.
+    pub fn is_checkpoint_urgent(&self) -> bool {
+        self.running.is_some()
+            && (!self.pending_snapshots.is_empty()
+                || self.is_asked_to_defragment()
+                || self.is_short_of_space()
+                || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
+                || self.free_bytes < self.policy.tail_bytes.saturating_mul(16)
+                || self.is_compaction_awaited()
+                || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
+    }
+
+    /// Returns how many bytes of freed pages may stay unused, so that a concurrent copy of the file
+    /// stays valid. The limit is below the threshold for defragmentation.
+    pub fn copy_window_bytes(&self) -> u64 {
+        if self.defragmentation.is_some() || self.is_short_of_space() {
+            return 0;
+        }
+        let bytes = self.store.sizes().in_use_bytes / 8 + self.policy.slack_bytes / 4 * 3;
+        bytes.min(self.free_bytes / 16)
+    }
+
+    /// Returns whether a checkpoint has begun and not yet finished.
+    pub fn is_checkpoint_running(&self) -> bool {
+        self.running.is_some()
+    }
+
+    /// Freezes the current state and returns the job that writes it, which may run on any thread.
+    /// Unlike `try_begin_checkpoint`, it reserves no disk space.
+    pub fn begin_checkpoint(&mut self) -> Result<CheckpointJob, StorageError> {
+        let trees = self.checkpoint_trees()?;
+        Ok(self.begin_checkpoint_with(trees))
+    }
+
+    /// Raises the store format, so that a binary without `version` refuses the data directory. The next
+    /// checkpoints are empty ones, until both meta pages have the format (`Store::raise_format`).
+    pub fn prepare_version(&mut self, version: ClusterVersion) {
+        self.store.raise_format(version.store_format());
+    }
+
+    /// Returns the cluster version that the data directory durably requires.
+    pub fn prepared_version(&self) -> ClusterVersion {
+        ClusterVersion::of_store_format(self.store.durable_format())
+    }
+
+    /// Begins an empty checkpoint, which writes only a meta page (see
+    /// `Store::begin_empty_checkpoint`).
+    pub fn begin_empty_checkpoint(&mut self) -> CheckpointJob {
+        assert!(self.running.is_none(), "one checkpoint runs at a time");
+        self.running = Some(Running::default());
+        self.space.wants_release = false;
+        self.store.begin_empty_checkpoint()
+    }
+
+    /// Returns current views of the trees of all groups that are not evicted.
+    pub(super) fn checkpoint_trees(
+        &mut self,
+    ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
+        assert!(self.running.is_none(), "one checkpoint runs at a time");
+        let mut trees = Vec::new();
+        for (&group, state) in &mut self.groups {
+            for (kind, view) in flushed_trees(&mut state.machine)? {
+                trees.push((group, kind, view));
+            }
+        }
+        trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
+        Ok(trees)
+    }
+
+    pub(super) fn begin_checkpoint_with(
+        &mut self,
+        trees: Vec<(GroupId, TreeKind, View)>,
+    ) -> CheckpointJob {
+        let metas: BTreeMap<_, _> =
+            self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
+        let left = std::mem::take(&mut self.eviction.left);
+        let ended = left.iter().copied().filter(|group| !self.is_evicted(*group));
+        let part = self.groups().chain(ended).collect();
+        let mut dirty = std::mem::take(&mut self.dirtied);
+        dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
+        self.running = Some(Running {
+            dirty,
+            left,
+            bytes: self.unsaved_bytes,
+            entries: self.unsaved_entries,
+            background_steps: self.pending_background_steps,
+            pending_snapshots: self.pending_snapshots.len(),
+        });
+        self.checkpoint_wanted = false;
+        self.eviction.rounds = 0;
+        self.store.begin_checkpoint_of(part, trees, metas)
+    }
+
+    /// Completes a checkpoint after its job has made the frozen state durable.
+    pub fn finish_checkpoint(
+        &mut self,
+        done: &CheckpointDone,
+    ) -> Result<CheckpointOutcome, StorageError> {
+        let running = self.running.take().expect("a checkpoint is finished once");
+        for state in self.groups.values_mut() {
+            adopt_checkpoint(&mut state.machine, done);
+        }
+        self.root_tree.adopt(done);
+        self.unsaved_bytes -= running.bytes;
+        self.unsaved_entries -= running.entries;
+        self.pending_background_steps -= running.background_steps;
+        self.checkpoints += 1;
+        let durable = self.pending_snapshots.drain(..running.pending_snapshots).collect();
+        // Snapshots installed during this checkpoint need another one.
+        self.checkpoint_wanted |= !self.pending_snapshots.is_empty();
+        self.measure_disk();
+        self.defragment_if_worth_it();
+        let mut held = Vec::new();
+        let mut to_report = running.left;
+        to_report.extend(self.groups.keys().chain(&self.eviction.left));
+        for group in to_report {
+            match self.store.metas_of(group) {
+                (_, Some(older)) => {
+                    held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
+                }
+                // The group may have been destroyed by now.
+                (Some(_), None) => held.push((group, LogIndex::ZERO)),
+                (None, None) => {}
+            }
+        }
+        self.root_checkpointed = root_held(&held);
+        self.checkpoint_if_replica_left();
+        Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
+    }
+
+    /// Requests a checkpoint if a replica that has moved away is still in either checkpoint. It
+    /// counts as deleted only when it is in neither.
+    pub(super) fn checkpoint_if_replica_left(&mut self) {
+        let mut left = self.root.catalogue.left_by(self.store.identity().node);
+        self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
+    }
+
+    /// Stops waiting for a checkpoint of the group's installed Raft snapshot, if there is one.
+    pub(super) fn forget_pending_snapshot(&mut self, group: GroupId) {
+        if let Some(at) = self.pending_snapshots.iter().position(|(other, _)| *other == group) {
+            self.pending_snapshots.remove(at);
+            if let Some(running) = &mut self.running
+                && at < running.pending_snapshots
+            {
+                running.pending_snapshots -= 1;
+            }
+        }
+    }
+
+    /// Makes `node` the only member, and the only voter of every group. Returns for each group the
+    /// entry after which its log must start. The caller writes these to the WAL after a checkpoint;
+    /// until then, startup finds them in `GroupMeta::installed`.
+    pub fn stand_alone(
+        &mut self,
+        node: NodeId,
+    ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
+        assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
+        assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted keyspaces");
+        Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
+        let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
+        Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;
+        self.follow_catalogue()?;
+        self.unsaved_entries += 1;
+        let alone = |(&group, state): (&GroupId, &mut Box<GroupState<M>>)| {
+            let meta = &mut state.meta;
+            meta.conf = ConfState::of_voters(vec![node]);
+            meta.installed = (meta.applied, meta.term);
+            (group, meta.applied, meta.term)
+        };
+        Ok(self.groups.iter_mut().map(alone).collect())
+    }
+}

@@ -1,0 +1,245 @@
+//! Online defragmentation, which returns the store file's free space to the file system in small
+//! steps between apply jobs.
+//!
+//! ```text
+//! compacting   finish the pending compactions first, because they free the space
+//! settling     run two checkpoints: pages freed by the first are reusable once the second is durable
+//! moving       mark the nodes in the file's tail dirty, a few pages at a time; checkpoints write
+//!              them to the lowest free pages and truncate the empty tail; then settle again
+//! ```
+//!
+//! It always terminates, however heavy the writes are, because it runs a limited number of rounds
+//! and each visits every node once. It never blocks other work for longer than one step. A crash in
+//! the middle leaves an ordinary store. Pages that a reader still uses stay in place until the next
+//! defragmentation.
+//!
+//! A file that is much larger than its contents is defragmented automatically.
+
+use super::Applier;
+use crate::StateMachine;
+use crate::extension::ApplyHooks;
+use crate::types::{GroupId, StorageError};
+use quorate_storage::btree::Sizes;
+use std::collections::BTreeMap;
+
+/// Maximum pages moved in one step. This takes a few milliseconds even if they must be read from
+/// disk. A small cache lowers the number, because moved pages wait in the cache.
+const STEP_PAGES_MAX: u64 = 128;
+/// Maximum pages per step of an automatic defragmentation, so that a step takes no longer than a
+/// few puts.
+const AUTOMATIC_STEP_PAGES_MAX: u64 = 8;
+/// Maximum number of rounds. The first moves nearly everything, and another follows only if the
+/// last one gained enough.
+const ROUNDS_MAX: u32 = 4;
+/// A round gained enough if it shrank the file by more than 1/`GAIN_DIVISOR`. A file is fully packed if at
+/// most 1/`GAIN_DIVISOR` of it is free.
+const GAIN_DIVISOR: u64 = 16;
+
+/// The result of a finished defragmentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Defragmented {
+    /// The store's sizes when the defragmentation began.
+    pub before: Sizes,
+    /// The store's sizes when the defragmentation ended.
+    pub after: Sizes,
+    /// Whether a client requested the defragmentation, as opposed to an automatic one.
+    pub asked: bool,
+}
+
+/// The state of the defragmentation in progress.
+#[derive(Debug)]
+pub(super) struct Defragmentation {
+    asked: bool,
+    before: Sizes,
+    /// Length of the file when the round began.
+    round_bytes: u64,
+    rounds: u32,
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    /// Waiting until each group is compacted up to its compaction revision at the start.
+    Compacting(BTreeMap<GroupId, i64>),
+    /// Waiting until `Applier::checkpoints` reaches this count.
+    Settling(u64),
+    Moving {
+        offset: u64,
+        group: GroupId,
+        from: (usize, Vec<u8>),
+    },
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Begins a requested defragmentation, replacing any automatic one. Returns false if a
+    /// requested one is already running.
+    pub fn defragment(&mut self) -> bool {
+        match &self.defragmentation {
+            Some(running) if running.asked => return false,
+            _ => self.begin_defragmentation(true),
+        }
+        true
+    }
+
+    /// Returns whether a requested defragmentation is running.
+    pub fn is_asked_to_defragment(&self) -> bool {
+        self.defragmentation.as_ref().is_some_and(|running| running.asked)
+    }
+
+    fn begin_defragmentation(&mut self, asked: bool) {
+        let targets = self
+            .groups
+            .iter()
+            .map(|(&group, it)| (group, M::Extension::compaction(&it.machine).target));
+        let before = self.store.sizes();
+        self.defragmentation = Some(Defragmentation {
+            asked,
+            before,
+            round_bytes: before.file_bytes,
+            rounds: 0,
+            phase: Phase::Compacting(targets.collect()),
+        });
+    }
+
+    /// Begins an automatic defragmentation if `is_too_long` says so and checkpoints have enough
+    /// disk space.
+    pub fn defragment_if_worth_it(&mut self) {
+        if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
+            self.begin_defragmentation(false);
+        }
+    }
+
+    /// Returns whether the file exceeds 1.25 times its contents by more than `slack_bytes`, and has
+    /// grown by a quarter since the last defragmentation.
+    pub fn is_too_long(&self) -> bool {
+        let sizes = self.store.sizes();
+        let needed = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / 4);
+        let wasted = sizes.file_bytes.saturating_sub(needed);
+        let grown = sizes.file_bytes > self.packed_bytes.saturating_add(self.packed_bytes / 4);
+        wasted > self.policy.slack_bytes && grown
+    }
+
+    /// Returns whether `defragment_step` has work now. Between steps it waits for checkpoints and
+    /// compactions, which the driver runs anyway.
+    pub fn has_defragment_step(&self) -> bool {
+        let Some(running) = &self.defragmentation else { return false };
+        if self.is_held_back() {
+            // The disk is full, so the next step gives up, but only after compactions have had a
+            // chance to free space.
+            return self.compacting().next().is_none();
+        }
+        match &running.phase {
+            Phase::Compacting(targets) => targets.iter().all(|(group, target)| {
+                let state = self.groups.get(group);
+                state
+                    .is_none_or(|state| M::Extension::compaction(&state.machine).reached >= *target)
+            }),
+            Phase::Settling(until) => {
+                self.checkpoints >= *until || (self.running.is_none() && !self.checkpoint_wanted)
+            }
+            Phase::Moving { .. } => self.running.is_none() && !self.checkpoint_wanted,
+        }
+    }
+
+    /// Runs one small step of the defragmentation. The last step returns the result.
+    pub fn defragment_step(&mut self) -> Result<Option<Defragmented>, StorageError> {
+        if !self.has_defragment_step() {
+            return Ok(None);
+        }
+        let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
+        if self.is_held_back() {
+            self.store.pack(None);
+            let Defragmentation { before, asked, .. } = running;
+            return Ok(Some(Defragmented { before, after: self.store.sizes(), asked }));
+        }
+        running.phase = match running.phase {
+            Phase::Compacting(_) => self.settle(),
+            Phase::Settling(until) if self.checkpoints < until => {
+                self.checkpoint_wanted = true;
+                Phase::Settling(until)
+            }
+            Phase::Settling(_) => {
+                let sizes = self.store.sizes();
+                let free = sizes.file_bytes.saturating_sub(sizes.in_use_bytes);
+                let gained = running.round_bytes.saturating_sub(sizes.file_bytes);
+                let pays = running.rounds == 0 || gained > running.round_bytes / GAIN_DIVISOR;
+                if free <= sizes.file_bytes / GAIN_DIVISOR || !pays || running.rounds == ROUNDS_MAX
+                {
+                    self.store.pack(None);
+                    self.packed_bytes = sizes.file_bytes;
+                    let Defragmentation { before, asked, .. } = running;
+                    return Ok(Some(Defragmented { before, after: sizes, asked }));
+                }
+                running.rounds += 1;
+                running.round_bytes = sizes.file_bytes;
+                // Leave some space for the ancestors of the moved nodes, which are rewritten too.
+                let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / GAIN_DIVISOR);
+                self.store.pack(Some(offset));
+                Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
+            }
+            Phase::Moving { offset, group, from } => {
+                let pages_max =
+                    if running.asked { STEP_PAGES_MAX } else { AUTOMATIC_STEP_PAGES_MAX };
+                self.move_tail(offset, group, from, pages_max)?
+            }
+        };
+        self.defragmentation = Some(running);
+        Ok(None)
+    }
+
+    /// Enters the settling phase. Pages that are free now can be reused or truncated once two
+    /// checkpoints that begin after this call are durable.
+    fn settle(&mut self) -> Phase {
+        self.checkpoint_wanted = true;
+        Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
+    }
+
+    fn move_tail(
+        &mut self,
+        offset: u64,
+        group: GroupId,
+        from: (usize, Vec<u8>),
+        pages_max: u64,
+    ) -> Result<Phase, StorageError> {
+        let dirty = self.store.sizes().dirty_bytes;
+        let step_pages = (self.cache_bytes_max >> 16).clamp(1, pages_max) as usize;
+        if let Some(&evicted) = self.eviction.evicted.range(group..).next()
+            && self.groups.range(group..evicted).next().is_none()
+        {
+            self.load(evicted)?;
+        }
+        let next = match self.groups.range_mut(group..).next() {
+            Some((&found, state)) => {
+                // The group being moved may have been destroyed. If so, start at the beginning of
+                // the next.
+                let from = if found == group { from } else { (0, Vec::new()) };
+                let from = relocate(&mut state.machine, offset, from, step_pages)?;
+                from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
+            }
+            // The membership's tree comes last.
+            None => {
+                self.root_tree.relocate(offset, b"", usize::MAX)?;
+                self.count_background_step(1, dirty, |by| &mut by.defragmentation);
+                return Ok(self.settle());
+            }
+        };
+        self.count_background_step(1, dirty, |by| &mut by.defragmentation);
+        let (group, from) = next;
+        Ok(Phase::Moving { offset, group, from })
+    }
+}
+
+/// Moves up to `budget` pages of a state machine from beyond `offset` towards the start of the
+/// file. `from` and the result are the tree and key at which to continue.
+pub fn relocate<M: StateMachine>(
+    machine: &mut M,
+    offset: u64,
+    (at, key): (usize, Vec<u8>),
+    budget: usize,
+) -> Result<Option<(usize, Vec<u8>)>, StorageError> {
+    // Retained views would keep the old pages in use.
+    M::Extension::release_views(machine);
+    let Some(tree) = machine.trees().into_iter().nth(at) else { return Ok(None) };
+    let next = tree.relocate(offset, &key, budget)?;
+    Ok(Some(next.map_or((at + 1, Vec::new()), |key| (at, key))))
+}

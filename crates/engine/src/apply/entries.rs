@@ -1,0 +1,171 @@
+//! Applies one log entry: a state machine's command, a cluster command or a configuration change.
+
+use super::{AppliedEntry, BatchBuilder, GroupState, Outcome};
+use crate::cluster::change::{RootChange, decode_context};
+use crate::cluster::state::ClusterState;
+use crate::codec::raft::decode_conf_change;
+use crate::extension::ApplyHooks;
+use crate::types::{
+    ConfChange, ConfState, Entry, Error, Payload, Proposal, RequestId, StorageError,
+};
+use crate::{ApplyContext, StateMachine};
+use quorate_raft::conf_change;
+use quorate_storage::btree::Tree;
+use std::sync::Arc;
+/// The cluster's state and its tree, which only entries of the root group may change.
+pub(super) struct Membership<'a> {
+    pub root: &'a mut Arc<ClusterState>,
+    pub tree: &'a mut Tree,
+}
+
+impl<M: StateMachine> GroupState<M> {
+    fn unknown_entry(&self, entry: &Entry, cause: impl ToString) -> StorageError {
+        let (group, index) = (self.group, entry.index);
+        StorageError::UnknownEntry { group, index, cause: cause.to_string() }
+    }
+
+    pub(super) fn command(
+        &mut self,
+        entry: &Entry,
+        origin: u64,
+        root: Option<&mut Membership>,
+        batch: &mut BatchBuilder<M>,
+    ) -> Result<(), StorageError> {
+        let Proposal { id, payload } =
+            M::Extension::decode(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
+        let (index, term) = (entry.index, entry.term);
+        let result = match payload {
+            Payload::Machine(command) => {
+                let reply = self.machine.apply(command, ApplyContext { index, term })?;
+                M::Extension::collect(reply, batch)
+            }
+            Payload::Cluster(command) => {
+                let name = command.name();
+                let result = match root {
+                    Some(membership) => {
+                        Arc::make_mut(membership.root).run(membership.tree, index, command)?
+                    }
+                    None => Err(Error::MemberNotFound),
+                };
+                batch.count(name, result.is_ok());
+                batch.root_changed |= result.is_ok();
+                result.map(Outcome::Root).map_err(Into::into)
+            }
+        };
+        if id.origin == origin {
+            let result = result.map(|outcome| match outcome {
+                Outcome::AfterCompaction(reply) => {
+                    self.deferred.push(AppliedEntry {
+                        id,
+                        index,
+                        term,
+                        result: Ok(Outcome::Reply(reply)),
+                    });
+                    Outcome::Compacting
+                }
+                outcome => outcome,
+            });
+            batch.results.push(AppliedEntry { id, index, term, result });
+        }
+        Ok(())
+    }
+
+    /// Applies a configuration change: decides whether Raft should adopt it, and in the root group
+    /// also updates the membership.
+    pub(super) fn conf_change(
+        &mut self,
+        entry: &Entry,
+        origin: u64,
+        root: Option<&mut Membership>,
+        batch: &mut BatchBuilder<M>,
+    ) -> Result<(), StorageError> {
+        let change =
+            decode_conf_change(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
+        let next = conf_change::changed(&self.meta.conf, &change).ok();
+        let leaves = change.changes.is_empty();
+        let verdict = match (root, decode_context(&change.context)) {
+            (Some(_), None) if !change.context.is_empty() => {
+                return Err(self.unknown_entry(
+                    entry,
+                    "the entry contains a kind of membership change that this release does not \
+                     know",
+                ));
+            }
+            (Some(membership), None) if leaves => {
+                if let Some(conf) = &next {
+                    Arc::make_mut(membership.root).on_left_joint(membership.tree, conf)?;
+                    batch.root_changed = true;
+                }
+                next.is_some()
+            }
+            (Some(_), None) => false,
+            (Some(membership), Some((id, member_change))) => {
+                let before = membership.root.clone();
+                let result = root_change(membership, &change, (id, member_change), next.as_ref())?;
+                batch.root_changed |= !Arc::ptr_eq(&before, membership.root);
+                let reconfigures = matches!(result, Ok((true, _)));
+                if id.origin == origin {
+                    let result = result.map(|(_, outcome)| outcome).map_err(Into::into);
+                    batch.results.push(AppliedEntry {
+                        id,
+                        index: entry.index,
+                        term: entry.term,
+                        result,
+                    });
+                }
+                reconfigures
+            }
+            (None, _) => next.is_some(),
+        };
+        if let (true, Some(next)) = (verdict, next) {
+            self.meta.conf = next;
+            batch.confs.push((entry.index, Some(change)));
+        } else {
+            batch.confs.push((entry.index, None));
+        }
+        Ok(())
+    }
+}
+
+/// Checks and applies a membership change. The returned flag says whether Raft's configuration
+/// changes. `next` is the configuration after the change, or `None` if that would be invalid.
+#[allow(clippy::type_complexity)]
+fn root_change<R>(
+    membership: &mut Membership,
+    change: &ConfChange,
+    (request, member_change): (RequestId, RootChange),
+    next: Option<&ConfState>,
+) -> Result<Result<(bool, Outcome<R>), Error>, StorageError> {
+    let verdict = match (membership.root.verdict(change, &member_change), next) {
+        (Ok(true), None) => Err(Error::NotEnoughStarted),
+        // `next` is `None` here only if Raft's configuration does not change, and then it does not
+        // matter.
+        (Ok(reconfigures), next) => Ok((reconfigures, next.cloned().unwrap_or_default())),
+        (Err(error), _) => Err(error),
+    };
+    let (reconfigures, conf) = match verdict {
+        Ok(verdict) => verdict,
+        Err(error) => {
+            if membership
+                .root
+                .departing
+                .as_ref()
+                .is_some_and(|(_, departing)| *departing == member_change)
+            {
+                // The refused change is the one that members were departing for, so they stay.
+                Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
+            }
+            return Ok(Err(error));
+        }
+    };
+    let (id, departs) = (member_change.id(), matches!(member_change, RootChange::Depart(_)));
+    let root = Arc::make_mut(membership.root);
+    root.apply(membership.tree, request, member_change, &conf)?;
+    if departs {
+        // The removal itself replies later, under the same request ID.
+        return Ok(Ok((false, Outcome::Departing)));
+    }
+    let member = root.members.get(&id).cloned();
+    let members = root.members.values().cloned().collect();
+    Ok(Ok((reconfigures, Outcome::Members { member, members })))
+}

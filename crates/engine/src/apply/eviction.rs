@@ -1,0 +1,106 @@
+//! Evicts (*folds*) unused keyspaces from the applier's memory, so that they exist only in the
+//! store.
+//!
+//! A keyspace is evicted when it is fully checkpointed, nothing was applied to it between two
+//! eviction rounds, and it has no readers. Checkpoints then skip it. Any operation that needs it
+//! loads it first, which reads a few pages. Readers get a view of the loaded state before they see
+//! that operation's effects. The root group is never evicted.
+
+use super::meta::GroupMeta;
+use super::{Applier, GroupState, open_machine};
+use crate::StateMachine;
+use crate::extension::ApplyHooks;
+use crate::types::{GroupId, StorageError};
+use std::collections::BTreeSet;
+
+/// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
+const GROUPS_PER_STEP: usize = 32;
+/// After this many eviction rounds without a checkpoint, a keyspace that needs only a checkpoint to
+/// be evicted requests one.
+const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
+
+#[derive(Debug, Default)]
+pub(super) struct Eviction {
+    /// The evicted groups.
+    pub evicted: BTreeSet<GroupId>,
+    /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint frees the
+    /// logs of the evicted groups, and the trees of the destroyed ones.
+    pub left: BTreeSet<GroupId>,
+    /// The groups that the current round has yet to examine. `due_ms` is the start of the next
+    /// round.
+    round: Vec<GroupId>,
+    due_ms: u64,
+    /// Number of rounds since the last checkpoint began.
+    pub rounds: u32,
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns whether the group's keyspace is evicted.
+    pub fn is_evicted(&self, group: GroupId) -> bool {
+        self.eviction.evicted.contains(&group)
+    }
+
+    /// Returns whether `evict` has groups to examine.
+    pub fn is_eviction_due(&self, now_ms: u64) -> bool {
+        let is_round_due = self.groups.len() > 1 && now_ms >= self.eviction.due_ms;
+        self.running.is_none() && (is_round_due || !self.eviction.round.is_empty())
+    }
+
+    /// Evicts a few unused keyspaces. `try_release` must return false if the keyspace has readers, and
+    /// otherwise drop the caller's view of it.
+    pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
+        if !self.is_eviction_due(now_ms) {
+            return;
+        }
+        if self.eviction.round.is_empty() {
+            self.eviction.round = self.groups().filter(|group| *group != GroupId::ROOT).collect();
+            self.eviction.due_ms = now_ms.saturating_add(self.policy.fold_ms);
+            self.eviction.rounds = self.eviction.rounds.saturating_add(1);
+        }
+        let rest = self.eviction.round.len().saturating_sub(GROUPS_PER_STEP);
+        let step = self.eviction.round.split_off(rest);
+        self.eviction.round.shrink_to(2 * rest);
+        for group in step {
+            let Some(state) = self.groups.get_mut(&group) else { continue };
+            if std::mem::take(&mut state.is_used) || self.compacting.contains(&group) {
+                continue;
+            }
+            let (newest, older) = self.store.metas_of(group);
+            let is_stored = newest == Some(state.meta.encode())
+                && M::Extension::is_flushed(&state.machine)
+                && state.machine.trees().iter().all(|tree| tree.is_stored());
+            self.checkpoint_wanted |=
+                !is_stored && self.eviction.rounds > ROUNDS_WITHOUT_CHECKPOINT_MAX;
+            if is_stored && M::Extension::may_evict(&state.machine) && try_release(group) {
+                state.machine.trees().iter().for_each(|tree| tree.evict_from_cache());
+                self.groups.remove(&group);
+                self.eviction.evicted.insert(group);
+                self.eviction.left.insert(group);
+                // Count this as a change, because the group's log is needed until both checkpoints
+                // contain all of its state.
+                self.pending_background_steps += u64::from(newest != older);
+            }
+        }
+    }
+
+    /// Loads the group's keyspace into memory if it is evicted.
+    pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
+        if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
+            let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
+            self.open_group(group, GroupMeta::decode(&meta, &self.path)?)?;
+        }
+        Ok(())
+    }
+
+    /// Opens a keyspace from the store, and queues its view for readers (`take_opened`).
+    pub(super) fn open_group(
+        &mut self,
+        group: GroupId,
+        meta: GroupMeta,
+    ) -> Result<(), StorageError> {
+        let machine: M = open_machine(group, &self.store)?;
+        self.begun.push((group, meta.applied, machine.view()));
+        self.groups.insert(group, GroupState::new(group, machine, meta));
+        Ok(())
+    }
+}

@@ -1,0 +1,93 @@
+//! The metadata that a checkpoint stores for each group besides its trees: the applied index, and
+//! the latest point at which the group's log may start.
+
+use crate::cluster::catalogue::CatalogueEntry;
+use crate::codec::raft::{decode_conf_state, encode_conf_state};
+use crate::codec::reader::Reader;
+use crate::codec::varint::put_varint;
+use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use crate::types::{ConfState, LogIndex, NodeId, StorageError, Term};
+use bytes::{Bytes, BytesMut};
+use std::path::Path;
+
+const FORMAT: u64 = 1;
+
+/// A group's metadata in a checkpoint. The store treats it as opaque bytes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct GroupMeta {
+    /// Index of the last entry applied to the trees.
+    pub applied: LogIndex,
+    /// Term of the entry at `applied`.
+    pub term: Term,
+    /// The group's configuration at `applied`.
+    pub conf: ConfState,
+    /// The latest state that did not come from this node's own log: an installed Raft snapshot, or
+    /// the group's initial state. If `applied` is still at this point and the log does not reach
+    /// it, the node stopped before writing the log's new start, and startup writes it. In any other
+    /// case, a log that ends before `applied` has lost entries.
+    pub installed: (LogIndex, Term),
+}
+
+impl GroupMeta {
+    /// Returns the metadata of a group that `node` has just found in the catalogue. An initial
+    /// voter starts at `BOOT_INDEX`, and any other member starts empty.
+    pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
+        if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
+            return GroupMeta::default();
+        }
+        let birth = (BOOT_INDEX, BOOT_TERM);
+        let conf = ConfState::of_voters(listed.born.iter().copied().collect());
+        GroupMeta { applied: birth.0, term: birth.1, conf, installed: birth }
+    }
+
+    /// Returns whether the replica is still waiting for its first Raft snapshot.
+    pub fn is_empty(&self) -> bool {
+        self.applied == LogIndex::ZERO
+    }
+
+    /// Returns whether no entry has been applied since the initial state or the last Raft snapshot.
+    pub fn is_as_installed(&self) -> bool {
+        self.installed == (self.applied, self.term)
+    }
+
+    /// Encodes the metadata for a checkpoint.
+    pub fn encode(&self) -> Bytes {
+        let mut out = BytesMut::new();
+        put_varint(&mut out, FORMAT);
+        put_varint(&mut out, self.applied.0);
+        put_varint(&mut out, self.term.0);
+        put_varint(&mut out, self.installed.0.0);
+        put_varint(&mut out, self.installed.1.0);
+        encode_conf_state(&self.conf, &mut out);
+        // Copy to drop the spare capacity, because the store keeps these bytes in memory.
+        Bytes::copy_from_slice(&out)
+    }
+
+    /// Decodes what `encode` wrote. `path` is the store file, and is used only in errors.
+    pub fn decode(bytes: &Bytes, path: &Path) -> Result<GroupMeta, StorageError> {
+        let mut reader = Reader::new(bytes);
+        let mut parse = || {
+            let format = reader.varint("format")?;
+            let applied = LogIndex(reader.varint("applied index")?);
+            let term = Term(reader.varint("applied term")?);
+            let installed = (
+                LogIndex(reader.varint("installed index")?),
+                Term(reader.varint("installed term")?),
+            );
+            let conf = decode_conf_state(&mut reader)?;
+            Ok((format, GroupMeta { applied, term, conf, installed }))
+        };
+        match parse() {
+            Ok((FORMAT, meta)) => Ok(meta),
+            Ok((format, _)) => Err(StorageError::Mismatch {
+                path: path.to_path_buf(),
+                what: "Raft group metadata format",
+                expected: FORMAT.to_string(),
+                found: format.to_string(),
+            }),
+            Err::<_, crate::codec::DecodeError>(error) => {
+                Err(StorageError::corrupt(path, 0, "Raft group metadata", error.what))
+            }
+        }
+    }
+}

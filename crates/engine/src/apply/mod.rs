@@ -1,0 +1,534 @@
+//! The applier owns the store's trees, every group's state machine and the cluster's state, and
+//! applies committed entries to them, one job at a time.
+//!
+//! The same entries produce the same state and results on every node. An entry at or below the
+//! applied index is skipped, since entries are replayed after a crash. A gap is a broken invariant.
+//! A `StorageError` stops the member, and no request of that batch is answered. An entry that
+//! cannot be decoded is such an error, because another release may be able to apply it.
+//!
+//! The applier knows nothing of leaders, clocks or waiting clients. It filters results by this
+//! process's `origin` only to avoid keeping replies that no local client needs.
+
+mod batch;
+pub mod checkpoint;
+pub mod defragment;
+mod entries;
+mod eviction;
+pub mod meta;
+pub mod snapshots;
+pub mod space;
+
+pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome, Pressure};
+
+use crate::StateMachine;
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::extension::{ApplyHooks, Compaction};
+use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
+use checkpoint::{Causes, CheckpointPolicy, Running};
+use defragment::Defragmentation;
+use entries::Membership;
+use eviction::Eviction;
+use meta::GroupMeta;
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
+use snapshots::{InstallReady, Pin};
+use space::Space;
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// Number of applied bytes after which the free disk space is checked again.
+const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
+/// Bytes of dirty tree nodes that one step may always add, however small the cache is.
+const STEP_BYTES: u64 = 256 << 10;
+
+#[derive(Debug)]
+struct GroupState<M: StateMachine> {
+    group: GroupId,
+    machine: M,
+    meta: GroupMeta,
+    /// Size of the state machine's trees after the last batch.
+    used_bytes: u64,
+    /// Replies that wait for background compaction to finish.
+    deferred: Vec<AppliedEntry<M>>,
+    /// Whether an apply job has run since the group was last considered for eviction.
+    is_used: bool,
+}
+
+impl<M: StateMachine> GroupState<M> {
+    fn new(group: GroupId, mut machine: M, meta: GroupMeta) -> Box<GroupState<M>> {
+        let used_bytes = used_bytes(&mut machine);
+        Box::new(GroupState {
+            group,
+            machine,
+            meta,
+            used_bytes,
+            deferred: Vec::new(),
+            is_used: true,
+        })
+    }
+}
+
+fn used_bytes<M: StateMachine>(machine: &mut M) -> u64 {
+    machine.trees().iter().map(|tree| tree.bytes()).sum()
+}
+
+/// Opens a group's state machine as of the store's latest checkpoint.
+pub fn open_machine<M: StateMachine>(group: GroupId, store: &Store) -> Result<M, StorageError> {
+    assert!(
+        !M::TREES.contains(&TreeKind(ROOT_TREE)),
+        "tree {ROOT_TREE} is reserved for the engine"
+    );
+    M::open(group, M::TREES.iter().map(|kind| store.tree(group, *kind)).collect())
+}
+
+/// Flushes a state machine, and returns immutable views of its trees.
+pub fn flushed_trees<M: StateMachine>(
+    machine: &mut M,
+) -> Result<Vec<(TreeKind, View)>, StorageError> {
+    machine.flush()?;
+    Ok(machine.trees().iter().map(|tree| (tree.kind(), tree.view())).collect())
+}
+
+/// The state machines of all groups on this member. It applies committed entries to the store, and
+/// begins and finishes checkpoints.
+#[derive(Debug)]
+pub struct Applier<M: StateMachine> {
+    store: Store,
+    path: PathBuf,
+    origin: u64,
+    /// The groups that are loaded in memory, as opposed to evicted.
+    groups: BTreeMap<GroupId, Box<GroupState<M>>>,
+    eviction: Eviction,
+    root: Arc<ClusterState>,
+    root_tree: Tree,
+    policy: CheckpointPolicy,
+    /// The store's limit on tree nodes in memory, including dirty ones.
+    cache_bytes_max: u64,
+    running: Option<Running>,
+    /// Whether a checkpoint was requested, or is needed to make an installed snapshot durable.
+    checkpoint_wanted: bool,
+    unsaved_bytes: u64,
+    unsaved_entries: u64,
+    /// Background steps, such as compaction, that are not yet checkpointed. They change trees
+    /// without an entry.
+    pending_background_steps: u64,
+    /// Bytes dirtied by compaction and defragmentation since the last checkpoint began.
+    dirtied: Causes,
+    defragmentation: Option<Defragmentation>,
+    /// Length of the file when it was last defragmented.
+    packed_bytes: u64,
+    /// Space available to the store at the last check, which happened when `applied_bytes` was
+    /// `free_checked_at_bytes`.
+    free_bytes: u64,
+    space: Space,
+    free_checked_at_bytes: u64,
+    applied_bytes: u64,
+    /// Installed Raft snapshots that are not yet checkpointed.
+    pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
+    /// Groups whose background compaction may have something to remove.
+    compacting: BTreeSet<GroupId>,
+    begun: Vec<(GroupId, LogIndex, M::View)>,
+    /// The root group's applied index in the older of the two checkpoints. Zero until this process
+    /// has finished a checkpoint.
+    root_checkpointed: LogIndex,
+    next_pin: u64,
+    /// Number of checkpoints finished since the applier was opened.
+    checkpoints: u64,
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Opens every group in the store's latest checkpoint.
+    pub fn open(
+        store: Store,
+        path: PathBuf,
+        origin: u64,
+        policy: CheckpointPolicy,
+        cache_bytes_max: u64,
+    ) -> Result<Applier<M>, StorageError> {
+        let mut groups = BTreeMap::new();
+        let mut space = Space::default();
+        space.reserve_file_bytes = store.reserve_file_bytes();
+        for (group, bytes) in store.group_metas() {
+            let meta = GroupMeta::decode(&bytes, &path)?;
+            let machine = open_machine(group, &store)?;
+            space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+            groups.insert(group, GroupState::new(group, machine, meta));
+        }
+        let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
+        let root = Arc::new(ClusterState::load(&root_tree)?);
+        let mut applier = Applier {
+            store,
+            path,
+            origin,
+            compacting: groups.keys().copied().collect(),
+            groups,
+            eviction: Eviction::default(),
+            root,
+            root_tree,
+            policy,
+            cache_bytes_max,
+            running: None,
+            checkpoint_wanted: false,
+            unsaved_bytes: 0,
+            unsaved_entries: 0,
+            pending_background_steps: 0,
+            dirtied: Causes::default(),
+            defragmentation: None,
+            packed_bytes: 0,
+            free_bytes: u64::MAX,
+            space,
+            free_checked_at_bytes: 0,
+            applied_bytes: 0,
+            pending_snapshots: Vec::new(),
+            begun: Vec::new(),
+            root_checkpointed: LogIndex::ZERO,
+            next_pin: origin | 1,
+            checkpoints: 0,
+        };
+        applier.measure_disk();
+        applier.checkpoint_if_replica_left();
+        Ok(applier)
+    }
+
+    /// Returns the store that holds the trees of all groups.
+    pub fn store(&self) -> &Store {
+        &self.store
+    }
+    /// Returns the root state as of the root group's applied index.
+    pub fn root(&self) -> Arc<ClusterState> {
+        self.root.clone()
+    }
+    /// Returns the groups that are not evicted. `view`, `meta` and `state_hash` know only these
+    /// groups. At startup no group is evicted.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
+        self.groups.keys().copied()
+    }
+    /// Returns the number of checkpoints finished since the applier was opened.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn checkpoints(&self) -> u64 {
+        self.checkpoints
+    }
+    /// Returns the group's state machine, unless it is evicted.
+    pub fn machine(&self, group: GroupId) -> Option<&M> {
+        self.groups.get(&group).map(|state| &state.machine)
+    }
+    /// Like `machine`, for changing settings that do not affect the replicated state.
+    pub fn machine_mut(&mut self, group: GroupId) -> Option<&mut M> {
+        self.groups.get_mut(&group).map(|state| &mut state.machine)
+    }
+    /// Returns a view of the group's latest state, for readers.
+    pub fn view(&self, group: GroupId) -> Option<M::View> {
+        self.groups.get(&group).map(|state| state.machine.view())
+    }
+    /// Returns the group's applied index, term and configuration.
+    pub fn meta(&self, group: GroupId) -> Option<&GroupMeta> {
+        self.groups.get(&group).map(|state| &state.meta)
+    }
+    /// Returns the group's applied index and the rolling hash of its state, which is equal on every
+    /// node at that index.
+    pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
+        let state = self.groups.get(&group)?;
+        Some((state.meta.applied, state.machine.state_hash()))
+    }
+
+    /// Applies one job, or only a prefix of it if it dirties too much memory. The batch's `index`
+    /// is the last entry processed. Returns `None` if the group no longer exists.
+    ///
+    /// The jobs of one group must come in log order, and a job must never end before the previous
+    /// one.
+    pub fn apply(
+        &mut self,
+        group: GroupId,
+        entries: &[Entry],
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
+        self.load(group)?;
+        let Some(state) = self.groups.get_mut(&group) else {
+            // The group was destroyed while the job was queued.
+            return Ok(None);
+        };
+        state.is_used = true;
+        M::Extension::begin_batch(&mut state.machine, &self.policy);
+        let mut last = entries.first().expect("an apply job has entries");
+        // Limit the dirty memory per step: each entry may change different pages, and each page is
+        // kept whole.
+        let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
+        let before = state.meta.applied;
+        let mut batch = BatchBuilder::new(Default::default());
+        let mut root = (group == GroupId::ROOT)
+            .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
+        for entry in entries {
+            if self.store.sizes().dirty_bytes > dirty_max {
+                break;
+            }
+            last = entry;
+            if entry.index <= state.meta.applied {
+                if entry.kind == EntryKind::ConfChange {
+                    batch.confs.push((entry.index, None));
+                }
+                continue;
+            }
+            assert_eq!(entry.index, state.meta.applied.next(), "group {group}: a gap in the log");
+            assert!(entry.term >= state.meta.term, "group {group}: the term falls in the log");
+            match entry.kind {
+                EntryKind::Empty => {}
+                EntryKind::Command => {
+                    state.command(entry, self.origin, root.as_mut(), &mut batch)?;
+                }
+                EntryKind::ConfChange => {
+                    state.conf_change(entry, self.origin, root.as_mut(), &mut batch)?;
+                }
+            }
+            state.meta.applied = entry.index;
+            state.meta.term = entry.term;
+            self.unsaved_bytes += entry.cost() as u64;
+            self.applied_bytes += entry.cost() as u64;
+            self.unsaved_entries += 1;
+        }
+        state.used_bytes = used_bytes(&mut state.machine);
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+        if batch.starts_compaction {
+            self.compacting.insert(group);
+        }
+        if batch.root_changed {
+            self.prepare_version(self.root.version);
+            self.follow_catalogue()?;
+        }
+        self.store.enforce_cache_limit();
+        if self.applied_bytes - self.free_checked_at_bytes >= FREE_SPACE_CHECK_BYTES {
+            self.measure_disk();
+        }
+        let applied = self.batch(group, batch, before);
+        Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
+    }
+
+    /// Builds a batch from the effects of the entries after `before`, and the group's current
+    /// state.
+    fn batch(&self, group: GroupId, built: BatchBuilder<M>, before: LogIndex) -> AppliedBatch<M> {
+        let state = self.groups.get(&group).expect("only groups of this store are asked for");
+        let mut batch = AppliedBatch {
+            group,
+            index: state.meta.applied,
+            term: state.meta.term,
+            results: built.results,
+            changes: built.changes,
+            commands: built.commands,
+            confs: built.confs,
+            alarms: None,
+            root: built.root_changed.then(|| self.root.clone()),
+            view: state.machine.view(),
+            used_bytes: state.used_bytes,
+            state_hash: state.machine.state_hash(),
+            sampled_hashes: Vec::new(),
+            pressure: self.pressure(),
+            replaced: None,
+        };
+        M::Extension::end_batch(&state.machine, before, &mut batch);
+        batch
+    }
+
+    /// Runs one step of the group's background compaction. Returns whether more work remains, and
+    /// the replies that were waiting for the compaction.
+    pub fn compact_step(
+        &mut self,
+        group: GroupId,
+        budget: usize,
+    ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
+        let Some(state) = self.groups.get_mut(&group) else {
+            return Ok((false, Vec::new()));
+        };
+        let dirty = self.store.sizes().dirty_bytes;
+        let background_steps = u64::from(M::Extension::compaction(&state.machine).is_pending());
+        let more = M::Extension::compact_step(&mut state.machine, budget)?;
+        let answered = if more { Vec::new() } else { std::mem::take(&mut state.deferred) };
+        if !more {
+            self.compacting.remove(&group);
+        }
+        self.count_background_step(background_steps, dirty, |by| &mut by.compaction);
+        Ok((more, answered))
+    }
+
+    /// Returns the progress of the group's background compaction.
+    pub fn compaction(&self, group: GroupId) -> Compaction {
+        self.machine(group).map(M::Extension::compaction).unwrap_or_default()
+    }
+
+    /// Accounts for one step of compaction or defragmentation. `dirty` is the store's dirty size
+    /// before the step.
+    ///
+    /// Such work is checkpointed often. That costs no extra writes, because each page changes only
+    /// once, and the freed pages are reused for the next steps. One checkpoint at the end would
+    /// grow the file by the size of all changed pages.
+    fn count_background_step(
+        &mut self,
+        background_steps: u64,
+        dirty: u64,
+        cause: fn(&mut Causes) -> &mut u64,
+    ) {
+        self.pending_background_steps += background_steps;
+        self.store.enforce_cache_limit();
+        *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
+        self.checkpoint_wanted |= self.is_background_work_ahead();
+    }
+    fn is_compaction_awaited(&self) -> bool {
+        self.compacting
+            .iter()
+            .filter_map(|group| self.groups.get(group))
+            .any(|state| !state.deferred.is_empty())
+    }
+    fn is_background_work_ahead(&self) -> bool {
+        let limit = match self.is_held_back() {
+            // The checkpoint does not fit on the disk, and only more compaction can shrink it.
+            true => self.cache_bytes_max,
+            false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
+        };
+        self.dirtied.background_bytes() >= limit.max(1)
+    }
+
+    /// Returns the groups whose background compaction has work. Returns none while checkpoints are
+    /// falling behind.
+    pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
+        let waits = self.is_overfull() || self.is_background_work_ahead();
+        self.compacting.iter().copied().filter(move |_| !waits)
+    }
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Creates and removes local replicas to match the catalogue.
+    fn follow_catalogue(&mut self) -> Result<(), StorageError> {
+        let node = self.store.identity().node;
+        let root = self.root.clone();
+        let gone: Vec<GroupId> = self
+            .groups
+            .keys()
+            .chain(&self.eviction.evicted)
+            .copied()
+            .filter(|group| !root.catalogue.is_on(*group, node))
+            .collect();
+        for group in gone {
+            self.groups.remove(&group);
+            self.eviction.evicted.remove(&group);
+            self.space.set_reserved_bytes(group, 0);
+            self.eviction.left.insert(group);
+            self.compacting.remove(&group);
+            self.forget_pending_snapshot(group);
+            // The next checkpoint omits the group, which frees its pages.
+            self.unsaved_entries += 1;
+        }
+        for (&group, listed) in &root.catalogue.groups {
+            if self.groups.contains_key(&group) || self.is_evicted(group) || !listed.is_on(node) {
+                continue;
+            }
+            self.open_group(group, GroupMeta::born(listed, node))?;
+            self.unsaved_entries += 1;
+        }
+        self.checkpoint_if_replica_left();
+        Ok(())
+    }
+
+    /// Takes the groups that were created or loaded since the last call, each with its applied
+    /// index and view at that time.
+    pub fn take_opened(&mut self) -> Vec<(GroupId, LogIndex, M::View)> {
+        std::mem::take(&mut self.begun)
+    }
+
+    /// Replaces the root state with the one in a Raft snapshot of the root group.
+    fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
+        let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
+            StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
+        })?;
+        self.root = Arc::new(ClusterState::load(&tree)?);
+        self.root_tree = tree;
+        self.follow_catalogue()
+    }
+
+    /// Installs a fetched Raft snapshot, unless the group's state is at least as new. It requests a
+    /// checkpoint, which must be durable before the Raft log may restart at the snapshot's index.
+    pub fn install(
+        &mut self,
+        ready: InstallReady,
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        let InstallReady { group, meta, mut trees } = ready;
+        self.load(group)?;
+        // The group may have been destroyed during the fetch.
+        if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
+            return Ok(None);
+        }
+        if group == GroupId::ROOT {
+            self.replace_root(&mut trees)?;
+            self.prepare_version(self.root.version);
+        }
+        let take = |kind: &TreeKind| {
+            trees.remove(kind).ok_or_else(|| {
+                StorageError::corrupt(&self.path, 0, format!("tree {}", kind.0), "no such tree")
+            })
+        };
+        let machine = M::open(group, M::TREES.iter().map(take).collect::<Result<_, _>>()?)?;
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+        let installed = (meta.index, meta.term);
+        let conf = meta.conf.clone();
+        let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
+        // Replies that wait for compaction are sent once the snapshot's state has been compacted
+        // too.
+        let before = self.groups.remove(&group).map(|state| state.deferred);
+        let mut state = GroupState::new(group, machine, known);
+        state.deferred = before.unwrap_or_default();
+        self.compacting.insert(group);
+        self.groups.insert(group, state);
+        self.unsaved_entries += 1;
+        self.forget_pending_snapshot(group);
+        self.pending_snapshots.push((group, meta.clone()));
+        self.checkpoint_wanted = true;
+        let mut batch = self.describe(group, true)?;
+        batch.replaced = Some(meta);
+        Ok(Some(batch))
+    }
+
+    /// Returns a batch that describes the group's whole state, for the core to start from.
+    pub fn boot_batch(&self, group: GroupId) -> Result<AppliedBatch<M>, StorageError> {
+        self.describe(group, false)
+    }
+
+    fn describe(&self, group: GroupId, is_snapshot: bool) -> Result<AppliedBatch<M>, StorageError> {
+        let state = self.groups.get(&group).expect("only groups of this store are asked for");
+        let changes = M::Extension::describe(
+            &state.machine,
+            state.meta.applied,
+            self.store.path(),
+            is_snapshot,
+        )?;
+        let built =
+            BatchBuilder { root_changed: group == GroupId::ROOT, ..BatchBuilder::new(changes) };
+        Ok(self.batch(group, built, LogIndex::ZERO))
+    }
+
+    /// Pins the group's current state as a Raft snapshot for another node to fetch.
+    pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
+        self.load(group)?;
+        let Some(state) = self.groups.get_mut(&group) else {
+            return Ok(None);
+        };
+        let mut trees = M::Extension::snapshot_trees(&mut state.machine)?;
+        if group == GroupId::ROOT {
+            trees.push((TreeKind(ROOT_TREE), self.root_tree.view()));
+        }
+        trees.sort_by_key(|(kind, _)| kind.0);
+        let meta = SnapshotMeta {
+            index: state.meta.applied,
+            term: state.meta.term,
+            conf: state.meta.conf.clone(),
+        };
+        // The IDs start at a random number, so that a fetch from before a restart never matches a
+        // new pin.
+        let id = self.next_pin;
+        self.next_pin = self.next_pin.wrapping_add(2);
+        Ok(Some(Pin { group, id, meta, trees }))
+    }
+}
+
+/// Lets a state machine's trees drop the nodes that a finished checkpoint has written.
+pub fn adopt_checkpoint<M: StateMachine>(machine: &mut M, done: &CheckpointDone) {
+    machine.trees().into_iter().for_each(|tree| tree.adopt(done));
+    M::Extension::on_checkpoint(machine);
+}

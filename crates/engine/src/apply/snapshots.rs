@@ -1,0 +1,390 @@
+//! Raft snapshot transfer, in which a follower pulls the state of one group in chunks.
+//!
+//! ```text
+//!  leader                                        follower
+//!  MakeSnapshot ─► Applier::pin ─► SnapshotServer
+//!  SnapshotReady{meta} ── MsgSnapshot{meta} ──►  InstallSnapshot{meta}
+//!                   ◄── SnapshotFetch{cursor} ──  Installer: bulk-loads into new trees
+//!  SnapshotServer::serve ── SnapshotChunk ──►     ... until `last`
+//!                                                 Applier::install   (in memory)
+//!                                                 checkpoint         (store durable)
+//!                                                 SnapshotDurable ─► raft ─► LogStart in the WAL
+//!                   ◄── AppendReply{index} ─────  once that is durable
+//! ```
+//!
+//! The store must hold the snapshot before the log discards its entries. If `LogStart` came first,
+//! a crash would leave a gap between the store's state and the start of the log. In this order, a
+//! crash at any point is safe:
+//! - While fetching: the partly loaded trees belong to no checkpoint, so their pages are free
+//!   again.
+//! - After `install` but before the checkpoint: likewise, and the old state and log are intact.
+//! - After the checkpoint but before `LogStart`: the store is ahead of the log. Its metadata says
+//!   so (`GroupMeta::installed`), and startup writes the missing `LogStart`.
+//! - After `LogStart`: the install is complete. If the reply was lost, the leader probes the
+//!   follower.
+//!
+//! The follower sets the pace. Only one chunk is in flight, so a slow follower costs the leader a
+//! pinned view but no memory. The leader releases a view after `PIN_IDLE_MS` without a fetch, and
+//! always after `PIN_AGE_MS`. A later fetch gets `SnapshotGone`, the follower refuses the snapshot,
+//! and the leader starts over. Each chunk carries a checksum computed where it was read. Each view
+//! has a unique ID, so chunks of two views never mix.
+
+use crate::StateMachine;
+use crate::codec::checksum::crc32;
+use crate::codec::varint::{put_bytes, put_varint};
+use crate::extension::ApplyHooks;
+use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch, SnapshotItem};
+use crate::types::{GroupId, StorageError};
+use bytes::{Bytes, BytesMut};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{BulkLoader, Store, Tree, TreeKind, View};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+/// A pinned snapshot is released after this long without a fetch. It is longer than a follower
+/// waits for a chunk, including retries.
+pub const PIN_IDLE_MS: u64 = 60_000;
+/// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused.
+pub const PIN_AGE_MS: u64 = 3_600_000;
+/// Maximum pinned snapshots per group, since several followers may need one at once. Beyond it, the
+/// least recently used one is released.
+pub const PINS_PER_GROUP_MAX: usize = 4;
+
+/// A pinned Raft snapshot: immutable views of a group's trees at one applied index.
+#[derive(Clone, Debug)]
+pub struct Pin {
+    /// The group that the snapshot belongs to.
+    pub group: GroupId,
+    /// A nonzero ID that distinguishes this pin from all others.
+    pub id: u64,
+    /// The snapshot's log position and configuration.
+    pub meta: SnapshotMeta,
+    /// The group's trees, in ascending order of kind.
+    pub trees: Vec<(TreeKind, View)>,
+}
+
+#[derive(Debug)]
+struct Offered {
+    pin: Pin,
+    since_ms: u64,
+    used_ms: u64,
+}
+
+/// Serves chunks of pinned Raft snapshots. It reads the store, so it runs outside the core.
+#[derive(Debug)]
+pub struct SnapshotServer {
+    offered: BTreeMap<u64, Offered>,
+    now_ms: u64,
+    chunk_bytes: usize,
+}
+
+impl SnapshotServer {
+    /// Creates a server that sends chunks of about `chunk_bytes`.
+    pub fn new(chunk_bytes: usize) -> SnapshotServer {
+        SnapshotServer { offered: BTreeMap::new(), now_ms: 0, chunk_bytes }
+    }
+
+    /// Makes a snapshot available for fetching, subject to `PINS_PER_GROUP_MAX`.
+    pub fn offer(&mut self, pin: Pin) {
+        let of_group: Vec<(u64, u64)> = self
+            .offered
+            .iter()
+            .filter(|(_, offered)| offered.pin.group == pin.group)
+            .map(|(&id, offered)| (offered.used_ms, id))
+            .collect();
+        if of_group.len() >= PINS_PER_GROUP_MAX
+            && let Some((_, id)) = of_group.iter().min()
+        {
+            self.offered.remove(id);
+        }
+        let now = self.now_ms;
+        self.offered.insert(pin.id, Offered { pin, since_ms: now, used_ms: now });
+    }
+
+    /// Advances the clock and releases expired snapshots.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        let now = self.now_ms;
+        self.offered.retain(|_, offered| {
+            now - offered.used_ms < PIN_IDLE_MS && now - offered.since_ms < PIN_AGE_MS
+        });
+    }
+
+    /// Answers a fetch with the next chunk, or with `SnapshotGone` if the snapshot is not pinned.
+    pub fn serve(&mut self, fetch: &SnapshotFetch) -> Result<NodeMessage, StorageError> {
+        let &SnapshotFetch { group, id, meta_index, .. } = fetch;
+        let now = self.now_ms;
+        let found = self.offered.values_mut().rev().find(|offered| {
+            let pin = &offered.pin;
+            pin.group == group && pin.meta.index == meta_index && (id == 0 || pin.id == id)
+        });
+        let Some(offered) = found else {
+            return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
+        };
+        offered.used_ms = now;
+        let (items, last) = read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)?;
+        Ok(NodeMessage::SnapshotChunk(SnapshotChunk {
+            group,
+            id: offered.pin.id,
+            meta_index,
+            after: fetch.cursor.clone(),
+            crc: checksum(&items),
+            items,
+            last,
+        }))
+    }
+}
+
+/// Reads about `bytes_max` of items after `cursor`, and at least one if any remain. Also returns
+/// whether they are the last.
+pub fn read_chunk(
+    pin: &Pin,
+    cursor: Option<&(u8, Bytes)>,
+    bytes_max: usize,
+) -> Result<(Vec<SnapshotItem>, bool), StorageError> {
+    let mut items = Vec::new();
+    let mut bytes = 0;
+    for (kind, view) in &pin.trees {
+        if cursor.is_some_and(|(at, _)| *at > kind.0) {
+            continue;
+        }
+        let mut walk = view.cursor_once();
+        match cursor {
+            Some((at, key)) if *at == kind.0 => walk.seek(key)?,
+            _ => walk.seek_first()?,
+        }
+        while let Some((key, value, live)) = walk.next()? {
+            if cursor.is_some_and(|(at, after)| *at == kind.0 && *after == key) {
+                continue;
+            }
+            if bytes >= bytes_max {
+                return Ok((items, false));
+            }
+            let item = SnapshotItem { kind: kind.0, key, value, live };
+            bytes += item.cost();
+            items.push(item);
+        }
+    }
+    Ok((items, true))
+}
+
+/// Returns the checksum of a chunk's items, with which the receiver verifies them end to end.
+pub fn checksum(items: &[SnapshotItem]) -> u32 {
+    let mut out = BytesMut::new();
+    let mut crc = 0;
+    for item in items {
+        out.clear();
+        put_varint(&mut out, u64::from(crc));
+        put_varint(&mut out, u64::from(item.kind) << 1 | u64::from(item.live));
+        put_bytes(&mut out, &item.key);
+        put_bytes(&mut out, &item.value);
+        crc = crc32(&out);
+    }
+    crc
+}
+
+/// A command from the core to the installer. The variants are in the order in which they occur.
+#[derive(Debug)]
+pub enum InstallStep {
+    /// Starts loading a snapshot, and discards any unfinished one of the same group.
+    Begin {
+        /// The group that the snapshot belongs to.
+        group: GroupId,
+        /// The snapshot's log position and configuration.
+        meta: SnapshotMeta,
+    },
+    /// Loads the next chunk.
+    Chunk(SnapshotChunk),
+    /// Completes the trees for the applier, after the last chunk.
+    Finish {
+        /// The group whose snapshot is complete.
+        group: GroupId,
+    },
+    /// Discards a partly loaded snapshot.
+    Abort {
+        /// The group whose snapshot is discarded.
+        group: GroupId,
+    },
+}
+
+/// The result of loading one chunk.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ChunkInstalled {
+    /// The group that the snapshot belongs to.
+    pub group: GroupId,
+    /// The ID of the sender's `Pin`.
+    pub id: u64,
+    /// False if the chunk was damaged or out of order, which ends the fetch.
+    pub ok: bool,
+    /// Tree kind and key of the last loaded item, after which the next fetch continues.
+    pub cursor: Option<(u8, Bytes)>,
+    /// Whether this was the snapshot's last chunk.
+    pub last: bool,
+}
+
+/// A completely fetched Raft snapshot, ready for `Applier::install`.
+#[derive(Debug)]
+pub struct InstallReady {
+    /// The group that the snapshot belongs to.
+    pub group: GroupId,
+    /// The snapshot's log position and configuration.
+    pub meta: SnapshotMeta,
+    /// The loaded trees, which belong to no checkpoint yet.
+    pub trees: BTreeMap<TreeKind, Tree>,
+}
+
+/// The result of an `InstallStep`.
+#[derive(Debug)]
+pub enum InstallOutcome {
+    /// There is nothing to report.
+    Nothing,
+    /// A chunk was processed. Report it to the core with `Action::ChunkInstalled`.
+    Taken(ChunkInstalled),
+    /// The snapshot is complete. Pass it to `Applier::install`, and then report `Action::Applied`
+    /// or `Action::SnapshotRefused`.
+    Ready(Box<InstallReady>),
+}
+
+#[derive(Debug)]
+struct Loading {
+    meta: SnapshotMeta,
+    trees: BTreeMap<TreeKind, Tree>,
+    open: Option<(TreeKind, BulkLoader)>,
+    cursor: Option<(u8, Bytes)>,
+}
+
+/// Loads fetched Raft snapshots into new trees, which belong to no checkpoint until they are
+/// installed.
+#[derive(Debug)]
+pub struct Installer {
+    store: Store,
+    /// The state machine's trees, and those of them that no snapshot may contain.
+    trees: &'static [TreeKind],
+    local_trees: &'static [TreeKind],
+    loading: BTreeMap<GroupId, Loading>,
+}
+
+impl Installer {
+    /// Creates an installer that loads into `store`.
+    pub fn new<M: StateMachine>(store: Store) -> Installer {
+        Installer {
+            store,
+            trees: M::TREES,
+            local_trees: M::Extension::LOCAL_TREES,
+            loading: BTreeMap::new(),
+        }
+    }
+
+    /// Reserves disk space for a chunk, and returns the number of bytes missing. Pass the chunk to
+    /// `step` only if that is 0.
+    pub fn reserve(&self, chunk: &SnapshotChunk) -> Result<u64, StorageError> {
+        if !self.loading.contains_key(&chunk.group) {
+            return Ok(0);
+        }
+        self.store.reserve_load(chunk.items.iter().map(|item| item.key.len() + item.value.len()))
+    }
+
+    /// Runs one step of loading a snapshot.
+    pub fn step(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
+        let outcome = self.run(step);
+        if self.loading.is_empty() {
+            self.store.end_load();
+        }
+        outcome
+    }
+
+    fn run(&mut self, step: InstallStep) -> Result<InstallOutcome, StorageError> {
+        match step {
+            InstallStep::Begin { group, meta } => {
+                let loading = Loading { meta, trees: BTreeMap::new(), open: None, cursor: None };
+                self.loading.insert(group, loading);
+                Ok(InstallOutcome::Nothing)
+            }
+            InstallStep::Abort { group } => {
+                self.loading.remove(&group);
+                Ok(InstallOutcome::Nothing)
+            }
+            InstallStep::Chunk(chunk) => self.chunk(chunk).map(InstallOutcome::Taken),
+            InstallStep::Finish { group } => self.finish(group),
+        }
+    }
+
+    fn chunk(&mut self, chunk: SnapshotChunk) -> Result<ChunkInstalled, StorageError> {
+        let (group, id, last) = (chunk.group, chunk.id, chunk.last);
+        let refused = ChunkInstalled { group, id, ok: false, cursor: None, last };
+        let Some(loading) = self.loading.get_mut(&group) else {
+            return Ok(refused);
+        };
+        let in_place = chunk.meta_index == loading.meta.index && chunk.after == loading.cursor;
+        let has_local_tree =
+            chunk.items.iter().any(|item| self.local_trees.contains(&TreeKind(item.kind)));
+        if !in_place
+            || has_local_tree
+            || checksum(&chunk.items) != chunk.crc
+            || !is_ascending(&chunk)
+        {
+            return Ok(refused);
+        }
+        for item in chunk.items {
+            loading.push(&self.store, group, item)?;
+        }
+        let cursor = loading.cursor.clone();
+        Ok(ChunkInstalled { group, id, ok: true, cursor, last })
+    }
+
+    fn finish(&mut self, group: GroupId) -> Result<InstallOutcome, StorageError> {
+        let Some(mut loading) = self.loading.remove(&group) else {
+            return Ok(InstallOutcome::Nothing);
+        };
+        loading.close()?;
+        // An empty tree sends no items, so create the trees that are missing.
+        let kinds =
+            self.trees.iter().copied().chain(
+                (group == GroupId::ROOT).then_some(TreeKind(crate::cluster::state::ROOT_TREE)),
+            );
+        for kind in kinds {
+            if let Entry::Vacant(missing) = loading.trees.entry(kind) {
+                missing.insert(self.store.bulk_loader(group, kind).finish()?);
+            }
+        }
+        let Loading { meta, trees, .. } = loading;
+        Ok(InstallOutcome::Ready(Box::new(InstallReady { group, meta, trees })))
+    }
+}
+
+impl Loading {
+    fn push(
+        &mut self,
+        store: &Store,
+        group: GroupId,
+        item: SnapshotItem,
+    ) -> Result<(), StorageError> {
+        let kind = TreeKind(item.kind);
+        if self.open.as_ref().is_none_or(|(open, _)| *open != kind) {
+            self.close()?;
+            self.open = Some((kind, store.bulk_loader(group, kind)));
+        }
+        let (_, loader) = self.open.as_mut().expect("it was opened above");
+        loader.push(&item.key, &item.value, item.live)?;
+        self.cursor = Some((item.kind, item.key));
+        Ok(())
+    }
+
+    fn close(&mut self) -> Result<(), StorageError> {
+        if let Some((kind, loader)) = self.open.take() {
+            self.trees.insert(kind, loader.finish()?);
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether the items follow the chunk's cursor in strictly ascending order.
+fn is_ascending(chunk: &SnapshotChunk) -> bool {
+    let mut before = chunk.after.as_ref().map(|(kind, key)| (*kind, key));
+    chunk.items.iter().all(|item| {
+        let this = (item.kind, &item.key);
+        let ascending = before.is_none_or(|before| before < this);
+        before = Some(this);
+        ascending
+    })
+}

@@ -1,0 +1,146 @@
+//! The applier on a disk that is nearly full: a checkpoint begins only once its space is reserved.
+//!
+//! If the disk lacks the space, the applier tries in turn:
+//!
+//! 1. an empty checkpoint, which writes only a meta page and so releases the pages that the older checkpoint held;
+//! 2. the reserve file;
+//! 3. holding the checkpoint back. Entries are still applied and compacted in memory, and the WAL keeps them. That
+//!    can make the checkpoint small enough to fit. The core stops accepting entries that add data (`node::full_disk`).
+
+use super::Applier;
+use crate::StateMachine;
+use crate::extension::ApplyHooks;
+use crate::types::{GroupId, StorageError};
+use quorate_storage::btree::CheckpointJob;
+use std::collections::BTreeMap;
+
+/// `StoreSpace::reserved_bytes` is rounded down to a multiple of this, so that it rarely changes.
+const RESERVED_STEP_BYTES: u64 = 256 << 10;
+
+/// What the core must know about the store's space besides `Pressure`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreSpace {
+    /// Disk space needed to expire all leases.
+    pub reserved_bytes: u64,
+    /// Disk space missing for a checkpoint that is held back, or 0 if none is held back.
+    pub missing_bytes: u64,
+}
+
+/// The disk space settings that the core passes to the applier.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct SpacePolicy {
+    /// `CoreConfig::disk_reserve_bytes`. A quarter of it is kept in the reserve file.
+    pub reserve_bytes: u64,
+    /// The store or the WAL is short of space: checkpoints come early and release what they can.
+    pub is_short: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Space {
+    pub policy: SpacePolicy,
+    pub reserve_file_bytes: u64,
+    missing_bytes: u64,
+    /// Whether an empty checkpoint would free WAL entries and pages.
+    pub wants_release: bool,
+    /// Disk space needed to expire each group's leases, including evicted groups. Zeros are
+    /// omitted.
+    reserved: BTreeMap<GroupId, u64>,
+    reserved_bytes: u64,
+}
+
+impl Space {
+    pub fn set_reserved_bytes(&mut self, group: GroupId, bytes: u64) {
+        let before = match bytes {
+            0 => self.reserved.remove(&group),
+            _ => self.reserved.insert(group, bytes),
+        };
+        self.reserved_bytes = self.reserved_bytes - before.unwrap_or(0) + bytes;
+    }
+}
+
+/// The result of an attempt to begin a checkpoint.
+#[derive(Debug)]
+pub enum CheckpointAttempt {
+    /// The checkpoint has begun.
+    Begun(CheckpointJob),
+    /// An empty checkpoint has begun instead. It writes only a meta page.
+    Releasing(CheckpointJob),
+    /// The disk lacks the space. Nothing has changed; try again later.
+    HeldBack,
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns the store's disk space needs, for the core.
+    pub fn space(&self) -> StoreSpace {
+        let reserved_bytes = self.space.reserved_bytes / RESERVED_STEP_BYTES * RESERVED_STEP_BYTES;
+        StoreSpace { reserved_bytes, missing_bytes: self.space.missing_bytes }
+    }
+
+    /// Updates the disk space settings. When space becomes short, it schedules an empty checkpoint.
+    pub fn set_space_policy(&mut self, policy: SpacePolicy) {
+        self.space.wants_release =
+            policy.is_short && (self.space.wants_release || !self.space.policy.is_short);
+        self.space.policy = policy;
+    }
+
+    /// Returns whether the last attempt to begin a checkpoint lacked disk space.
+    pub fn is_held_back(&self) -> bool {
+        self.space.missing_bytes > 0
+    }
+
+    /// Returns whether the core has reported low disk space, or a checkpoint is held back.
+    pub fn is_short_of_space(&self) -> bool {
+        self.space.policy.is_short || self.is_held_back()
+    }
+
+    /// Whether an empty checkpoint should begin.
+    pub fn is_empty_checkpoint_due(&self) -> bool {
+        (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
+    }
+
+    /// Begins a checkpoint if the disk has space for it.
+    pub fn try_begin_checkpoint(&mut self) -> Result<CheckpointAttempt, StorageError> {
+        if self.store.is_raising_format() {
+            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
+        }
+        let is_short = self.is_short_of_space();
+        if is_short {
+            self.groups.values().for_each(|state| M::Extension::release_views(&state.machine));
+        }
+        let trees = self.checkpoint_trees()?;
+        let groups = self.groups.len() + self.eviction.left.len();
+        let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
+        if missing > 0 && self.store.reusable().releasable_bytes > 0 {
+            self.checkpoint_wanted = true;
+            return Ok(CheckpointAttempt::Releasing(self.begin_empty_checkpoint()));
+        }
+        let reserve = self.space.reserve_file_bytes;
+        if (1..=reserve).contains(&missing) {
+            // Release a little more than is missing, for the file system's own blocks.
+            let left = (reserve - missing).saturating_sub(reserve / 64);
+            self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
+            missing = self.store.reserve_checkpoint(&trees, groups, true)?;
+        }
+        self.measure_disk();
+        if missing > 0 {
+            // Subtract the remaining reserve file, which will be used once the rest of the space is
+            // free.
+            self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
+            self.checkpoint_wanted = true;
+            return Ok(CheckpointAttempt::HeldBack);
+        }
+        self.space.missing_bytes = 0;
+        self.space.wants_release = is_short;
+        Ok(CheckpointAttempt::Begun(self.begin_checkpoint_with(trees)))
+    }
+
+    /// Restores the reserve file to its full size if that leaves the disk half of the reserve.
+    pub fn refill_reserve_file(&mut self) -> Result<(), StorageError> {
+        let reserve = self.space.policy.reserve_bytes;
+        let lacking = (reserve / 4).saturating_sub(self.space.reserve_file_bytes);
+        if lacking > 0 && self.store.free_bytes().is_ok_and(|free| free >= lacking + reserve / 2) {
+            self.space.reserve_file_bytes = self.store.resize_reserve_file(reserve / 4)?;
+        }
+        Ok(())
+    }
+}

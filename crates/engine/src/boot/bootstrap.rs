@@ -1,0 +1,96 @@
+//! Creates the store and the WAL of a new member.
+//!
+//! ```text
+//! 1  member/snap/db.bootstrapping   the store, with the initial members in its first checkpoint
+//! 2  member/wal/*                   the WAL, with each group's start in its first batch
+//! 3  db.bootstrapping is renamed to db: the member exists, and may vote and accept writes
+//! ```
+//!
+//! The name `db.bootstrapping` is the proof that a bootstrap did not complete, and the only thing
+//! that allows a start to remove files. The contents of a store prove nothing: an empty store may
+//! have acknowledged writes in a WAL whose volume is not mounted, and a restored one has never run
+//! but holds all the data.
+//!
+//! The caller draws a new incarnation for every attempt; an incomplete one never published its own.
+
+use super::{BootConfig, BootError, Bootstrap, init_store, init_wal};
+use crate::StateMachine;
+use crate::apply::open_machine;
+use crate::io::Disk;
+use crate::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use crate::types::{GroupId, LogIndex, StorageError, Term};
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
+use quorate_storage::wal::{Wal, WalIdentity, WalOptions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The first segment is small because no client is served before it has been filled with zeros and
+/// copied. The next one is prepared while the member serves.
+const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
+
+/// Returns the store file's temporary path during a bootstrap.
+pub fn store_path(data_dir: &Path) -> PathBuf {
+    data_dir.join("member/snap/db.bootstrapping")
+}
+
+/// Whether the WAL in `wal_dir` was created by an incomplete bootstrap of `data_dir`, and holds
+/// nothing beyond its first batch.
+pub fn is_leftover_wal(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+    wal_dir: &Path,
+) -> Result<bool, StorageError> {
+    let path = store_path(data_dir);
+    if !disk.exists(&path)? {
+        return Ok(false);
+    }
+    let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?.identity();
+    if Wal::owner(&**disk, wal_dir)?.is_none_or(|wal| wal.incarnation != store.incarnation) {
+        return Ok(false);
+    }
+    Ok(Wal::scan(disk.clone(), wal_dir, WalOptions::default())?.0.batches() <= 1)
+}
+
+/// Bootstraps the member. The caller holds the lock, and has checked that there is no store and at
+/// most a leftover WAL.
+pub(super) fn run<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<M>,
+) -> Result<(), BootError> {
+    let (members, groups, initial) = match &config.bootstrap {
+        Bootstrap::New { members, groups } => {
+            (members.clone(), groups.clone(), (BOOT_INDEX, BOOT_TERM))
+        }
+        Bootstrap::Join => (Vec::new(), Vec::new(), (LogIndex::ZERO, Term::ZERO)),
+        Bootstrap::Never => return Err(BootError::NoData { path: config.store_path() }),
+    };
+    let (path, wal_path) = (store_path(&config.data_dir), config.wal_path());
+    let snap_dir = path.parent().expect("the store is in a directory");
+    disk.create_dir_all(snap_dir)?;
+    if disk.exists(&path)? {
+        // Remove the WAL first, and durably: without the store, nothing would prove that the WAL is
+        // a leftover.
+        if disk.exists(&wal_path)? {
+            Wal::remove(&**disk, &wal_path)?;
+        }
+        disk.unlink(&path)?;
+        disk.sync_dir(snap_dir)?;
+    }
+    let (cluster, node, incarnation) =
+        (config.core.cluster, config.core.node, config.core.incarnation);
+    let groups: BTreeSet<GroupId> = groups.into_iter().chain([GroupId::ROOT]).collect();
+    let identity = StoreIdentity { cluster, node, incarnation };
+    let store = Store::create(disk.clone(), &path, identity, config.store)?;
+    let opened = groups.iter().map(|&group| Ok((group, open_machine::<M>(group, &store)?)));
+    let mut machines = opened.collect::<Result<Vec<_>, StorageError>>()?;
+    init_store(&store, &mut machines, initial, members, &BTreeMap::new(), &BTreeMap::new())?;
+    drop((machines, store));
+    let segment_bytes = config.wal.segment_bytes.min(FIRST_SEGMENT_BYTES);
+    let options = WalOptions { segment_bytes, ..config.wal };
+    let identity = WalIdentity { cluster, node, incarnation };
+    let mut wal = Wal::create(disk.clone(), &wal_path, identity, options)?;
+    init_wal(&mut wal, groups, initial)?;
+    // Recovery syncs the directory before the member runs.
+    Ok(disk.rename(&path, &config.store_path())?)
+}

@@ -1,0 +1,65 @@
+//! The synchronous part of a member: the core and its workers. The simulator runs each step as a
+//! separate event, and the async runtime moves the parts to separate threads.
+
+use crate::StateMachine;
+use crate::core::Core;
+use crate::core::effect::Effect;
+use crate::io::DiskLock;
+use crate::types::{GroupId, StorageError};
+use crate::workers::apply::ApplyWorker;
+use crate::workers::store::StoreWorker;
+use crate::workers::wal::WalWorker;
+use std::fmt;
+
+/// A member's core and workers. Every field is `Send`, and the fields share only the store's pages,
+/// so the runtime can move them to separate threads.
+pub struct Engine<M: StateMachine> {
+    pub core: Core<M>,
+    pub log: WalWorker,
+    pub state: ApplyWorker<M>,
+    pub store: StoreWorker,
+    pub lock: Box<dyn DiskLock>,
+}
+
+/// Prints only a summary, because the full state is megabytes of nodes and pages.
+impl<M: StateMachine> fmt::Debug for Engine<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let groups: Vec<GroupId> = self.core.group_ids().collect();
+        f.debug_struct("Engine")
+            .field("node", &self.core.config().node)
+            .field("groups", &groups)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<M: StateMachine> Engine<M> {
+    /// Routes an effect to the core or a worker. Returns the effect if it is for the outside world.
+    pub fn take(&mut self, effect: Effect<M>) -> Option<Effect<M>> {
+        match effect {
+            Effect::Core(action) => self.core.handle(action),
+            Effect::Log(job) => self.log.add(job),
+            Effect::State(job) => self.state.add(job),
+            Effect::Store(job) => self.store.add(job),
+            outside => return Some(outside),
+        }
+        None
+    }
+
+    /// Steps the workers until one produces effects, and returns those effects. Returns an empty
+    /// list when all workers are idle.
+    pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
+        let mut effects = Vec::new();
+        while effects.is_empty() {
+            if self.log.next().is_some() {
+                effects.extend(self.log.step()?.map(Effect::Core));
+            } else if self.state.next(now_ms).is_some() {
+                effects = self.state.step(now_ms)?;
+            } else if self.store.next().is_some() {
+                effects = self.store.step()?;
+            } else {
+                break;
+            }
+        }
+        Ok(effects)
+    }
+}

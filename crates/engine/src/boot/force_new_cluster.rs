@@ -1,0 +1,122 @@
+//! Disaster recovery from one member's data directory after the quorum is permanently lost.
+//!
+//! The member must be stopped. Its WAL is used as well as its store, because the store alone ends
+//! at the last checkpoint.
+//!
+//! The commit index in the WAL lags, so acknowledged writes may follow it; `Tail::Kept` includes
+//! them. That also includes entries that were never committed. Their clients got no response, and
+//! the lost members may have committed other entries in their place. `Tail::Committed` leaves them
+//! out, as etcd does. If the other members are really gone, nothing can contradict the kept
+//! entries, and `Tail::Kept` loses less data.
+//!
+//! There are two ways to recover:
+//!
+//! - `caught_up` yields a state for `backup`, from which `restore` creates a cluster with a new ID
+//!   that the old members cannot join.
+//! - `stand_alone` turns the directory into a single-member cluster with the old ID. The operator
+//!   must ensure that the other members are gone: if they still have a quorum, they continue under
+//!   the same cluster ID.
+
+use super::engine::Engine;
+use super::{BootConfig, BootError, Bootstrap, boot};
+use crate::StateMachine;
+use crate::apply::Applier;
+use crate::io::Disk;
+use crate::types::{GroupId, HardState};
+use quorate_storage::wal::{Batch, Record};
+use std::sync::Arc;
+
+/// What to do with entries that this member does not know to be committed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tail {
+    Kept,
+    #[cfg(any(test, feature = "inside"))]
+    Committed,
+}
+
+/// Maximum size of the entries that are read and applied in one batch.
+const APPLY_BYTES: usize = 1 << 20;
+
+/// Opens a stopped member and applies its Raft logs, so that a backup can be taken. The result
+/// holds the data directory's lock.
+pub fn caught_up<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    mut config: BootConfig<M>,
+    tail: Tail,
+) -> Result<Engine<M>, BootError> {
+    config.bootstrap = Bootstrap::Never;
+    let mut member = boot(disk, config)?;
+    // Go in ascending order, because the root group's log may create and destroy other groups.
+    let mut next = Some(GroupId::ROOT);
+    while let Some(group) = next {
+        // Read from the WAL directly and bypass the Raft replica, which must not decide or send
+        // anything.
+        let (hard, last) = member.core.logged(group).unwrap_or_default();
+        let end = if tail == Tail::Kept { last } else { hard.commit };
+        while let Some(meta) = member.state.applier.meta(group) {
+            let applied = meta.applied;
+            let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
+            // A sole voter has already begun a new term in memory, and that entry is not in the
+            // WAL.
+            if entries.is_empty() {
+                break;
+            }
+            member.state.applier.apply(group, &entries)?;
+        }
+        next = member.state.applier.groups().find(|other| *other > group);
+    }
+    Ok(member)
+}
+
+/// Makes this member the only member of its cluster (etcd's `--force-new-cluster`). It is
+/// idempotent. A crash leaves either the old or the new membership: the checkpoint is the commit
+/// point, and `boot` repairs the log's start.
+pub fn stand_alone<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+    tail: Tail,
+) -> Result<(), BootError> {
+    let path = config.store_path();
+    let mut member = caught_up(disk, config, tail)?;
+    let node = member.core.config().node;
+    if !member.state.applier.root().members.contains_key(&node) {
+        return Err(BootError::NotAMember { path, node });
+    }
+    // The replayed tail may have changed the configuration. The change below overrides it.
+    log_dropped_groups(&member.state.applier);
+    let starts = member.state.applier.stand_alone(node)?;
+    let done = member.state.applier.begin_checkpoint()?.run()?;
+    member.state.applier.finish_checkpoint(&done)?;
+    let mut records = Vec::new();
+    for (group, index, term) in starts {
+        // The term must not decrease. Keep the vote too, because this member may have voted in that
+        // term.
+        let had = member.core.logged(group).map(|(hard, _)| hard);
+        let hard = had.unwrap_or(HardState { term, ..HardState::default() });
+        let hard = HardState { commit: index, ..hard };
+        records.push(Record::LogStart { group, index, term });
+        records.push(Record::HardState { group, hard });
+    }
+    member.log.wal.write(&Batch { records })?;
+    member.log.wal.sync()?;
+    Ok(())
+}
+
+/// Logs each keyspace that this member has no replica of: its data is lost with the other members.
+fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
+    let root = applier.root();
+    for (&group, listed) in &root.catalogue.groups {
+        if applier.meta(group).is_some_and(|meta| !meta.is_empty()) {
+            continue;
+        }
+        let holders = root.members.values().filter(|member| listed.is_on(member.id));
+        let holders: Vec<String> =
+            holders.map(|member| format!("{} ({})", member.id, member.name)).collect();
+        tracing::warn!(
+            keyspace = listed.keyspace.name,
+            "replicas-on" = holders.join(", "),
+            "--force-new-cluster drops a keyspace because this member has no replica of it. \
+             Restore the keyspace from a backup"
+        );
+    }
+}

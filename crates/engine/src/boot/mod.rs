@@ -1,0 +1,605 @@
+//! Opens a data directory: bootstraps a new member or recovers the existing one.
+//!
+//! ```text
+//! <data-dir>/member/lock        held while the process runs
+//! <data-dir>/member/snap/db     the store
+//! <data-dir>/member/wal/*.wal   the WAL
+//! <data-dir>/member/wal-dir     where the WAL was at the last start, if not in the default place
+//! ```
+//!
+//! Everything is read and checked before anything is written, so a refused start changes nothing. A
+//! file named `db` is never removed: `bootstrap` says how an incomplete bootstrap is recognized.
+//!
+//! ## Recovery
+//!
+//! The store and the WAL each record their owner, and must agree with each other and with the
+//! configuration. Then each group's Raft log is compared with the group's applied index in the
+//! store:
+//!
+//! | the store's applied index is | result |
+//! |---|---|
+//! | before the log's start | refused: entries are missing |
+//! | in the log, with the same term | the entries after it are replayed |
+//! | that of a just-created group or just-installed snapshot, and the WAL has no log for the group | the log starts at that index |
+//! | that of an installed snapshot, and is after the log's end or has another term there | the member stopped before writing the log's new start, so that is written now |
+//! | after the log's end or with another term there, and not that of a snapshot | refused: the WAL has lost durable entries |
+
+pub mod bootstrap;
+pub mod engine;
+pub mod force_new_cluster;
+pub mod rewrite;
+pub mod side_file;
+
+use crate::StateMachine;
+use crate::apply::checkpoint::CheckpointPolicy;
+use crate::apply::meta::GroupMeta;
+use crate::apply::snapshots::{Installer, SnapshotServer};
+use crate::apply::{Applier, flushed_trees};
+use crate::cluster::catalogue::{Catalogue, unnamed};
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::core::config::CoreConfig;
+use crate::core::{Core, GroupStart};
+use crate::extension::ConfigOf;
+use crate::io::{Disk, DiskLock};
+use crate::multiraft::output::{BOOT_INDEX, hard_state_at};
+use crate::types::{
+    ClusterId, ConfState, GroupId, GroupInfo, HardState, Incarnation, LogIndex,
+    Member as MemberRow, NodeId, StorageError, Term, limits,
+};
+use crate::workers::apply::ApplyWorker;
+use crate::workers::store::StoreWorker;
+use crate::workers::wal::WalWorker;
+use engine::Engine;
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
+use quorate_storage::wal::{Batch, GroupLog, Record, Scan, TornTail, Wal, WalOptions};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Path, relative to the data directory, of the file that records the last `--wal-dir`.
+const WAL_DIR_FILE: &str = "member/wal-dir";
+
+/// The settings for opening a data directory.
+#[derive(Debug)]
+pub struct BootConfig<M: StateMachine> {
+    pub data_dir: PathBuf,
+    /// A separate directory for the WAL (etcd's `--wal-dir`).
+    pub wal_dir: Option<PathBuf>,
+    /// `core.incarnation` is used only for bootstrapping. An existing data directory keeps its own.
+    pub core: CoreConfig,
+    /// The settings of the state machine's extension.
+    pub extension: ConfigOf<M>,
+    /// How to bootstrap an empty data directory.
+    pub bootstrap: Bootstrap,
+    pub wal: WalOptions,
+    pub store: StoreOptions,
+    pub checkpoint: CheckpointPolicy,
+    pub chunk_bytes: usize,
+}
+
+impl<M: StateMachine> Clone for BootConfig<M> {
+    fn clone(&self) -> BootConfig<M> {
+        BootConfig {
+            data_dir: self.data_dir.clone(),
+            wal_dir: self.wal_dir.clone(),
+            core: self.core.clone(),
+            extension: self.extension.clone(),
+            bootstrap: self.bootstrap.clone(),
+            ..*self
+        }
+    }
+}
+
+impl<M: StateMachine> BootConfig<M> {
+    /// Creates a configuration with default WAL, store and checkpoint options.
+    pub fn new(
+        data_dir: impl Into<PathBuf>,
+        core: CoreConfig,
+        bootstrap: Bootstrap,
+    ) -> BootConfig<M> {
+        BootConfig {
+            extension: Default::default(),
+            data_dir: data_dir.into(),
+            wal_dir: None,
+            core,
+            bootstrap,
+            wal: WalOptions::default(),
+            store: StoreOptions::default(),
+            checkpoint: CheckpointPolicy::default(),
+            chunk_bytes: limits::SNAPSHOT_CHUNK_BYTES,
+        }
+    }
+
+    /// Returns the path of the store file.
+    pub fn store_path(&self) -> PathBuf {
+        self.data_dir.join("member/snap/db")
+    }
+    /// Returns the WAL's directory.
+    pub fn wal_path(&self) -> PathBuf {
+        self.wal_dir.clone().unwrap_or_else(|| self.data_dir.join("member/wal"))
+    }
+}
+
+/// How to bootstrap an empty data directory.
+#[derive(Clone, Debug)]
+pub enum Bootstrap {
+    /// Bootstrap an initial member of a new cluster. All initial members must be given the same
+    /// values, because these form the state that every Raft log starts from. `groups` are the
+    /// groups to create besides the root group.
+    New { members: Vec<MemberRow>, groups: Vec<GroupId> },
+    /// Bootstrap a member that was added to a running cluster. It has no state and does not vote
+    /// until a leader sends it a snapshot. It learns of non-root groups from the catalogue.
+    Join,
+    /// Never bootstrap: an empty data directory is an error.
+    Never,
+}
+
+const REMEDY: &str =
+    "remove this member from the cluster, empty its data directory and add it again";
+
+/// An error from opening a data directory.
+#[derive(Debug, thiserror::Error)]
+pub enum BootError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The data directory holds no member, and bootstrapping is not allowed.
+    #[error("{path} contains no member data")]
+    NoData { path: PathBuf },
+    /// The directory belongs to another cluster.
+    #[error(
+        "{path} belongs to cluster {found}, but this member belongs to cluster {expected}; check \
+         --data-dir and --wal-dir"
+    )]
+    OtherCluster { path: PathBuf, expected: ClusterId, found: ClusterId },
+    /// The directory belongs to another member.
+    #[error(
+        "{path} belongs to member {found}, but this member is {expected}; check --data-dir and \
+         --wal-dir"
+    )]
+    OtherMember { path: PathBuf, expected: NodeId, found: NodeId },
+    /// The WAL and the store come from different data directories.
+    #[error(
+        "the store and the WAL come from different data directories (their directory IDs are \
+         {store} and {wal}); check --data-dir and --wal-dir"
+    )]
+    Mixed { store: Incarnation, wal: Incarnation },
+    /// Entries are missing between the store's applied index and the start of the Raft log.
+    #[error(
+        "log entries are missing in Raft group {group} (one keyspace's log): the store ends at \
+         index {applied}, but the WAL begins after index {log_start}. To recover, {}",
+        REMEDY
+    )]
+    Gap { group: GroupId, applied: LogIndex, log_start: LogIndex },
+    /// The Raft log ends before the store's applied index, or has another term there.
+    #[error(
+        "the WAL has lost entries of Raft group {group} (one keyspace's log): the store has \
+         applied index {applied}, but the WAL ends at index {log_last}. To recover, {}",
+        REMEDY
+    )]
+    LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
+    /// The store exists, but the WAL is missing or empty.
+    #[error(
+        "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct --wal-dir \
+         or mount the WAL's volume. If the WAL is lost, {}",
+        REMEDY
+    )]
+    LogMissing { path: PathBuf },
+    /// The member of this directory was removed from its cluster.
+    #[error(
+        "{path}: member {node} has been removed from its cluster; to rejoin, add it again and \
+         start it with an empty data directory"
+    )]
+    NotAMember { path: PathBuf, node: NodeId },
+    /// A restore was interrupted, so the directory holds only part of the data.
+    #[error("{path} is left over from an interrupted restore: run the restore again")]
+    RestoreUnfinished { path: PathBuf },
+    /// The WAL exists, but the store has lost every checkpoint except the empty one that it was
+    /// created with.
+    #[error(
+        "{path}: the store file cannot be used because its newest meta page (header) is lost, \
+         and the member cannot rebuild the store from the WAL alone. To recover, {}",
+        REMEDY
+    )]
+    StoreEmpty { path: PathBuf },
+    /// A group is in the store but not in the WAL.
+    #[error(
+        "a keyspace (Raft group {group}) is in the store but missing from the WAL. To recover, {}",
+        REMEDY
+    )]
+    GroupMissing { group: GroupId },
+}
+
+/// Returns the identity of a data directory and the root state in its last checkpoint, which is
+/// empty for a member that had yet to join. Returns `None` if the directory was not completely
+/// bootstrapped.
+pub fn whose(
+    disk: &Arc<dyn Disk>,
+    data_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<Option<(StoreIdentity, ClusterState)>, BootError> {
+    let store_path = data_dir.join("member/snap/db");
+    let wal_path = wal_dir.map_or_else(|| data_dir.join("member/wal"), Path::to_path_buf);
+    if !disk.exists(&store_path)? || !Wal::exists(disk.as_ref(), &wal_path)? {
+        return Ok(None);
+    }
+    // Hold the lock while reading, because another process could be writing these pages.
+    let _lock = lock_existing(&**disk, data_dir)?;
+    let store = Store::open_to_read(disk.clone(), &store_path, StoreOptions::default())?;
+    let identity = store.identity();
+    let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+    Ok(Some((identity, root)))
+}
+
+/// Locks the data directory without creating its lock file. Returns `None` if that file is missing,
+/// in which case no member is using the directory.
+pub fn lock_existing(
+    disk: &dyn Disk,
+    data_dir: &Path,
+) -> Result<Option<Box<dyn DiskLock>>, StorageError> {
+    let path = data_dir.join("member/lock");
+    disk.exists(&path)?.then(|| disk.lock(&path)).transpose()
+}
+
+/// Returns the `--wal-dir` of the last start on this data directory, if it had one.
+pub fn last_wal_dir(disk: &dyn Disk, data_dir: &Path) -> Result<Option<PathBuf>, StorageError> {
+    Ok(side_file::read(disk, &data_dir.join(WAL_DIR_FILE))?.map(PathBuf::from))
+}
+
+/// Recovers the member in the data directory, or bootstraps one if the directory is empty.
+pub fn boot<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+) -> Result<Engine<M>, BootError> {
+    let lock = match lock_existing(&*disk, &config.data_dir)? {
+        Some(lock) => lock,
+        None => {
+            // Check first, so that a refused start does not leave a lock file behind. The result is
+            // discarded because it was read without the lock.
+            examine(&disk, &config)?;
+            disk.create_dir_all(&config.data_dir.join("member"))?;
+            disk.lock(&config.data_dir.join("member/lock"))?
+        }
+    };
+    let recovery = match examine(&disk, &config)? {
+        Some(recovery) => recovery,
+        None => {
+            bootstrap::run(&disk, &config)?;
+            Recovery::plan(&disk, &config)?
+        }
+    };
+    recovery.run(disk, config, lock)
+}
+
+/// What `check` has found in a WAL that a start would accept.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WalReport {
+    pub segments: usize,
+    /// The invalid tail that a start would discard, if any.
+    pub torn_tail: Option<TornTail>,
+}
+
+/// Runs the checks of `boot` on an existing member, with the same errors, and changes nothing. The
+/// caller holds the lock.
+pub fn check<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<M>,
+) -> Result<WalReport, BootError> {
+    let recovery = examine(disk, config)?;
+    let Recovery { wal, .. } = recovery.ok_or(BootError::NoData { path: config.store_path() })?;
+    Ok(WalReport { segments: wal.segments(), torn_tail: wal.torn_tail() })
+}
+
+/// Inspects the data directory without changing it. `None` means that there is no member and one
+/// may be bootstrapped.
+fn examine<M: StateMachine>(
+    disk: &Arc<dyn Disk>,
+    config: &BootConfig<M>,
+) -> Result<Option<Recovery>, BootError> {
+    let (store_path, wal_path) = (config.store_path(), config.wal_path());
+    let unfinished = restoring_path(&store_path);
+    if disk.exists(&unfinished)? {
+        return Err(BootError::RestoreUnfinished { path: unfinished });
+    }
+    if disk.exists(&store_path)? {
+        return Recovery::plan(disk, config).map(Some);
+    }
+    // A WAL that is not left over from a bootstrap has lost its store or belongs to another member.
+    let is_vacant = !Wal::exists(&**disk, &wal_path)?
+        || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
+    match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
+        true => Ok(None),
+        false => Err(BootError::NoData { path: store_path }),
+    }
+}
+
+fn check_owner<M: StateMachine>(
+    config: &BootConfig<M>,
+    path: &Path,
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<(), BootError> {
+    let (path, core) = (path.to_path_buf(), &config.core);
+    if cluster != core.cluster {
+        return Err(BootError::OtherCluster { path, expected: core.cluster, found: cluster });
+    }
+    if node != core.node {
+        return Err(BootError::OtherMember { path, expected: core.node, found: node });
+    }
+    Ok(())
+}
+
+/// Writes and syncs the first batch of a new WAL, which starts each group's Raft log at the index
+/// and term in `initial`.
+pub fn init_wal(
+    wal: &mut Wal,
+    groups: impl IntoIterator<Item = GroupId>,
+    initial: (LogIndex, Term),
+) -> Result<(), StorageError> {
+    let mut records = Vec::new();
+    for group in groups {
+        records.push(Record::HardState { group, hard: hard_state_at(initial) });
+        records.push(Record::LogStart { group, index: initial.0, term: initial.1 });
+    }
+    wal.write(&Batch { records })?;
+    wal.sync()
+}
+
+/// Writes the first checkpoint of a new store: the initial members, the catalogue, and every group
+/// at the index and term in `initial`.
+pub fn init_store<M: StateMachine>(
+    store: &Store,
+    machines: &mut [(GroupId, M)],
+    initial: (LogIndex, Term),
+    members: Vec<MemberRow>,
+    listed: &BTreeMap<GroupId, GroupInfo>,
+    replicas: &BTreeMap<GroupId, u64>,
+) -> Result<(), StorageError> {
+    let voters = members.iter().filter(|member| !member.is_learner).map(|member| member.id);
+    let conf = ConfState::of_voters(voters.collect());
+    let mut root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
+    let mut root = ClusterState::founded(members);
+    let info = |group| listed.get(&group).cloned().unwrap_or_else(|| unnamed(group));
+    let groups = machines.iter().map(|(group, _)| (*group, info(*group)));
+    root.catalogue = Catalogue::founded(groups, &conf.voters);
+    for (&group, &count) in replicas {
+        root.catalogue.place_on_initial_voters(group, count);
+    }
+    root.store_all(&mut root_tree)?;
+    let mut trees = vec![(GroupId::ROOT, TreeKind(ROOT_TREE), root_tree.view())];
+    let mut metas = BTreeMap::new();
+    for (group, machine) in machines {
+        let group = *group;
+        trees.extend(flushed_trees(machine)?.into_iter().map(|(kind, view)| (group, kind, view)));
+        let meta = GroupMeta {
+            applied: initial.0,
+            term: initial.1,
+            conf: conf.clone(),
+            installed: initial,
+        };
+        metas.insert(group, meta.encode());
+    }
+    store.begin_checkpoint(trees, metas).run()?;
+    Ok(())
+}
+
+/// Returns the store file's temporary path during a restore.
+pub fn restoring_path(store_path: &Path) -> PathBuf {
+    store_path.with_file_name("db.restoring")
+}
+
+/// How a member will be recovered from a store and a WAL that have passed all checks.
+struct Recovery {
+    wal: Scan,
+    /// The replicas of the groups in the store.
+    replicas: Vec<(GroupId, quorate_raft::Boot)>,
+    /// The Raft logs of groups that are not yet, or no longer, in a checkpoint.
+    orphans: BTreeMap<GroupId, GroupLog>,
+    /// Records that a crash prevented from being written, and that recovery appends to the WAL.
+    amends: Vec<Record>,
+}
+
+impl Recovery {
+    /// Validates the store and the WAL and plans the recovery, without writing anything.
+    fn plan<M: StateMachine>(
+        disk: &Arc<dyn Disk>,
+        config: &BootConfig<M>,
+    ) -> Result<Recovery, BootError> {
+        let (path, wal_path) = (config.store_path(), config.wal_path());
+        let store = Store::open_to_read(disk.clone(), &path, config.store)?;
+        let ours = store.identity();
+        check_owner(config, &path, ours.cluster, ours.node)?;
+        if !Wal::exists(&**disk, &wal_path)? {
+            return Err(BootError::LogMissing { path: wal_path });
+        }
+        let (wal, mut logs) = Wal::scan(disk.clone(), &wal_path, config.wal)?;
+        let theirs = *wal.identity();
+        check_owner(config, &wal_path, theirs.cluster, theirs.node)?;
+        if ours.incarnation != theirs.incarnation {
+            return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
+        }
+        // The store is renamed to `db` only after the WAL's first batch, so an empty WAL has lost
+        // data.
+        if logs.is_empty() {
+            return Err(BootError::LogMissing { path: wal_path });
+        }
+        let metas = store.group_metas();
+        if !metas.contains_key(&GroupId::ROOT) {
+            return Err(BootError::StoreEmpty { path });
+        }
+        let mut amends = Vec::new();
+        let mut replicas = Vec::new();
+        for (group, bytes) in metas {
+            let meta = GroupMeta::decode(&bytes, &path)?;
+            let mut log = match logs.remove(&group) {
+                Some(log) => log,
+                // The group was checkpointed just after its creation or a snapshot install, before
+                // any of its log was synced. So this replica has not sent a vote or an
+                // acknowledgement.
+                None if meta.is_as_installed() => {
+                    let (hard, (index, term)) = (HardState::default(), meta.installed);
+                    amends.push(Record::HardState { group, hard });
+                    amends.push(Record::LogStart { group, index, term });
+                    GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
+                }
+                None => return Err(BootError::GroupMissing { group }),
+            };
+            reconcile(group, &meta, &mut log, &mut amends)?;
+            let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
+            replicas.push((group, boot));
+        }
+        // The remaining logs are of groups that the checkpoint does not contain. A trimmed log
+        // proves that its group was once checkpointed. Unless that group was destroyed or moved
+        // away, this store does not match the WAL.
+        let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+        for (&group, log) in &logs {
+            let has_moved = root.catalogue.placement(group).is_some_and(|it| {
+                // A log that starts after `cleared` belongs to a replica that has since moved back
+                // here.
+                it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
+            });
+            if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
+                let applied = LogIndex::ZERO;
+                return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+            }
+        }
+        Ok(Recovery { wal, replicas, orphans: logs, amends })
+    }
+
+    fn run<M: StateMachine>(
+        self,
+        disk: Arc<dyn Disk>,
+        mut config: BootConfig<M>,
+        lock: Box<dyn DiskLock>,
+    ) -> Result<Engine<M>, BootError> {
+        let Recovery { wal, replicas, orphans, amends } = self;
+        let path = config.store_path();
+        // A bootstrap or restore may have been killed right after it renamed the store. If a power
+        // failure undid that rename, a member that has run would look like an unfinished one.
+        disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+        if !wal.has_space() {
+            Store::release_unused_space(&*disk, &path)?;
+        }
+        let store = Store::open(disk.clone(), &path, config.store)?;
+        config.core.incarnation = store.identity().incarnation;
+        // Open the applier before modifying the WAL, because this reads pages that may be damaged.
+        let mut applier = Applier::open(
+            store.clone(),
+            path,
+            config.core.origin,
+            config.checkpoint,
+            config.store.cache_bytes as u64,
+        )?;
+        if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
+            applier.prepare_version(config.core.upgrade.supported);
+        }
+        let mut starts = Vec::new();
+        for (group, boot) in replicas {
+            starts.push(GroupStart { group, boot, state: applier.boot_batch(group)? });
+        }
+        if let Some(tail) = wal.torn_tail() {
+            tracing::warn!(
+                file = %tail.path.display(),
+                offset = tail.offset,
+                bytes = tail.bytes,
+                "discarding an invalid tail of the WAL. After a power failure this is expected \
+                 and no acknowledged write is lost. Otherwise check the disk, which may have \
+                 damaged acknowledged writes"
+            );
+        }
+        let mut wal = wal.open()?;
+        let log_starts_amended =
+            amends.iter().filter(|record| matches!(record, Record::LogStart { .. })).count() as u64;
+        if !amends.is_empty() {
+            wal.write(&Batch { records: amends })?;
+            wal.sync()?;
+        }
+        record_wal_dir(&*disk, &config)?;
+        let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
+        let mut core = Core::new(config.core, config.extension, starts, applier.root(), orphans);
+        core.recovered(applier.prepared_version(), log_starts_amended);
+        let snapshots = SnapshotServer::new(config.chunk_bytes);
+        let installer = Installer::new::<M>(store.clone());
+        Ok(Engine {
+            core,
+            log: WalWorker::new(wal),
+            state: ApplyWorker::new(applier),
+            store: StoreWorker::new(snapshots, installer),
+            lock,
+        })
+    }
+}
+
+/// Returns whether this is an initial member of a new or restored cluster that has no log entries
+/// yet. Such a member has no earlier release to roll back to.
+fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
+    !root.members.is_empty()
+        && root.members.values().all(|member| member.incarnation.is_none())
+        && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
+}
+
+/// Records `--wal-dir`, so that a later start with another value can say where the WAL is.
+fn record_wal_dir<M: StateMachine>(
+    disk: &dyn Disk,
+    config: &BootConfig<M>,
+) -> Result<(), StorageError> {
+    let absolute = config.wal_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+    let path = config.data_dir.join(WAL_DIR_FILE);
+    match side_file::set(disk, &path, absolute.as_deref().and_then(Path::to_str)) {
+        // A member must be able to start on a full disk, so that data can be deleted.
+        Err(error) if error.is_no_space() => Ok(()),
+        result => result,
+    }
+}
+
+/// Returns the part of a replica's boot state that comes from the WAL.
+fn logged(log: GroupLog) -> quorate_raft::Boot {
+    let GroupLog { hard, start, last, terms, tail } = log;
+    quorate_raft::Boot { hard, start, last, terms, tail, ..quorate_raft::Boot::default() }
+}
+
+/// Checks a group's Raft log against its state in the store, following the table in the module
+/// documentation. Repairs `log` where possible, and adds the corresponding WAL records to `amends`.
+fn reconcile(
+    group: GroupId,
+    meta: &GroupMeta,
+    log: &mut GroupLog,
+    amends: &mut Vec<Record>,
+) -> Result<(), BootError> {
+    let applied = meta.applied;
+    if applied < log.start.0 {
+        return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+    }
+    if term_at(log, applied) != Some(meta.term) {
+        if meta.installed != (applied, meta.term) {
+            return Err(BootError::LogLost { group, applied, log_last: log.last });
+        }
+        // The installed snapshot replaces the whole log: it covers the entries up to its index, and
+        // any later entries continue a history that was not committed.
+        let (hard, start) = (log.hard, (applied, meta.term));
+        *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
+        amends.push(Record::LogStart { group, index: applied, term: meta.term });
+    }
+    let mut hard = log.hard;
+    if hard.term < meta.term {
+        hard = HardState { term: meta.term, vote: NodeId::NONE, commit: hard.commit };
+    }
+    // Applied entries are committed, even if the commit index in the WAL lags behind.
+    hard.commit = hard.commit.max(applied).min(log.last);
+    if hard != log.hard {
+        log.hard = hard;
+        amends.push(Record::HardState { group, hard });
+    }
+    Ok(())
+}
+
+fn term_at(log: &GroupLog, index: LogIndex) -> Option<Term> {
+    if index == log.start.0 {
+        return Some(log.start.1);
+    }
+    if index < log.start.0 || index > log.last {
+        return None;
+    }
+    let at = log.terms.partition_point(|&(first, _)| first <= index);
+    log.terms[..at].last().map(|&(_, term)| term)
+}

@@ -1,0 +1,225 @@
+//! Placed keyspaces, which have replicas on only some members, and the root group's protocol for
+//! moving them. `plan` chooses the targets, and `node::moves` performs the moves. A replica moves
+//! from member A to member D in these steps:
+//!
+//! | root group entry | proposed by | effect |
+//! |---|---|---|
+//! | `Move` | the root group's leader | D creates an empty replica |
+//! | `Taken` | the group's leader | D is added as a learner and catches up; a joint change makes it a voter, and A a learner |
+//! | `Arrived` | the group's leader | D serves clients; A finishes its pending requests, and is removed |
+//! | `Cleared` | the group's leader | A destroys its replica, including its trees and its log |
+//! | `Forgotten` | A | A can be chosen as a target again |
+//!
+//! Invariant: every member of the group's configuration is in `Placement::holders`. The target may
+//! change at any time, and the group's leader may know only an old one. A leader therefore changes
+//! nothing until it has seen the root group accept its own term, by which time it knows everything
+//! that its predecessors knew. Reports for other terms or other targets are ignored.
+
+pub mod plan;
+
+use super::catalogue::{Catalogue, Verdict};
+use super::state::ClusterState;
+use crate::types::ClusterReply;
+use crate::types::placement::{Members, PlaceCommand, Placement, REPLICAS_MAX, Stage};
+use crate::types::{Error, GroupId, LogIndex, NodeId, StorageError, Term};
+use plan::Planner;
+use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::Tree;
+use std::sync::Arc;
+
+const ZONE_BYTES_MAX: usize = 63;
+
+impl Catalogue {
+    /// Returns the group's placement, or `None` if the group is on every member.
+    pub fn placement(&self, group: GroupId) -> Option<&Placement> {
+        // Fast path, because this is called for every message.
+        if !self.has_placed {
+            return None;
+        }
+        self.groups.get(&group)?.placement.as_deref()
+    }
+
+    /// Returns all placed groups with their placements.
+    pub fn placements(&self) -> impl Iterator<Item = (GroupId, &Placement)> {
+        self.groups
+            .iter()
+            .filter_map(|(group, listed)| Some((*group, listed.placement.as_deref()?)))
+    }
+
+    /// Returns whether `member` should have a replica of the group.
+    pub fn is_on(&self, group: GroupId, member: NodeId) -> bool {
+        group == GroupId::ROOT || self.groups.get(&group).is_some_and(|listed| listed.is_on(member))
+    }
+
+    /// Returns the groups whose replicas `member` still has to delete, each with the index of the
+    /// root group's entry that removed the replica.
+    pub fn left_by(&self, member: NodeId) -> impl Iterator<Item = (GroupId, LogIndex)> {
+        self.placements().filter_map(move |(group, it)| Some((group, *it.left.get(&member)?)))
+    }
+
+    /// Returns whether the operator has drained `member`.
+    pub fn is_drained(&self, member: NodeId) -> bool {
+        self.sites.get(&member).is_some_and(|site| site.is_drained)
+    }
+
+    /// Returns the preferred leader of a non-root group among `voters`, skipping drained members.
+    /// Each voter is preferred for about the same number of groups.
+    pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
+        let rotation = match self.placement(group) {
+            None => group.0,
+            // A placed group's voters were also assigned in rotation, so hash the ID to avoid a
+            // correlation.
+            Some(_) => Prng::stream(group.0, "leader").next_u64(),
+        };
+        let from_there =
+            voters.iter().cycle().skip((rotation % voters.len().max(1) as u64) as usize);
+        from_there.take(voters.len()).copied().find(|id| !self.is_drained(*id))
+    }
+
+    /// Returns the member to which `member` relays the group's clients, or `None` if it serves them
+    /// itself.
+    pub fn home_for(
+        &self,
+        group: GroupId,
+        member: NodeId,
+        is_up: impl Fn(NodeId) -> bool,
+    ) -> Option<NodeId> {
+        let placement = self.placement(group).filter(|it| !it.homes.contains(&member))?;
+        let up: Vec<NodeId> = placement.homes.iter().copied().filter(|id| is_up(*id)).collect();
+        self.leader_among(group, &up).or(up.first().or(placement.homes.first()).copied())
+    }
+}
+
+impl ClusterState {
+    /// Applies a placement command from the entry at index `at`.
+    pub(super) fn place(
+        &mut self,
+        tree: &mut Tree,
+        at: LogIndex,
+        command: PlaceCommand,
+    ) -> Verdict<ClusterReply> {
+        let staying = self.staying();
+        let is_possible = |copies| (1..=REPLICAS_MAX.min(staying.len() as u64)).contains(&copies);
+        match command {
+            PlaceCommand::Create { copies, .. } | PlaceCommand::Want { copies, .. }
+                if !is_possible(copies) =>
+            {
+                Ok(Err(Error::BadReplicaCount))
+            }
+            PlaceCommand::Create { name, quota_bytes, load, copies, away } => {
+                let homes = Planner::new(self, &away, &Members::new()).first_homes(copies);
+                let placement = Placement { copies, natives: homes.clone(), ..settled_on(homes) };
+                let made = self.create_group(tree, name, quota_bytes, load, Some(placement))?;
+                Ok(made.map(ClusterReply::Group))
+            }
+            PlaceCommand::Want { group, copies, pins } => {
+                if !pins.is_subset(&staying) {
+                    return Ok(Err(Error::MemberNotFound));
+                }
+                if !pins.is_empty() && pins.len() as u64 != copies {
+                    return Ok(Err(Error::BadReplicaCount));
+                }
+                self.change_placement(tree, group, |it| (it.copies, it.pins) = (copies, pins))
+            }
+            PlaceCommand::Mark { member, zone, is_drained, is_full } => {
+                if !self.members.contains_key(&member) {
+                    return Ok(Err(Error::MemberNotFound));
+                }
+                if zone.as_ref().is_some_and(|zone| zone.len() > ZONE_BYTES_MAX) {
+                    return Ok(Err(Error::RequestTooLarge));
+                }
+                let site = self.catalogue.sites.entry(member).or_default();
+                site.zone = zone.unwrap_or(std::mem::take(&mut site.zone));
+                site.is_drained = is_drained.unwrap_or(site.is_drained);
+                site.is_full = is_full.unwrap_or(site.is_full);
+                self.catalogue.store_site(tree, member).map(|()| Ok(ClusterReply::Done))
+            }
+            PlaceCommand::Move { group, moves, target, reason } => {
+                self.change_placement(tree, group, |it| {
+                    let is_known = |id| staying.contains(id) || it.holders.contains(id);
+                    let all_may = target.iter().all(|id| is_known(id) && !it.is_left_by(*id));
+                    if it.moves == moves && !target.is_empty() && all_may {
+                        it.holders.extend(&target);
+                        (it.target, it.reason, it.moves) = (target, reason, moves + 1);
+                    }
+                })
+            }
+            PlaceCommand::Report { group, moves, term, index, stage } => {
+                self.change_placement(tree, group, |it| match stage {
+                    Stage::Taken => it.mover = it.mover.max(term),
+                    _ if (it.moves, it.mover) != (moves, term) => {}
+                    Stage::Arrived => it.homes = it.target.clone(),
+                    Stage::Cleared => clear(it, at, (index, term)),
+                })
+            }
+            PlaceCommand::Weigh { group, weight } => {
+                self.change_placement(tree, group, |it| it.weight = weight)
+            }
+            PlaceCommand::Forgotten { group, member, at } => {
+                self.change_placement(tree, group, |it| {
+                    it.left.retain(|id, since| (*id, *since) != (member, at))
+                })
+            }
+        }
+    }
+
+    fn change_placement(
+        &mut self,
+        tree: &mut Tree,
+        group: GroupId,
+        change: impl FnOnce(&mut Placement),
+    ) -> Verdict<ClusterReply> {
+        let Some(listed) = self.catalogue.groups.get_mut(&group) else {
+            return Ok(Err(Error::GroupNotFound));
+        };
+        let Some(it) = &mut Arc::make_mut(listed).placement else {
+            return Ok(Err(Error::GroupEverywhere));
+        };
+        change(it);
+        assert!(
+            it.homes.union(&it.target).all(|id| it.holders.contains(id)),
+            "a serving or target member is not a holder"
+        );
+        assert!(
+            it.left.keys().all(|id| !it.holders.contains(id)),
+            "a former holder is still a holder"
+        );
+        self.catalogue.store(tree, group).map(|()| Ok(ClusterReply::Done))
+    }
+
+    /// Makes `member` the only holder of each placed group that it `has`, and destroys the other
+    /// placed groups. It is used when all other members are lost.
+    pub(crate) fn keep_only_on(
+        &mut self,
+        tree: &mut Tree,
+        member: NodeId,
+        has: impl Fn(GroupId) -> bool,
+    ) -> Result<(), StorageError> {
+        let placed: Vec<GroupId> = self.catalogue.placements().map(|(group, _)| group).collect();
+        for group in placed {
+            let alone = |it: &mut Placement| {
+                *it = Placement { copies: it.copies, ..settled_on(Members::from([member])) };
+            };
+            let done = match has(group) {
+                true => self.change_placement(tree, group, alone)?.map(drop),
+                false => self.destroy_group(tree, group, None)?,
+            };
+            done.expect("it is listed, and placed");
+        }
+        Ok(())
+    }
+}
+
+fn settled_on(homes: Members) -> Placement {
+    Placement { target: homes.clone(), holders: homes.clone(), homes, ..Placement::default() }
+}
+
+fn clear(it: &mut Placement, at: LogIndex, cleared: (LogIndex, Term)) {
+    it.left.extend(it.holders.difference(&it.target).map(|id| (*id, at)));
+    it.natives.retain(|id| it.target.contains(id));
+    (it.homes, it.holders) = (it.target.clone(), it.target.clone());
+    it.cleared = it.cleared.max(cleared);
+}
+
+#[cfg(test)]
+mod tests;

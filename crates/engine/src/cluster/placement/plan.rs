@@ -1,0 +1,207 @@
+//! Chooses the members for replicas, as a function of the root state and the set of unreachable
+//! members.
+//!
+//! A replica goes to a voter that is reachable, not full and not drained. The planner prefers the
+//! zone with the fewest replicas of that keyspace, and then the member with the lowest load. Every
+//! optional move makes one of these two measures more even, so the moves eventually stop.
+
+use crate::cluster::state::ClusterState;
+use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
+use crate::types::{GroupId, NodeId};
+use quorate_raft::types::prng::Prng;
+use std::collections::BTreeMap;
+
+/// Maximum number of keyspaces moving at the same time.
+const MOVES_MAX: usize = 16;
+
+type Next = Option<(Members, Reason)>;
+
+/// Plans the placement of new keyspaces and the moves of existing ones.
+pub struct Planner<'a> {
+    root: &'a ClusterState,
+    away: &'a Members,
+    /// Members that have been unreachable for so long that their replicas are replaced.
+    lost: &'a Members,
+    /// For each voter that is not departing, the total load of the keyspaces whose target includes
+    /// it.
+    loads: BTreeMap<NodeId, usize>,
+}
+
+impl<'a> Planner<'a> {
+    /// Creates a planner. `away` are the unreachable members, and `lost` are those that have been
+    /// unreachable for so long that their replicas should be replaced.
+    pub fn new(root: &'a ClusterState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
+        let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
+        let mut planner = Planner { root, away, lost, loads };
+        root.catalogue
+            .placements()
+            .for_each(|(_, placement)| planner.count(&placement.target, placement.load() as isize));
+        planner
+    }
+
+    fn count(&mut self, members: &Members, change: isize) {
+        for id in members {
+            self.loads.entry(*id).and_modify(|load| *load = load.saturating_add_signed(change));
+        }
+    }
+
+    /// Chooses the members for a new keyspace. Returns fewer than `copies` if too few are eligible,
+    /// and none unless they form a majority of `copies`.
+    ///
+    /// Every member must compute the same result, including one whose older release ignored
+    /// weights. So this counts replicas and does not weigh them.
+    pub fn first_homes(mut self, copies: u64) -> Members {
+        for (_, placement) in self.root.catalogue.placements() {
+            self.count(&placement.target, 1 - placement.load() as isize);
+        }
+        let mut homes = Members::new();
+        for _ in 0..copies {
+            homes.extend(self.best(self.root.catalogue.newest, &Placement::default(), &homes));
+        }
+        if homes.len() as u64 > copies / 2 { homes } else { Members::new() }
+    }
+
+    /// Returns the moves to start now. Required moves take priority over those that only improve
+    /// the balance.
+    pub fn moves(mut self) -> Vec<PlaceCommand> {
+        let (root, away) = (self.root, self.away);
+        let has_quorum = |of: &Members| of.difference(away).count() > of.len() / 2;
+        // A group without a quorum cannot move, and must not block the others.
+        let with_quorum =
+            || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
+        let can_progress = |placement: &Placement| {
+            placement.holders.difference(&placement.homes).all(|id| !away.contains(id))
+        };
+        let mut under_way = with_quorum()
+            .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
+            .count();
+        let mut commands = BTreeMap::new();
+        for next in [Planner::required_move, Planner::balancing_move] {
+            for (group, placement) in with_quorum() {
+                let may = (under_way < MOVES_MAX || placement.is_moving())
+                    && !commands.contains_key(&group);
+                if may && let Some((target, reason)) = next(&self, group, placement) {
+                    self.count(&placement.target, -(placement.load() as isize));
+                    self.count(&target, placement.load() as isize);
+                    under_way += usize::from(!placement.is_moving());
+                    commands.insert(
+                        group,
+                        PlaceCommand::Move { group, moves: placement.moves, target, reason },
+                    );
+                }
+            }
+        }
+        commands.into_values().collect()
+    }
+
+    fn required_move(&self, group: GroupId, placement: &Placement) -> Next {
+        for &id in &placement.target {
+            let Some(reason) = self.reason_to_leave(id) else { continue };
+            let mut target = without(&placement.target, id);
+            // If no other member is eligible, fall back to the member that `id` was meant to
+            // replace.
+            let former = placement
+                .homes
+                .difference(&placement.target)
+                .find(|id| self.loads.contains_key(id));
+            let former = former.copied().filter(|_| !placement.homes.contains(&id));
+            let replacement = self.best(group, placement, &target).or(former);
+            target.extend(replacement);
+            if target.is_empty() && !placement.homes.contains(&id) {
+                return Some((placement.homes.clone(), reason));
+            }
+            // Without a replacement, keep a replica that may come back.
+            let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
+            if replacement.is_some() || is_no_loss && !target.is_empty() {
+                return Some((target, reason));
+            }
+        }
+        if placement.is_moving() {
+            return None;
+        }
+        let holds_or_is_eligible = |id: &NodeId| match placement.target.contains(id) {
+            true => self.reason_to_leave(*id).is_none(),
+            false => self.is_eligible(placement, *id),
+        };
+        if !placement.pins.is_empty()
+            && placement.pins != placement.target
+            && placement.pins.iter().all(holds_or_is_eligible)
+        {
+            return Some((placement.pins.clone(), Reason::Pinned));
+        }
+        let mut target = placement.target.clone();
+        if (target.len() as u64) < placement.copies {
+            target.insert(self.best(group, placement, &target)?);
+        } else if target.len() as u64 > placement.copies {
+            let worth_least = |id: &&NodeId| {
+                let is_unfit = self.away.contains(id) || self.reason_to_leave(**id).is_some();
+                (is_unfit, self.cost(placement, &without(&placement.target, **id), **id))
+            };
+            target.remove(placement.target.iter().max_by_key(worth_least)?);
+        }
+        (target != placement.target).then_some((target, Reason::Copies))
+    }
+
+    fn balancing_move(&self, group: GroupId, placement: &Placement) -> Next {
+        if placement.is_moving()
+            || !placement.pins.is_empty()
+            || !placement.target.is_disjoint(self.away)
+        {
+            return None;
+        }
+        placement.target.iter().find_map(|&id| {
+            let mut target = without(&placement.target, id);
+            let replacement = self.best(group, placement, &target)?;
+            let (_, shared, load) = self.cost(placement, &target, id);
+            let (_, would_share, would_load) = self.cost(placement, &target, replacement);
+            target.insert(replacement);
+            let reason = if would_share < shared { Reason::Zones } else { Reason::Balance };
+            ((would_share, would_load + placement.load()) < (shared, load))
+                .then_some((target, reason))
+        })
+    }
+
+    fn reason_to_leave(&self, id: NodeId) -> Option<Reason> {
+        if !self.loads.contains_key(&id) {
+            Some(Reason::Departs)
+        } else if self.lost.contains(&id) {
+            Some(Reason::Lost)
+        } else {
+            self.root.catalogue.is_drained(id).then_some(Reason::Drained)
+        }
+    }
+
+    /// Returns whether the member is eligible for a new replica of this keyspace.
+    fn is_eligible(&self, placement: &Placement, id: NodeId) -> bool {
+        self.reason_to_leave(id).is_none()
+            && !self.away.contains(&id)
+            && !placement.is_left_by(id)
+            && self.root.members[&id].incarnation.is_some()
+            && self.root.catalogue.sites.get(&id).is_none_or(|site| !site.is_full)
+    }
+
+    /// Returns the best member for one more replica, in addition to those on `others`.
+    fn best(&self, group: GroupId, placement: &Placement, others: &Members) -> Option<NodeId> {
+        let free = self
+            .loads
+            .keys()
+            .filter(|id| !others.contains(id) && self.is_eligible(placement, **id));
+        // Break ties pseudo-randomly, so that a lost member's replicas are rebuilt from many
+        // different members.
+        let tie_break = |id: NodeId| Prng::new(group.0.rotate_left(32) ^ id.0).next_u64();
+        free.copied().min_by_key(|id| (self.cost(placement, others, *id), tie_break(*id)))
+    }
+
+    /// Returns the cost of a replica on `id`, where lower is better: whether the member is not
+    /// pinned, how many of `others` share its zone, and its load.
+    fn cost(&self, placement: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
+        let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
+        let shared =
+            others.iter().filter(|other| !zone(id).is_empty() && zone(**other) == zone(id));
+        (!placement.pins.contains(&id), shared.count(), self.loads.get(&id).copied().unwrap_or(0))
+    }
+}
+
+fn without(members: &Members, id: NodeId) -> Members {
+    members.iter().copied().filter(|other| *other != id).collect()
+}

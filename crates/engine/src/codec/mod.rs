@@ -1,0 +1,29 @@
+//! The binary encoding for disk and peer traffic. It is written by hand, so that a format changes
+//! only on purpose.
+//!
+//! Decoders accept any input: they return a value, or a `DecodeError` that says what was expected
+//! and where. They never panic, and allocate only after checking that the input is long enough.
+//! Each value has exactly one encoding (varints are minimal, booleans are 0 or 1, and lists of node
+//! IDs are sorted), so a decoded value encodes to the same bytes again. Byte strings are slices of
+//! the input buffer, so decoding copies no payload.
+//!
+//! Unsigned numbers are LEB128 varints (`varint`), signed numbers are zigzag varints, and random
+//! 64-bit IDs are 8 bytes, little-endian. Byte strings and lists are preceded by their length.
+//! `frame` adds a length and a checksum to a payload. The tags of enum variants are defined in
+//! `proposal`, `raft`, `group` and `placement`, and are never reused.
+//!
+//! This module does no I/O.
+
+#[cfg(test)]
+pub mod arbitrary;
+pub mod checksum;
+pub mod frame;
+pub mod group;
+pub mod member;
+pub mod placement;
+pub mod proposal;
+pub mod raft;
+pub mod reader;
+pub mod varint;
+
+pub use reader::{DecodeError, Reader};

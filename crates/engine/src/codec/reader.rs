@@ -1,0 +1,181 @@
+//! A cursor that decodes primitive values from a buffer.
+
+use super::varint::{split_varint, unzigzag};
+use bytes::Bytes;
+use quorate_raft::types::variants::Numbered;
+
+/// The input is malformed or truncated.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("invalid data at byte {offset}: expected {what}")]
+pub struct DecodeError {
+    /// What the decoder expected.
+    pub what: &'static str,
+    /// The byte offset in the buffer at which decoding failed.
+    pub offset: usize,
+}
+
+/// Maximum number of list elements to allocate before decoding any. Decoded elements can be much
+/// larger than encoded ones, so even a count that fits the buffer could allocate too much.
+const RESERVE_MAX: usize = 1024;
+
+/// Reads a buffer from front to back. A failed read of a primitive value does not advance the
+/// position. Each method's `what` argument describes the expected value for the error.
+#[derive(Clone, Debug)]
+pub struct Reader<'a> {
+    buf: &'a Bytes,
+    at: usize,
+}
+
+impl<'a> Reader<'a> {
+    /// Creates a reader at the start of `buf`.
+    pub fn new(buf: &'a Bytes) -> Reader<'a> {
+        Reader { buf, at: 0 }
+    }
+
+    /// Returns the number of bytes read so far.
+    pub fn offset(&self) -> usize {
+        self.at
+    }
+
+    /// Returns the number of unread bytes.
+    pub fn remaining(&self) -> usize {
+        self.buf.len() - self.at
+    }
+
+    /// Creates an error at the current position.
+    pub fn error(&self, what: &'static str) -> DecodeError {
+        DecodeError { what, offset: self.at }
+    }
+
+    /// Fails if any bytes are unread, because trailing bytes indicate a different format.
+    pub fn finish(&self) -> Result<(), DecodeError> {
+        if self.remaining() == 0 { Ok(()) } else { Err(self.error("end")) }
+    }
+
+    /// Reads the next `n` bytes without copying them.
+    pub fn raw(&mut self, n: usize, what: &'static str) -> Result<Bytes, DecodeError> {
+        if n > self.remaining() {
+            return Err(self.error(what));
+        }
+        let slice = self.buf.slice(self.at..self.at + n);
+        self.at += n;
+        Ok(slice)
+    }
+
+    fn array<const N: usize>(&mut self, what: &'static str) -> Result<[u8; N], DecodeError> {
+        let array = self.buf[self.at..].first_chunk::<N>().copied().ok_or(self.error(what))?;
+        self.at += N;
+        Ok(array)
+    }
+
+    /// Reads one byte.
+    pub fn u8(&mut self, what: &'static str) -> Result<u8, DecodeError> {
+        Ok(self.array::<1>(what)?[0])
+    }
+
+    /// Reads a little-endian `u32`.
+    pub fn u32_le(&mut self, what: &'static str) -> Result<u32, DecodeError> {
+        self.array(what).map(u32::from_le_bytes)
+    }
+
+    /// Reads a little-endian `u64`.
+    pub fn u64_le(&mut self, what: &'static str) -> Result<u64, DecodeError> {
+        self.array(what).map(u64::from_le_bytes)
+    }
+
+    /// Reads a byte that must be 0 or 1.
+    pub fn bool(&mut self, what: &'static str) -> Result<bool, DecodeError> {
+        let error = self.error(what);
+        match self.u8(what)? {
+            0 => Ok(false),
+            1 => Ok(true),
+            _ => {
+                self.at = error.offset;
+                Err(error)
+            }
+        }
+    }
+
+    /// Reads an unsigned varint.
+    pub fn varint(&mut self, what: &'static str) -> Result<u64, DecodeError> {
+        let (value, len) = split_varint(&self.buf[self.at..]).ok_or(self.error(what))?;
+        self.at += len;
+        Ok(value)
+    }
+
+    /// Reads a signed, zigzag-encoded varint.
+    pub fn zigzag(&mut self, what: &'static str) -> Result<i64, DecodeError> {
+        self.varint(what).map(unzigzag)
+    }
+
+    /// Reads a one-byte enum tag. If no variant has that tag, the error says that `known` was
+    /// expected.
+    pub fn variant<T: Numbered>(
+        &mut self,
+        what: &'static str,
+        known: &'static str,
+    ) -> Result<T, DecodeError> {
+        let unknown = self.error(known);
+        T::of_number(self.u8(what)?).ok_or(unknown)
+    }
+
+    /// Reads a length-prefixed byte string without copying it.
+    pub fn bytes(&mut self, what: &'static str) -> Result<Bytes, DecodeError> {
+        let start = self.at;
+        let len = self.varint(what)?;
+        if len > self.remaining() as u64 {
+            self.at = start;
+            return Err(self.error(what));
+        }
+        self.raw(len as usize, what)
+    }
+
+    /// Reads a length-prefixed UTF-8 string.
+    pub fn string(&mut self, what: &'static str) -> Result<String, DecodeError> {
+        let start = self.at;
+        let bytes = self.bytes(what)?;
+        match std::str::from_utf8(&bytes) {
+            Ok(s) => Ok(s.to_owned()),
+            Err(_) => {
+                self.at = start;
+                Err(self.error(what))
+            }
+        }
+    }
+
+    /// Reads an element count, and checks that the rest of the buffer can hold that many elements
+    /// of at least `bytes_min` bytes (and at least 1 byte) each.
+    pub fn count(&mut self, bytes_min: usize, what: &'static str) -> Result<usize, DecodeError> {
+        let start = self.at;
+        let count = self.varint(what)?;
+        if count > (self.remaining() / bytes_min.max(1)) as u64 {
+            self.at = start;
+            return Err(self.error(what));
+        }
+        Ok(count as usize)
+    }
+
+    /// Reads a count and then that many elements, each of at least `bytes_min` bytes.
+    pub fn list<T>(
+        &mut self,
+        bytes_min: usize,
+        what: &'static str,
+        mut element: impl FnMut(&mut Reader<'a>) -> Result<T, DecodeError>,
+    ) -> Result<Vec<T>, DecodeError> {
+        let count = self.count(bytes_min, what)?;
+        let mut list = Vec::with_capacity(count.min(RESERVE_MAX));
+        for _ in 0..count {
+            list.push(element(self)?);
+        }
+        Ok(list)
+    }
+
+    /// Reads an optional value: 0 for `None`, or 1 followed by the value.
+    pub fn option<T>(
+        &mut self,
+        what: &'static str,
+        value: impl FnOnce(&mut Reader<'a>) -> Result<T, DecodeError>,
+    ) -> Result<Option<T>, DecodeError> {
+        if self.bool(what)? { value(self).map(Some) } else { Ok(None) }
+    }
+}

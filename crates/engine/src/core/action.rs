@@ -1,0 +1,257 @@
+//! The core's inputs (`Action`) and its responses to requests (`Answer`). Its outputs are in
+//! `super::effect`. Times are in milliseconds on the process's monotonic clock.
+
+pub use super::hash_check::Difference;
+use super::upgrade::UpgradeStatus;
+use crate::StateMachine;
+use crate::apply::snapshots::ChunkInstalled;
+use crate::apply::space::StoreSpace;
+use crate::apply::{AppliedBatch, AppliedEntry, Pressure};
+use crate::cluster::membership::MembershipChange;
+use crate::extension::{ActionOf, ErrorOf, QueryAnswerOf, ResponseOf};
+use crate::multiraft::output::BatchId;
+use crate::multiraft::wire::NodeMessage;
+use crate::types::version::ClusterVersion;
+use crate::types::{
+    ClusterCommand, ClusterReply, Entry, GroupId, Incarnation, LogIndex, Member, NodeId, Term,
+};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::wal::WalSpace;
+
+/// Identifies a client request on this member. The caller chooses the token and gets it back with
+/// the response. The token is also the request's sequence number in the Raft log
+/// (`RequestId::seq`), so it must be below 2^63 and unique within the process.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Token(pub u64);
+
+/// An input event for the core.
+#[derive(Debug)]
+pub enum Action<M: StateMachine> {
+    /// A clock tick, sent at least once per heartbeat interval. `now_ms` never decreases. It drives
+    /// Raft ticks, deadlines and lease expiry. After a pause, the core catches up at most two Raft
+    /// ticks.
+    Tick {
+        now_ms: u64,
+    },
+    /// A message from the peer `from`, whose connection the transport has authenticated as
+    /// `incarnation`. Messages on one connection arrive in order and at most once.
+    Frame {
+        from: NodeId,
+        incarnation: Incarnation,
+        message: NodeMessage,
+    },
+    /// The connection to `peer` is up in both directions.
+    PeerUp {
+        peer: NodeId,
+    },
+    /// The handshake with `peer` reported the newest cluster version that the peer supports.
+    PeerSupports {
+        peer: NodeId,
+        version: ClusterVersion,
+    },
+    /// The connection to `peer` broke. Recently sent messages may have been lost.
+    PeerDown {
+        peer: NodeId,
+    },
+    /// A message for `peer` could not be sent and was dropped.
+    Unreachable {
+        peer: NodeId,
+    },
+
+    /// A client write. The core checks its size, the alarms and the quota before proposing it.
+    Propose {
+        group: GroupId,
+        token: Token,
+        command: M::Command,
+    },
+    /// A cluster-wide command, proposed to the root group.
+    ProposeCluster {
+        token: Token,
+        command: ClusterCommand,
+    },
+    /// A read barrier for a linearizable read. The response carries the applied index, and is sent
+    /// only after this member has applied the read index.
+    Read {
+        group: GroupId,
+        token: Token,
+    },
+    /// Like `Read`, but also allowed while the keyspace is not serving clients.
+    ReadInAnyPhase {
+        group: GroupId,
+        token: Token,
+    },
+    /// Transfers the group's leadership (etcd's `MoveLeader`).
+    Transfer {
+        group: GroupId,
+        token: Token,
+        to: NodeId,
+    },
+    Membership {
+        token: Token,
+        change: MembershipChange,
+    },
+    /// Requests the upgrade status. Answered immediately with `AnswerOf::Upgrade`.
+    UpgradeStatus {
+        token: Token,
+    },
+    /// Answered with `AnswerOf::Upgrade` once the cluster has the newest version that this member
+    /// supports.
+    FinalizeUpgrade {
+        token: Token,
+    },
+    /// The client has gone away. The core drops the request without answering it.
+    Cancel {
+        token: Token,
+    },
+
+    /// The WAL batch has been written and synced.
+    Persisted {
+        batch: BatchId,
+    },
+    /// An apply job has finished, and its results are visible to readers.
+    Applied {
+        batch: Box<AppliedBatch<M>>,
+    },
+    /// A physical compaction has finished. `answered` holds the requests that were waiting for it.
+    Compacted {
+        answered: Vec<AppliedEntry<M>>,
+    },
+    EntriesRead {
+        group: GroupId,
+        purpose: quorate_raft::ReadFor,
+        from: LogIndex,
+        entries: Vec<Entry>,
+    },
+    /// A checkpoint is durable. For each group in either valid meta page, `held` has the index that
+    /// both checkpoints cover.
+    CheckpointDone {
+        held: Vec<(GroupId, LogIndex)>,
+    },
+    /// The data directory durably requires this version.
+    VersionPrepared {
+        version: ClusterVersion,
+    },
+    /// Reports the store's space usage when it has changed outside an apply job.
+    Space {
+        pressure: Pressure,
+    },
+    StoreSpace(StoreSpace),
+    /// Reports the WAL's free space. `is_blocked` is set while a batch is waiting for disk space.
+    WalMeasured {
+        space: WalSpace,
+        is_blocked: bool,
+    },
+    /// The disk has no space for the next chunk of the snapshot at `index`.
+    SnapshotTooLarge {
+        group: GroupId,
+        index: LogIndex,
+    },
+    /// Requests that the store file's free pages be returned to the file system.
+    Defragment {
+        token: Token,
+    },
+    /// The requested defragmentation has finished.
+    Defragmented,
+    /// The applier has pinned a Raft snapshot of `group` for `to`, and the snapshot server is ready
+    /// to serve it.
+    SnapshotReady {
+        group: GroupId,
+        to: NodeId,
+        meta: SnapshotMeta,
+    },
+    SnapshotFailed {
+        group: GroupId,
+        to: NodeId,
+    },
+    /// The installer has accepted or rejected a snapshot chunk.
+    ChunkInstalled(ChunkInstalled),
+    /// The fetched snapshot of `group` has been installed and is part of a durable checkpoint.
+    SnapshotDurable {
+        group: GroupId,
+        meta: SnapshotMeta,
+    },
+    /// The applier did not install the snapshot, because its state is at least as new or the
+    /// installation was not possible.
+    SnapshotRefused {
+        group: GroupId,
+        meta: SnapshotMeta,
+    },
+    /// The peer `by` rejected this member as removed from the cluster. `agreed` is set if a
+    /// majority of the other known members have done so.
+    RemovalReported {
+        by: NodeId,
+        agreed: bool,
+    },
+    /// Starts a graceful shutdown: fails pending requests and transfers leadership.
+    Stop,
+    /// An input for the state machine's extension.
+    Extension(ActionOf<M>),
+}
+
+/// The result of a successful request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnswerOf<R, Q> {
+    /// The command was applied on this member.
+    Applied {
+        /// What the state machine replied.
+        response: R,
+        /// The index of the log entry.
+        index: LogIndex,
+        /// The term of the log entry.
+        term: Term,
+    },
+    /// The answer to a query of the extension.
+    Extension(Q),
+    /// This member has applied the root command and acted on the resulting changes.
+    Root {
+        reply: ClusterReply,
+        index: LogIndex,
+    },
+    /// The local state contains every write that was acknowledged before the read began, so the
+    /// read can proceed.
+    Barrier {
+        applied: LogIndex,
+        term: Term,
+    },
+    Transferred,
+    /// The store file has been shrunk as far as possible. If `began` is false, another
+    /// defragmentation was already running and this request did nothing.
+    Defragmented {
+        began: bool,
+    },
+    /// The membership after a change. `member` is the member that the change affected.
+    Members {
+        member: Option<Member>,
+        members: Vec<Member>,
+    },
+    Upgrade(Box<UpgradeStatus>),
+}
+
+/// The reason why the core rejects a peer's messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum NotAdmitted {
+    RemovedMember,
+    /// The peer's data directory is not the one registered for its member ID: its disk was wiped or
+    /// replaced with an old copy.
+    IncarnationMismatch,
+}
+
+/// The reason why the core stops the member.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StopReason {
+    /// The graceful shutdown requested by `Action::Stop` is complete.
+    Asked,
+    /// The cluster has removed this member.
+    Removed,
+    /// The cluster has a different data directory registered for this member's ID.
+    IncarnationRefused,
+    /// The Raft log ends at `last`, but this member had acknowledged `acked`, so its data directory
+    /// is an outdated copy.
+    OlderCopy { acked: LogIndex, last: LogIndex },
+}
+
+/// The successful end of a request to a core that runs `M`.
+pub type Answer<M> = AnswerOf<ResponseOf<M>, QueryAnswerOf<M>>;
+
+/// The end of a request to a core that runs `M`.
+pub type RequestResult<M> = Result<Answer<M>, ErrorOf<M>>;

@@ -1,0 +1,126 @@
+//! A member's identity and tuning parameters, with etcd's defaults.
+//!
+//! Times are in milliseconds. The values are fixed while the process runs. They are validated by
+//! `cli::config`, not here.
+
+use super::quiescence::QuiescenceConfig;
+use super::upgrade::UpgradeConfig;
+use crate::codec::raft::encode_conf_change;
+use crate::multiraft::host::TrimPolicy;
+use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
+use quorate_raft::types::prng::Prng;
+
+/// One day, which is long enough to notice that the wrong keyspace was deleted.
+const DELETED_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
+
+/// A member's identity and tuning parameters. Times are in milliseconds.
+#[derive(Clone, Debug)]
+pub struct CoreConfig {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    pub incarnation: Incarnation,
+    /// Random ID of this process, chosen at each start. It distinguishes the process's requests and
+    /// read-index rounds from those of others.
+    pub origin: u64,
+    /// Seeds the election timeouts and the generated lease IDs.
+    pub seed: u64,
+    pub name: String,
+    pub client_urls: Vec<String>,
+    /// Duration of one Raft tick (etcd's heartbeat interval).
+    pub tick_ms: u64,
+    pub election_ticks: u32,
+    pub pre_vote: bool,
+    pub bounds: quorate_raft::Bounds,
+    pub trim: TrimPolicy,
+    pub quiescence: QuiescenceConfig,
+    /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
+    pub tail_bytes: u64,
+    /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to
+    /// forwarded ones.
+    pub waiting_bytes_max: usize,
+    pub request_bytes_max: usize,
+    /// Storage quota of the member; 0 means unlimited.
+    pub quota_bytes: u64,
+    /// Free disk space below which writes that add data are refused.
+    pub disk_reserve_bytes: u64,
+    pub pending_max: usize,
+    pub strict_reconfig: bool,
+    pub learners_max: usize,
+    /// How long a peer must have been connected to count as healthy (etcd: 5 s).
+    pub healthy_ms: u64,
+    /// How long a deleted keyspace can be undeleted.
+    pub deleted_grace_ms: u64,
+    /// How long a member may be silent before its replicas are recreated on other members.
+    pub lost_ms: u64,
+    pub upgrade: UpgradeConfig,
+}
+
+impl CoreConfig {
+    /// Creates a configuration with etcd's defaults.
+    pub fn new(
+        cluster: ClusterId,
+        node: NodeId,
+        incarnation: Incarnation,
+        origin: u64,
+    ) -> CoreConfig {
+        CoreConfig {
+            cluster,
+            node,
+            incarnation,
+            origin,
+            seed: origin ^ node.0,
+            name: "default".to_string(),
+            client_urls: Vec::new(),
+            tick_ms: 100,
+            election_ticks: 10,
+            pre_vote: true,
+            bounds: quorate_raft::Bounds::default(),
+            trim: TrimPolicy {
+                keep_entries: limits::TRIM_KEEP_ENTRIES,
+                keep_bytes: limits::TRIM_KEEP_BYTES,
+                step_entries: 1000,
+            },
+            quiescence: QuiescenceConfig::default(),
+            tail_bytes: limits::WAL_TAIL_BYTES,
+            waiting_bytes_max: limits::WAITING_WRITES_BYTES_MAX,
+            request_bytes_max: limits::REQUEST_BYTES_DEFAULT,
+            quota_bytes: limits::QUOTA_BYTES_DEFAULT,
+            disk_reserve_bytes: limits::DISK_RESERVE_BYTES,
+            pending_max: limits::PENDING_PROPOSALS_MAX,
+            strict_reconfig: true,
+            learners_max: 1,
+            healthy_ms: 5_000,
+            deleted_grace_ms: DELETED_GRACE_MS,
+            lost_ms: 300_000,
+            upgrade: UpgradeConfig::default(),
+        }
+    }
+
+    /// Returns the Raft configuration for this member's replica of `group`.
+    pub(super) fn raft_config(&self, group: GroupId) -> quorate_raft::Config {
+        let seed = Prng::stream(self.seed ^ group.0.rotate_left(32), "election").next_u64();
+        let mut config = quorate_raft::Config::new(self.node, group, seed, encode_conf_change);
+        config.election_ticks = self.election_ticks;
+        if group != GroupId::ROOT {
+            config.heartbeat_ticks = self.non_root_heartbeat_ticks();
+        }
+        config.pre_vote = self.pre_vote;
+        config.bounds = self.bounds;
+        config
+    }
+
+    /// Returns the heartbeat interval of non-root groups, in ticks. Thousands of them may be awake,
+    /// and three heartbeats per election timeout are enough.
+    pub(super) fn non_root_heartbeat_ticks(&self) -> u32 {
+        (self.election_ticks / 3).clamp(1, 3)
+    }
+
+    /// Returns the election timeout in milliseconds.
+    pub fn election_ms(&self) -> u64 {
+        self.tick_ms * u64::from(self.election_ticks)
+    }
+    /// Returns the request timeout in milliseconds: as in etcd, 5 s plus two election timeouts.
+    pub fn request_ms(&self) -> u64 {
+        5_000 + 2 * self.election_ms()
+    }
+}

@@ -1,0 +1,186 @@
+//! The outputs of the core and the workers. They communicate with each other and with the outside
+//! world only through effects.
+//!
+//! ```text
+//!  core ──► WAL      write and sync, read        WAL ──► core     persisted, entries
+//!       ──► apply    apply, pin, defragment      apply ► core     applied, checkpointed, space
+//!       ──► store    serve, install snapshots          ► store    checkpoints, pinned snapshots
+//!       ──► outside  messages, responses         store ► apply    checkpoint done, snapshot ready
+//! ```
+//!
+//! Effects must be executed in the order in which they are returned. This module defines that order
+//! for both drivers: the server's threads and the simulator's event loop.
+
+use super::action::{Action, AnswerOf, Difference, NotAdmitted, RequestResult, StopReason, Token};
+use super::events::ClusterEvent;
+use super::full_disk::DiskReport;
+use super::requests::INTERNAL_SEQ;
+use crate::StateMachine;
+use crate::apply::checkpoint::Causes;
+use crate::apply::defragment::Defragmented;
+use crate::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
+use crate::cluster::state::ClusterState;
+use crate::extension::{ApplyHooks, EffectOf};
+use crate::multiraft::output::{SoftState, Stepped};
+use crate::multiraft::wire::NodeMessage;
+use crate::types::{GroupId, LogIndex, NodeId};
+use crate::workers::apply::{Compacted, StateJob};
+use crate::workers::store::StoreJob;
+use crate::workers::wal::WalJob;
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::Sizes;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// An output of the core or of a worker, for the driver to execute.
+#[derive(Debug)]
+pub enum Effect<M: StateMachine> {
+    Core(Action<M>),
+    Log(WalJob),
+    State(StateJob),
+    Store(StoreJob),
+
+    /// Publishes the roles and commit indexes as of this iteration. It comes before any message is
+    /// sent, because a sole voter must stop skipping read-index rounds before a second voter learns
+    /// that it has been added.
+    Roles {
+        roles: Vec<SoftState>,
+        /// The groups that were stepped.
+        stepped: BTreeMap<GroupId, Stepped>,
+    },
+    Send {
+        to: NodeId,
+        message: NodeMessage,
+    },
+    /// Like `Send`, but for snapshot chunks, which are not latency-sensitive.
+    SendChunk {
+        to: NodeId,
+        message: NodeMessage,
+    },
+    Answer {
+        token: Token,
+        answer: RequestResult<M>,
+    },
+    /// The root state has changed, so peer connections must be updated to match the membership.
+    Root(Arc<ClusterState>),
+    /// A peer's message was rejected. The driver closes the connection, and the next handshake
+    /// gives the peer the reason.
+    Refuse(NodeId, NotAdmitted),
+
+    /// A batch was applied. `publish` expands it into further effects.
+    Publish(Box<AppliedBatch<M>>),
+    /// Replaces the view that readers see. An outdated view keeps otherwise free pages from being
+    /// reused.
+    View {
+        group: GroupId,
+        applied: LogIndex,
+        view: M::View,
+    },
+    /// Publishes the store's space usage.
+    Pressure(Pressure),
+    /// An effect of the state machine's extension, for the frontend.
+    Extension(EffectOf<M>),
+    /// A batch of the group is completely published. The frontend may wake clients that follow it.
+    Wake(GroupId),
+
+    /// An event for logs and metrics only.
+    Report(LogEvent),
+    /// The member must stop.
+    Stop(StopReason),
+}
+
+/// An event that is reported in logs and metrics, and has no other effect.
+#[derive(Debug)]
+pub enum LogEvent {
+    Note(GroupId, quorate_raft::Note),
+    Difference(GroupId, Difference),
+    Cluster(ClusterEvent),
+    /// Space is available again, and the NOSPACE alarm is about to be disarmed.
+    Room(GroupId),
+    /// The free space of the disks, or what the member does about it, has changed.
+    Disk(DiskReport),
+    /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
+    SnapshotTooLarge(GroupId),
+    /// A Raft snapshot was pinned for a follower.
+    Offered {
+        group: GroupId,
+        to: NodeId,
+        meta: SnapshotMeta,
+    },
+    /// A fetched Raft snapshot has replaced the group's state.
+    Installed {
+        group: GroupId,
+        meta: SnapshotMeta,
+    },
+    /// A checkpoint is durable. Carries the bytes that it wrote, by cause.
+    Saved(Causes),
+    Compacted(Compacted),
+    Defragments {
+        path: PathBuf,
+        sizes: Sizes,
+    },
+    Defragmented {
+        path: PathBuf,
+        done: Defragmented,
+        took_ms: u64,
+    },
+}
+
+impl<M: StateMachine> Effect<M> {
+    /// Returns the sort key that orders the effects of one iteration; the sort is stable. WAL jobs
+    /// come late, so that nothing waits for the disk unnecessarily.
+    pub(super) fn place(&self) -> u8 {
+        match self {
+            Effect::Roles { .. } => 0,
+            Effect::Send { .. } => 1,
+            Effect::State(StateJob::Apply(_)) => 2,
+            // Before the responses, so that a client that changed the membership sees its change.
+            Effect::Root(_) => 3,
+            Effect::Answer { .. } => 4,
+            Effect::Log(WalJob::Write(_)) => 6,
+            Effect::Log(_) => 7,
+            Effect::Stop(_) => 8,
+            _ => 5,
+        }
+    }
+}
+
+/// Returns the effects of an applied batch: first the new view, then the extension's effects, then
+/// the answers. A client that has its answer therefore finds the change in both. `Wake` comes last,
+/// because it may concern thousands of clients, and the writers can continue meanwhile.
+pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
+    let (group, applied) = (batch.group, batch.index);
+    let mut effects = Vec::with_capacity(6 + batch.results.len());
+    effects.extend([
+        Effect::View { group, applied, view: batch.view.clone() },
+        Effect::Pressure(batch.pressure),
+    ]);
+    M::Extension::publish(&mut batch, &mut effects);
+    answer(&mut batch.results, &mut effects);
+    effects.extend([Effect::Core(Action::Applied { batch }), Effect::Wake(group)]);
+    effects
+}
+
+/// Responds to the clients of applied entries directly, because the core's thread may be blocked on
+/// the disk. Skips internal requests and outcomes that the core must act on first; the core answers
+/// those. The core is notified of all entries.
+pub(crate) fn answer<M: StateMachine>(
+    entries: &mut [AppliedEntry<M>],
+    effects: &mut Vec<Effect<M>>,
+) {
+    for entry in entries.iter_mut().filter(|entry| entry.id.seq < INTERNAL_SEQ) {
+        let is_settled = matches!(entry.result, Ok(Outcome::Reply(_)) | Err(_));
+        if is_settled {
+            let result = std::mem::replace(&mut entry.result, Ok(Outcome::Answered));
+
+            let answer = result.map(|outcome| {
+                let Outcome::Reply(response) = outcome else {
+                    unreachable!("other outcomes are left to the core")
+                };
+                AnswerOf::Applied { response, index: entry.index, term: entry.term }
+            });
+            effects.push(Effect::Answer { token: Token(entry.id.seq), answer });
+        }
+    }
+}

@@ -1,0 +1,265 @@
+//! Cluster events that the core reports: changes of leader, membership and alarms. `telling` logs
+//! them, and the simulator inspects them.
+//!
+//! Each member reports an event when it has applied the change or its Raft replica has observed it.
+//! No logic depends on these events.
+
+use super::Core;
+use super::effect::{Effect, LogEvent};
+use crate::StateMachine;
+use crate::cluster::state::ClusterState;
+use crate::multiraft::output::SoftState;
+use crate::types::placement::{Members, Reason};
+use crate::types::version::ClusterVersion;
+use crate::types::{AlarmKind, GroupId, Member, NodeId, Term};
+use std::collections::BTreeSet;
+
+/// Number of election timeouts without a leader before a warning is logged. The warning is repeated
+/// each time the outage has doubled in length.
+const LEADERLESS_TIMEOUTS: u64 = 3;
+/// Maximum interval between repeated warnings about a missing leader.
+const LEADERLESS_REPEAT_MS_MAX: u64 = 60_000;
+
+/// A cluster event that is worth logging.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterEvent {
+    /// This member has observed a leader change. `NodeId::NONE` means no leader.
+    Leader {
+        group: GroupId,
+        term: Term,
+        leader: NodeId,
+        before: NodeId,
+    },
+    /// The group still has no leader, so writes and linearizable reads are blocked.
+    NoLeader {
+        group: GroupId,
+        term: Term,
+        for_ms: u64,
+        /// The voters that this member is not connected to. If they include a quorum, no leader can
+        /// be elected here.
+        away: Vec<NodeId>,
+    },
+    MemberAdded(Member),
+    MemberRemoved(Member),
+    /// A learner became a voter.
+    MemberPromoted(Member),
+    MemberDemoted(Member),
+    /// A member's peer URLs changed.
+    MemberMoved(Member),
+    /// A member has started and published its name, client URLs and incarnation.
+    MemberPublished(Member),
+    /// A keyspace has been given a new placement target, or has reached its target.
+    GroupMoves {
+        name: String,
+        to: Members,
+        reason: Reason,
+        is_done: bool,
+        /// Number of replicas, of any keyspace, that remain on the members that this keyspace is
+        /// leaving.
+        remaining: usize,
+    },
+    AlarmRaised {
+        group: GroupId,
+        member: NodeId,
+        alarm: AlarmKind,
+    },
+    AlarmDisarmed {
+        group: GroupId,
+        member: NodeId,
+        alarm: AlarmKind,
+    },
+    /// The cluster version was raised.
+    ClusterVersion(ClusterVersion),
+    /// A peer has forwarded a proposal that this member could not apply.
+    ProposalDropped {
+        from: NodeId,
+    },
+}
+
+impl ClusterEvent {
+    /// Returns a short name for the event, for use in counters.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn name(&self) -> &'static str {
+        match self {
+            ClusterEvent::Leader { leader, .. } if leader.is_none() => "LostLeader",
+            ClusterEvent::Leader { .. } => "Leader",
+            ClusterEvent::NoLeader { .. } => "NoLeader",
+            ClusterEvent::MemberAdded(_) => "MemberAdded",
+            ClusterEvent::MemberRemoved(_) => "MemberRemoved",
+            ClusterEvent::MemberPromoted(_) => "MemberPromoted",
+            ClusterEvent::MemberDemoted(_) => "MemberDemoted",
+            ClusterEvent::MemberMoved(_) => "MemberMoved",
+            ClusterEvent::MemberPublished(_) => "MemberPublished",
+            ClusterEvent::GroupMoves { .. } => "KeyspaceMoves",
+            ClusterEvent::AlarmRaised { .. } => "AlarmRaised",
+            ClusterEvent::AlarmDisarmed { .. } => "AlarmDisarmed",
+            ClusterEvent::ClusterVersion(_) => "ClusterVersion",
+            ClusterEvent::ProposalDropped { .. } => "ProposalDropped",
+        }
+    }
+}
+
+pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<ClusterEvent> {
+    let (before, now) = (&before.catalogue, &now.catalogue);
+    let news = now.placements().filter_map(|(group, is)| {
+        let was = before.placement(group)?;
+        ((was.moves, was.is_moving()) != (is.moves, is.is_moving())).then(|| {
+            let leaves = &was.holders - &is.target;
+            let copies = now.placements().map(|(_, it)| it.holders.intersection(&leaves).count());
+            ClusterEvent::GroupMoves {
+                name: now.groups[&group].keyspace.name.clone(),
+                to: is.target.clone(),
+                reason: is.reason,
+                is_done: !is.is_moving(),
+                remaining: copies.sum(),
+            }
+        })
+    });
+    news.collect()
+}
+
+/// When a group lost its leader, and when to log the next warning about that.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Leaderless {
+    since_ms: u64,
+    report_at_ms: u64,
+}
+
+/// Returns the events for the membership and version changes between two root states.
+pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<ClusterEvent> {
+    let mut news = Vec::new();
+    if after.version != before.version {
+        news.push(ClusterEvent::ClusterVersion(after.version));
+    }
+    for (id, was) in &before.members {
+        if !after.members.contains_key(id) {
+            news.push(ClusterEvent::MemberRemoved(was.clone()));
+        }
+    }
+    for (id, is) in &after.members {
+        let member = is.clone();
+        let Some(was) = before.members.get(id) else {
+            news.push(ClusterEvent::MemberAdded(member));
+            continue;
+        };
+        if was.is_learner != is.is_learner {
+            let event = if is.is_learner {
+                ClusterEvent::MemberDemoted
+            } else {
+                ClusterEvent::MemberPromoted
+            };
+            news.push(event(member.clone()));
+        }
+        if was.peer_urls != is.peer_urls {
+            news.push(ClusterEvent::MemberMoved(member.clone()));
+        }
+        if (&was.name, &was.client_urls, was.incarnation)
+            != (&is.name, &is.client_urls, is.incarnation)
+        {
+            news.push(ClusterEvent::MemberPublished(member));
+        }
+    }
+    news
+}
+
+/// Returns the events for the differences between two sets of alarms.
+pub(super) fn of_alarms(
+    group: GroupId,
+    before: &[(NodeId, AlarmKind)],
+    after: &[(NodeId, AlarmKind)],
+) -> Vec<ClusterEvent> {
+    let (before, after): (BTreeSet<_>, BTreeSet<_>) =
+        (before.iter().copied().collect(), after.iter().copied().collect());
+    let raised = after.difference(&before);
+    let raised = raised.map(|&(member, alarm)| ClusterEvent::AlarmRaised { group, member, alarm });
+    let disarmed = before.difference(&after);
+    let disarmed =
+        disarmed.map(|&(member, alarm)| ClusterEvent::AlarmDisarmed { group, member, alarm });
+    raised.chain(disarmed).collect()
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
+        let SoftState { group, leader, term, .. } = soft;
+        if before != leader {
+            let news = ClusterEvent::Leader { group, term, leader, before };
+            self.out.push(Effect::Report(LogEvent::Cluster(news)));
+        }
+        if !leader.is_none() {
+            self.group_mut(group).leaderless = None;
+        }
+    }
+
+    /// Reports a group that has been without a leader for too long. Called on every tick.
+    pub(super) fn report_leaderless(&mut self, group: GroupId) {
+        let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
+        let entry =
+            self.groups.get_mut(&group).expect("every group of the host is known to the core");
+        if !entry.soft.leader.is_none() || self.shutdown.is_removed() {
+            return;
+        }
+        let delay_ms = LEADERLESS_TIMEOUTS * self.config.election_ms();
+        let begins = Leaderless { since_ms: now, report_at_ms: now + delay_ms };
+        let waiting = entry.leaderless.get_or_insert(begins);
+        if now < waiting.report_at_ms {
+            return;
+        }
+        let for_ms = now - waiting.since_ms;
+        waiting.report_at_ms = now + for_ms.min(LEADERLESS_REPEAT_MS_MAX);
+        let voters: BTreeSet<NodeId> =
+            entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
+        let is_unreachable = |id: &NodeId| *id != node && peers.connected_since(*id).is_none();
+        let away = voters.into_iter().filter(is_unreachable).collect();
+        let news = ClusterEvent::NoLeader { group, term: entry.soft.term, for_ms, away };
+        self.out.push(Effect::Report(LogEvent::Cluster(news)));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::Incarnation;
+
+    fn root(members: &[(u64, &str, bool, bool)]) -> ClusterState {
+        let row = |&(id, url, is_learner, started): &(u64, &str, bool, bool)| {
+            let incarnation = started.then_some(Incarnation(id));
+            let peer_urls = vec![url.to_string()];
+            let member = Member { id: NodeId(id), peer_urls, is_learner, ..Member::default() };
+            (NodeId(id), Member { incarnation, ..member })
+        };
+        ClusterState { members: members.iter().map(row).collect(), ..ClusterState::default() }
+    }
+
+    #[test]
+    fn every_change_of_the_membership_is_told_once() {
+        let before = root(&[(1, "a", false, true), (2, "b", true, true), (3, "c", false, true)]);
+        let after = root(&[(1, "x", false, true), (2, "b", false, true), (4, "d", true, false)]);
+        let names = |before, after| -> Vec<(u64, &str)> {
+            let id = |news: &ClusterEvent| match news {
+                ClusterEvent::MemberAdded(m)
+                | ClusterEvent::MemberRemoved(m)
+                | ClusterEvent::MemberPromoted(m) => m.id.0,
+                ClusterEvent::MemberMoved(m) | ClusterEvent::MemberPublished(m) => m.id.0,
+                other => panic!("{other:?}"),
+            };
+            of_members(before, after).iter().map(|news| (id(news), news.name())).collect()
+        };
+        let expected =
+            [(3, "MemberRemoved"), (1, "MemberMoved"), (2, "MemberPromoted"), (4, "MemberAdded")];
+        assert_eq!(names(&before, &after), expected);
+        assert_eq!(names(&after, &after), []);
+        let started = root(&[(1, "x", false, true), (2, "b", false, true), (4, "d", true, true)]);
+        assert_eq!(names(&after, &started), [(4, "MemberPublished")]);
+    }
+
+    #[test]
+    fn alarms_are_told_when_they_change() {
+        let alarm = (NodeId(1), AlarmKind::NoSpace);
+        let names = |before: &[_], after: &[_]| -> Vec<&'static str> {
+            of_alarms(GroupId::ROOT, before, after).iter().map(ClusterEvent::name).collect()
+        };
+        assert_eq!(names(&[], &[alarm]), ["AlarmRaised"]);
+        assert_eq!(names(&[alarm], &[alarm]), [""; 0]);
+        assert_eq!(names(&[alarm], &[]), ["AlarmDisarmed"]);
+    }
+}

@@ -1,0 +1,407 @@
+//! What a member does when the disk of its store or of its WAL is full.
+//!
+//! | level | the member |
+//! |---|---|
+//! | short | checkpoints early, and keeps no WAL entries for slow followers |
+//! | full | refuses its own clients' writes that add data, hands over leadership and does not accept it |
+//! | exhausted | also stops replicating entries that add data; the leader sees them as lost and sends them again |
+//!
+//! The NOSPACE alarm makes every replica refuse writes, so a full member raises it only if its
+//! group cannot commit without that member. Members do not exchange their disk states. A member
+//! infers that it is needed when
+//!
+//! - the other voters are not a quorum;
+//! - it leads, and no follower has accepted leadership;
+//! - it has refused an entry, and the leader still has not committed that entry an election timeout
+//!   later.
+//!
+//! Other full members then add their own alarms, and each withdraws its alarm once the members
+//! without one are a quorum. The member recovers automatically when space is freed.
+
+use super::Core;
+use super::effect::{Effect, LogEvent};
+use super::tick::SCAN_MS;
+use crate::StateMachine;
+use crate::apply::space::{SpacePolicy, StoreSpace};
+use crate::extension::ApplyHooks;
+use crate::types::{
+    AlarmKind, Entry, EntryKind, GroupId, LogIndex, Message, MessageBody, NodeId, Payload,
+};
+use crate::workers::apply::StateJob;
+use crate::workers::wal::WalJob;
+use bytes::Bytes;
+use quorate_raft::{Input, quorum};
+use quorate_storage::wal::WalSpace;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The WAL is measured again after this many bytes were accepted for it.
+const MEASURE_AFTER_BYTES: u64 = 1 << 20;
+/// How long a follower that the quorum needs keeps accepting entries. The alarm is applied well
+/// within that time.
+const NEEDED_MS: u64 = 5_000;
+/// After withdrawing its alarm, a full member waits this long before raising it again in response
+/// to another member's alarm.
+const REJOIN_MS: u64 = 30_000;
+/// Minimum and maximum backoff before fetching a snapshot that did not fit on the disk again.
+const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
+
+/// The state of a member's disks, for log output, the Status RPC and metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DiskReport {
+    /// Bytes that the store can still use: the file system's free space, free pages and the reserve
+    /// file.
+    pub store_free_bytes: u64,
+    /// Bytes that the WAL can still use, including its spare segments.
+    pub wal_free_bytes: u64,
+    /// Bytes that must be freed for the store before writes are accepted again. This and
+    /// `wal_lacks_bytes` are 0 unless the member is full.
+    pub store_lacks_bytes: u64,
+    pub wal_lacks_bytes: u64,
+    /// Bytes that must be freed before a postponed checkpoint can run.
+    pub checkpoint_lacks_bytes: u64,
+    /// Whether the member is refusing entries that the other members have committed.
+    pub is_left_behind: bool,
+}
+
+impl DiskReport {
+    /// Returns whether the member refuses writes for lack of disk space.
+    pub fn is_full(&self) -> bool {
+        self.store_lacks_bytes > 0 || self.wal_lacks_bytes > 0
+    }
+
+    /// Returns the report's state without the byte counts, for detecting changes that are worth
+    /// logging.
+    pub fn condition(&self) -> [bool; 4] {
+        let (store, wal) = (self.store_lacks_bytes > 0, self.wal_lacks_bytes > 0);
+        [store, wal, self.checkpoint_lacks_bytes > 0, self.is_left_behind]
+    }
+}
+
+impl fmt::Display for DiskReport {
+    /// Describes a full member and the remedy.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "NOSPACE on this member: ")?;
+        for (file, bytes) in [("store", self.store_lacks_bytes), ("WAL", self.wal_lacks_bytes)] {
+            if bytes > 0 {
+                write!(f, "the disk that holds its {file} needs {bytes} more free bytes; ")?;
+            }
+        }
+        if self.checkpoint_lacks_bytes > 0 {
+            let bytes = self.checkpoint_lacks_bytes;
+            write!(
+                f,
+                "the next checkpoint (flush to the store file) is postponed until {bytes} more \
+                 bytes are free; "
+            )?;
+        }
+        match self.is_left_behind {
+            true => write!(f, "the member has stopped replicating. Free space on that disk"),
+            false => write!(
+                f,
+                "the member refuses writes that add data. Free space on that disk, or delete \
+                 keys, compact and defragment"
+            ),
+        }
+    }
+}
+
+/// A full member's state in one group.
+#[derive(Debug, Default)]
+struct GroupDiskState {
+    /// Followers that were offered leadership. The latest offer expires at `offer_ends_ms`.
+    offered: Vec<NodeId>,
+    offer_ends_ms: u64,
+    /// Whether this member leads and has no follower left to offer leadership to.
+    is_stuck_leading: bool,
+    /// Since when this member has been refusing an uncommitted entry.
+    refuses_since_ms: Option<u64>,
+    needed_until_ms: u64,
+    is_left_behind: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct DiskState {
+    pub store: StoreSpace,
+    wal: WalSpace,
+    /// Whether a WAL batch is waiting for disk space.
+    is_wal_blocked: bool,
+    /// Bytes accepted for the WAL since it was measured.
+    wal_accepted: u64,
+    is_measuring: bool,
+    pub is_full: bool,
+    group_states: BTreeMap<GroupId, GroupDiskState>,
+    /// Groups in which this member's alarm was raised for the disk, not for a quota.
+    pub alarmed: BTreeSet<GroupId>,
+    rejoin_at_ms: u64,
+    /// No snapshot is fetched before this time; 0 if none is held back.
+    pub fetch_at_ms: u64,
+    pub fetch_pause_ms: u64,
+    policy: SpacePolicy,
+    reported: DiskReport,
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Returns the bytes that the store will have left after checkpointing its dirty pages.
+    pub fn store_free_bytes(&self) -> u64 {
+        match self.disk.store.missing_bytes {
+            0 => self.pressure.free_bytes.saturating_sub(self.pressure.dirty_bytes),
+            _ => 0,
+        }
+    }
+
+    fn wal_free_bytes(&self) -> u64 {
+        self.disk.wal.free_bytes.saturating_sub(self.disk.wal_accepted)
+    }
+
+    fn wal_writable_bytes(&self) -> u64 {
+        self.disk.wal.writable_bytes.saturating_sub(self.disk.wal_accepted)
+    }
+
+    /// Returns how many bytes the store and the WAL each lack to have `quarters`/4 of their
+    /// reserves free.
+    fn lacking_bytes(&self, quarters: u64) -> (u64, u64) {
+        let reserve = self.config.disk_reserve_bytes / 4 * quarters;
+        let StoreSpace { reserved_bytes, missing_bytes } = self.disk.store;
+        let wanted = [reserved_bytes, missing_bytes, self.requests.pending_bytes()];
+        let store = wanted.into_iter().fold(reserve, u64::saturating_add);
+        let wal = (reserve / 2).saturating_sub(self.wal_free_bytes());
+        (store.saturating_sub(self.store_free_bytes()), wal.max(self.disk.is_wal_blocked.into()))
+    }
+
+    /// Whether the member is above the level "short".
+    pub(super) fn has_spare_disk(&self) -> bool {
+        self.lacking_bytes(5) == (0, 0) && self.wal_free_bytes() >= self.config.disk_reserve_bytes
+    }
+
+    pub(super) fn is_disk_exhausted(&self) -> bool {
+        let eighth = self.config.disk_reserve_bytes / 8;
+        self.disk.store.missing_bytes > 0
+            || self.disk.is_wal_blocked
+            || self.store_free_bytes() < 3 * eighth
+            || self.wal_writable_bytes() < eighth
+    }
+
+    /// Charges `bytes` to the WAL's free space, and returns false if they do not fit. A small
+    /// remainder is reserved for votes and for the records that release segments.
+    pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
+        let kept = self.config.disk_reserve_bytes / 256;
+        let fits = !self.disk.is_wal_blocked && self.wal_writable_bytes() >= bytes + kept;
+        if fits {
+            self.disk.wal_accepted += bytes;
+            if self.disk.wal_accepted >= MEASURE_AFTER_BYTES {
+                self.measure_wal();
+            }
+        }
+        fits
+    }
+
+    fn measure_wal(&mut self) {
+        if !std::mem::replace(&mut self.disk.is_measuring, true) {
+            self.out.push(Effect::Log(WalJob::Measure { is_short: self.disk.policy.is_short }));
+        }
+    }
+
+    pub(super) fn wal_measured(&mut self, space: WalSpace, is_blocked: bool) {
+        let disk = &mut self.disk;
+        (disk.wal, disk.is_wal_blocked) = (space, is_blocked);
+        (disk.wal_accepted, disk.is_measuring) = (0, false);
+        self.review_disk();
+    }
+
+    /// Updates the disk level. For hysteresis, a full member needs 5/4 of its reserve free to
+    /// accept writes again.
+    pub(super) fn review_disk(&mut self) {
+        let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
+        let reserve_bytes = self.config.disk_reserve_bytes;
+        let policy = SpacePolicy { reserve_bytes, is_short: !self.has_spare_disk() };
+        if std::mem::replace(&mut self.disk.policy, policy) != policy {
+            self.out.push(Effect::State(StateJob::SpacePolicy(policy)));
+        }
+        if std::mem::replace(&mut self.disk.is_full, is_full) != is_full {
+            self.disk.group_states.clear();
+            self.report_disk();
+            self.host.awake().into_iter().for_each(|group| self.offer_leadership(group));
+        }
+    }
+
+    /// Rechecks the disks on every periodic scan, because other programs write to them too.
+    pub(super) fn scan_disk(&mut self) {
+        self.measure_wal();
+        self.review_disk();
+        self.disk.group_states.retain(|group, _| self.groups.contains_key(group));
+        self.disk.alarmed.retain(|group| self.groups.contains_key(group));
+        self.report_disk();
+        if (1..=self.now_ms).contains(&self.disk.fetch_at_ms) {
+            self.disk.fetch_at_ms = 0;
+            self.start_fetches();
+        }
+    }
+
+    fn report_disk(&mut self) {
+        let (store, wal) = if self.disk.is_full { self.lacking_bytes(5) } else { (0, 0) };
+        let report = DiskReport {
+            store_free_bytes: self.store_free_bytes(),
+            wal_free_bytes: self.wal_free_bytes(),
+            store_lacks_bytes: store,
+            wal_lacks_bytes: wal,
+            checkpoint_lacks_bytes: self.disk.store.missing_bytes,
+            is_left_behind: self.disk.group_states.values().any(|it| it.is_left_behind),
+        };
+        if std::mem::replace(&mut self.disk.reported, report) != report {
+            self.out.push(Effect::Report(LogEvent::Disk(report)));
+        }
+    }
+
+    /// A full leader offers leadership to each follower once, the most up-to-date one first.
+    pub(super) fn offer_leadership(&mut self, group: GroupId) {
+        if !self.disk.is_full {
+            return;
+        }
+        let Some(status) = self.status(group) else { return };
+        let group_state = self.disk.group_states.entry(group).or_default();
+        if !self.groups[&group].leads() {
+            (group_state.offered, group_state.is_stuck_leading) = (Vec::new(), false);
+            return;
+        }
+        (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+        if self.now_ms < group_state.offer_ends_ms || !status.transferee.is_none() {
+            return;
+        }
+        let alarms = &self.groups[&group].alarms;
+        let best = (status.progress.iter())
+            .filter(|peer| peer.id != self.config.node && !peer.learner)
+            .filter(|peer| !self.peers.is_down(peer.id))
+            .filter(|peer| !group_state.offered.contains(&peer.id))
+            .filter(|peer| !alarms.contains(&(peer.id, AlarmKind::NoSpace)))
+            .max_by_key(|peer| (peer.active, peer.matched, peer.id));
+        group_state.is_stuck_leading = best.is_none();
+        if let Some(best) = best {
+            group_state.offered.push(best.id);
+            // Proposals are blocked during a transfer, so leave a gap for them before the next
+            // offer.
+            group_state.offer_ends_ms = self.now_ms + self.config.election_ms() + SCAN_MS / 2;
+            self.host.step(group, Input::Transfer(best.id));
+        }
+    }
+
+    /// Whether the member is full and the group cannot commit without it.
+    pub(super) fn full_disk_blocks(&self, group: GroupId) -> bool {
+        let is_needed =
+            |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
+        let conf = &self.groups[&group].conf;
+        let is_voter = conf.voters.contains(&self.config.node);
+        self.disk.is_full
+            && (is_voter && !quorum::holds(conf, |id| id != self.config.node)
+                || self.disk.group_states.get(&group).is_some_and(is_needed))
+    }
+
+    /// Returns whether this member is full and should add its own NOSPACE alarm to another
+    /// member's.
+    pub(super) fn joins_nospace(&self, group: GroupId) -> bool {
+        let entry = &self.groups[&group];
+        self.disk.is_full
+            && self.now_ms >= self.disk.rejoin_at_ms
+            && entry.conf.voters.contains(&self.config.node)
+            && !entry.alarms.contains(&(self.config.node, AlarmKind::NoSpace))
+            && self.has_alarm(group, AlarmKind::NoSpace)
+    }
+
+    /// Whether the other members that are connected and have no NOSPACE alarm are a quorum.
+    pub(super) fn others_have_space(&self, group: GroupId) -> bool {
+        let entry = &self.groups[&group];
+        quorum::holds(&entry.conf, |id| {
+            self.peers.connected_since(id).is_some()
+                && !entry.alarms.contains(&(id, AlarmKind::NoSpace))
+        })
+    }
+
+    /// Resets a full member's state when it withdraws its alarm, so that it determines again
+    /// whether the group needs it.
+    pub(super) fn reset_after_disarm(&mut self, group: GroupId) {
+        self.disk.group_states.remove(&group);
+        self.disk.rejoin_at_ms = self.now_ms + REJOIN_MS;
+    }
+
+    /// Whether the member refuses entries that the group has committed, so that it would not apply
+    /// a new one.
+    pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
+        self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
+    }
+
+    /// Returns whether there is enough disk space to pass a peer's message to Raft. Dropping the
+    /// message is equivalent to network loss.
+    pub(super) fn disk_admits(&mut self, message: &mut Message) -> bool {
+        let group = message.group;
+        match &mut message.body {
+            MessageBody::TimeoutNow => !self.disk.is_full,
+            MessageBody::Propose { data } => {
+                // Drop proposals only if no follower can take over. Until then, they are buffered
+                // for the next leader.
+                let is_stuck =
+                    self.disk.group_states.get(&group).is_some_and(|it| it.is_stuck_leading);
+                if is_stuck
+                    && self.is_disk_exhausted()
+                    && !self.has_alarm(group, AlarmKind::NoSpace)
+                {
+                    data.retain(|data| !adds_data::<M>(data));
+                }
+                !data.is_empty()
+                    && self.reserve_wal_space(data.iter().map(|it| it.len() as u64).sum())
+            }
+            MessageBody::Append { commit, entries, .. } if !entries.is_empty() => {
+                self.admits_entries(group, *commit, entries)
+            }
+            _ => true,
+        }
+    }
+
+    fn admits_entries(&mut self, group: GroupId, commit: LogIndex, entries: &[Entry]) -> bool {
+        let Some(last) = self.host.replica(group).map(|replica| replica.last()) else {
+            return true;
+        };
+        let bytes = entries.iter().map(|entry| entry.cost() as u64).sum();
+        if !self.is_disk_exhausted() {
+            if let Some(group_state) = self.disk.group_states.get_mut(&group) {
+                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+            }
+            return self.reserve_wal_space(bytes);
+        }
+        self.review_disk();
+        // Under the alarm, entries that would add data are refused when they are applied.
+        let adds = |entry: &Entry| {
+            entry.index > last && entry.kind == EntryKind::Command && adds_data::<M>(&entry.data)
+        };
+        let is_harmless = self.has_alarm(group, AlarmKind::NoSpace) || !entries.iter().any(adds);
+        let is_admitted =
+            (is_harmless || self.full_disk_blocks(group)) && self.reserve_wal_space(bytes);
+        let (now, timeout_ms) = (self.now_ms, self.config.election_ms());
+        let group_state = self.disk.group_states.entry(group).or_default();
+        if is_admitted {
+            // Raft rejects entries that follow a gap, so admitting those does not show that this
+            // member is catching up.
+            if entries[0].index <= last.next() {
+                (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
+            }
+        } else if commit > last {
+            (group_state.refuses_since_ms, group_state.is_left_behind) = (None, true);
+        } else if now >= *group_state.refuses_since_ms.get_or_insert(now) + timeout_ms {
+            group_state.needed_until_ms = now + NEEDED_MS;
+            self.review_nospace(group);
+        }
+        is_admitted
+    }
+
+    /// Doubles the backoff for snapshot fetches, after a snapshot did not fit on the disk.
+    pub(super) fn pause_fetches(&mut self) {
+        let pause_ms = (2 * self.disk.fetch_pause_ms).clamp(FETCH_PAUSE_MS.0, FETCH_PAUSE_MS.1);
+        (self.disk.fetch_pause_ms, self.disk.fetch_at_ms) = (pause_ms, self.now_ms + pause_ms);
+    }
+}
+
+fn adds_data<M: StateMachine>(proposal: &Bytes) -> bool {
+    M::Extension::decode(proposal).is_ok_and(|proposal| match &proposal.payload {
+        Payload::Machine(command) => M::Extension::growth(command) > 0,
+        Payload::Cluster(_) => false,
+    })
+}

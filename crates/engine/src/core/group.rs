@@ -1,0 +1,201 @@
+//! The core's state for one Raft group.
+
+use super::action::Token;
+use super::events::Leaderless;
+use super::hash_check::{Agreement, HashHistory};
+use super::reads::Reads;
+use super::replica_moves::Mover;
+use super::snapshot_fetch::Fetch;
+use crate::StateMachine;
+use crate::extension::{CoreHooks, EvictedGroupOf, GroupOf, ReaderOf};
+use crate::multiraft::evicting_map::Evictable;
+use crate::multiraft::output::SoftState;
+use crate::types::{AlarmKind, ConfState, GroupId, LogIndex, NodeId};
+use quorate_raft::Role;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+/// The core's state for one Raft group.
+#[derive(Debug)]
+pub struct Group<M: StateMachine> {
+    /// The extension's state for this group.
+    pub extension: GroupOf<M>,
+    pub(super) soft: SoftState,
+    /// When this member learned of the current leader.
+    pub(super) led_since_ms: u64,
+    /// Remaining ticks during which quiesced followers may still take this former leader for their
+    /// leader.
+    pub(super) deposed_ticks: u32,
+    pub(super) leaderless: Option<Leaderless>,
+    pub(super) conf: ConfState,
+    /// The index that is applied on this member and visible to readers.
+    pub(super) applied: LogIndex,
+    pub(super) state_hash: (LogIndex, u64),
+    /// State hashes at sampled log indexes, for comparing replicas.
+    pub(super) hash_history: HashHistory,
+    /// The applied index of the last hashes sent to the leader, and when they were sent.
+    pub(super) hashes_sent: (LogIndex, u64),
+    pub(super) agreement: Agreement,
+    pub(super) alarms: Vec<(NodeId, AlarmKind)>,
+    pub(super) reads: Reads<ReaderOf<M>>,
+    /// Index of the last Raft snapshot that replaced the applied state.
+    pub(super) replaced: LogIndex,
+    /// Sequence numbers of the requests that are waiting to be dispatched, oldest first.
+    pub(super) parked: VecDeque<u64>,
+    /// Encoded proposals to pass to Raft at the end of the iteration.
+    pub(super) outgoing: Vec<bytes::Bytes>,
+    pub(super) fetch: Option<Fetch>,
+    pub(super) mover: Option<Box<Mover>>,
+    /// Followers that are fetching a snapshot, with its index and a deadline. The Raft log after
+    /// that index is retained for them.
+    pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
+    pub(super) transfers: Vec<(Token, NodeId, u64)>,
+    /// Bytes that the keyspace uses in the store. `pending_bytes` is what pending proposals will
+    /// add.
+    pub(super) used_bytes: u64,
+    pub(super) pending_bytes: u64,
+    pub(super) nospace_proposed_ms: Option<u64>,
+    /// Whether NOSPACE was disarmed and the keyspace has not grown since.
+    pub(super) is_disarmed: bool,
+    pub(super) divergence_reported_ms: Option<u64>,
+    /// Since when a NOSPACE alarm that this member is responsible for disarming has been obsolete.
+    pub(super) nospace_obsolete_since_ms: Option<u64>,
+}
+
+/// The compact form of a quiesced `Group` after eviction.
+#[derive(Debug)]
+pub struct EvictedGroup<M: StateMachine> {
+    extension: EvictedGroupOf<M>,
+    soft: SoftState,
+    led_since_ms: u64,
+    voters: Arc<[NodeId]>,
+    state_hash: (LogIndex, u64),
+    replaced: LogIndex,
+    used_bytes: u64,
+}
+
+impl<M: StateMachine> Evictable for Group<M> {
+    type Evicted = EvictedGroup<M>;
+    fn load(group: GroupId, evicted: &EvictedGroup<M>) -> Group<M> {
+        let mut entry = Group {
+            extension: M::Extension::load_group(
+                &evicted.extension,
+                evicted.soft.role == Role::Leader,
+            ),
+            soft: evicted.soft,
+            led_since_ms: evicted.led_since_ms,
+            conf: ConfState::of_voters(evicted.voters.to_vec()),
+            applied: evicted.state_hash.0,
+            state_hash: evicted.state_hash,
+            replaced: evicted.replaced,
+            used_bytes: evicted.used_bytes,
+            ..Group::new(group, &quorate_raft::Boot::default())
+        };
+        entry.follow_hash(Vec::new());
+
+        entry
+    }
+}
+
+impl<M: StateMachine> Group<M> {
+    /// Creates the state of a group with no alarms or data yet.
+    pub(super) fn new(group: GroupId, boot: &quorate_raft::Boot) -> Group<M> {
+        let (leader, role, term) = (NodeId::NONE, Role::Follower, boot.hard.term);
+        Group {
+            extension: Default::default(),
+            soft: SoftState { group, leader, role, term },
+            led_since_ms: 0,
+            deposed_ticks: 0,
+            leaderless: None,
+            conf: boot.conf.clone(),
+            applied: boot.applied,
+            state_hash: (boot.applied, 0),
+            hash_history: HashHistory::default(),
+            hashes_sent: (LogIndex::ZERO, 0),
+            agreement: Agreement::default(),
+            alarms: Vec::new(),
+            reads: Reads::default(),
+            replaced: LogIndex::ZERO,
+            parked: VecDeque::new(),
+            outgoing: Vec::new(),
+            fetch: None,
+            mover: None,
+            sending: BTreeMap::new(),
+            transfers: Vec::new(),
+            used_bytes: 0,
+            pending_bytes: 0,
+            nospace_proposed_ms: None,
+            is_disarmed: false,
+            divergence_reported_ms: None,
+            nospace_obsolete_since_ms: None,
+        }
+    }
+
+    /// Returns the evicted form of a quiesced group, or `None` if the group has state that this
+    /// form cannot hold. Sampled hashes and the times of past reports are dropped.
+    pub(super) fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedGroup<M>> {
+        let is_plain = self.conf.has_only_voters()
+            && !self.has_pending_work()
+            && self.alarms.is_empty()
+            && self.mover.is_none()
+            && self.sending.is_empty()
+            && self.pending_bytes == 0;
+        let extension = is_plain.then(|| M::Extension::evict_group(&self.extension))??;
+        Some(EvictedGroup {
+            extension,
+            soft: self.soft,
+            led_since_ms: self.led_since_ms,
+            voters: self.conf.shared_voters(voters),
+            state_hash: self.state_hash,
+            replaced: self.replaced,
+            used_bytes: self.used_bytes,
+        })
+    }
+
+    /// Adds the `sampled` hashes and the current state hash to the hash history.
+    pub(super) fn follow_hash(&mut self, mut sampled: Vec<(LogIndex, u64)>) {
+        sampled.push(self.state_hash);
+        self.hash_history.extend(sampled);
+    }
+
+    /// Discards the hashes exchanged with other replicas, which may be stale.
+    pub(super) fn reset_hash_comparison(&mut self) {
+        self.agreement = Agreement::default();
+        self.hashes_sent = (LogIndex::ZERO, 0);
+    }
+
+    /// Returns whether the group has pending work that needs ticks to complete or time out.
+    pub(super) fn has_pending_work(&self) -> bool {
+        !(self.reads.is_empty()
+            && self.parked.is_empty()
+            && self.outgoing.is_empty()
+            && self.transfers.is_empty()
+            && self.fetch.is_none())
+    }
+
+    /// Returns whether timed work can become due without any request: disarming an alarm, or a timer
+    /// of the extension.
+    pub(super) fn has_timed_work(&self) -> bool {
+        !self.alarms.is_empty() || M::Extension::has_timers(&self.extension, self.leads())
+    }
+
+    /// Returns the group's leader and term, and this member's role.
+    pub fn soft(&self) -> SoftState {
+        self.soft
+    }
+
+    /// Returns the index that is applied on this member and visible to readers.
+    pub fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Returns the number of readers that are waiting for a read index.
+    pub fn waiting_reads(&self) -> usize {
+        self.reads.len()
+    }
+
+    /// Returns whether this member leads the group.
+    pub fn leads(&self) -> bool {
+        self.soft.role == Role::Leader
+    }
+}

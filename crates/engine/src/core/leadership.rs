@@ -1,0 +1,93 @@
+//! Early elections and leadership transfers.
+
+use super::Core;
+use super::action::{AnswerOf, Token};
+use crate::StateMachine;
+use crate::multiraft::output::SoftState;
+use crate::types::{Error, GroupId, NodeId};
+use quorate_raft::{Input, Role, quorum};
+/// Ticks between the staggered campaigns of two voters in an expedited election.
+const HURRY_TICKS_APART: u32 = 2;
+
+impl<M: StateMachine> Core<M> {
+    /// Expedites elections after a peer has connected. If a leaderless group now has a quorum, as
+    /// at cluster startup or after an outage, it need not wait out an election timeout.
+    pub(super) fn hurry_elections(&mut self) {
+        for group in self.host.awake() {
+            self.hurry_election(group, 0);
+        }
+    }
+
+    /// Schedules an early campaign in a leaderless group with a connected quorum. The voter with
+    /// the lowest ID campaigns after `ticks`, and each other voter a little later. The gap lets a
+    /// vote reach a slow disk, so that votes are not split.
+    pub(super) fn hurry_election(&mut self, group: GroupId, ticks: u32) {
+        let (entry, node) = (&self.groups[&group], self.config.node);
+        let is_up = |id| id == node || self.peers.connected_since(id).is_some();
+        if !entry.soft.leader.is_none() || !quorum::holds(&entry.conf, is_up) {
+            return;
+        }
+        let before = entry.conf.voters.iter().filter(|&&id| id < node).count();
+        let turn = u32::try_from(before).unwrap_or(u32::MAX).saturating_mul(HURRY_TICKS_APART);
+        self.host.step(group, Input::Hurry { ticks: ticks.saturating_add(turn) });
+    }
+
+    pub(super) fn transfer(&mut self, group: GroupId, token: Token, to: NodeId) {
+        if let Err(error) = self.check_open(group) {
+            return self.reply(token, Err(error));
+        }
+        let until = self.now_ms + self.config.request_ms();
+        let node = self.config.node;
+        let entry = self.group_mut(group);
+        if !entry.leads() {
+            return self.reply(token, Err(Error::NotLeader));
+        }
+        if to == node {
+            return self.reply(token, Ok(AnswerOf::Transferred));
+        }
+        if !entry.conf.voters.contains(&to) {
+            return self.reply(token, Err(Error::BadLeaderTransferee));
+        }
+        entry.transfers.push((token, to, until));
+        self.host.step(group, Input::Transfer(to));
+    }
+
+    /// Answers the pending leadership transfers once another member has become leader.
+    pub(super) fn transfers_seen(&mut self, soft: SoftState) {
+        let node = self.config.node;
+        if soft.leader.is_none() || soft.leader == node {
+            return;
+        }
+        let ended = std::mem::take(&mut self.group_mut(soft.group).transfers);
+        for (token, to, _) in ended {
+            let reached = (soft.leader == to).then_some(AnswerOf::Transferred);
+            self.reply(token, reached.ok_or(Error::TimeoutLeaderTransfer));
+        }
+    }
+
+    /// Transfers leadership to the most up-to-date active voter that `may` accepts. Does nothing
+    /// unless this member leads and no transfer is in progress.
+    pub(super) fn transfer_to_best(&mut self, group: GroupId, may: impl Fn(NodeId) -> bool) {
+        let Some(status) = self.host.replica(group).map(|replica| replica.status()) else { return };
+        if status.role != Role::Leader || !status.transferee.is_none() {
+            return;
+        }
+        let fit = status
+            .progress
+            .iter()
+            .filter(|p| p.active && !p.learner && may(p.id))
+            .filter(|p| !self.peers.is_down(p.id));
+        if let Some(best) = fit.max_by_key(|p| (p.matched, p.id)) {
+            self.host.step(group, Input::Transfer(best.id));
+        }
+    }
+
+    pub(super) fn time_out_transfers(&mut self, group: GroupId) {
+        let now = self.now_ms;
+        let over = |&mut (_, _, until): &mut (Token, NodeId, u64)| now >= until;
+        let late: Vec<_> = self.group_mut(group).transfers.extract_if(.., over).collect();
+        for (token, ..) in late {
+            self.reply(token, Err(Error::TimeoutLeaderTransfer));
+        }
+    }
+}

@@ -1,0 +1,266 @@
+//! Membership changes, and the publication of this member's name, URLs and incarnation.
+//!
+//! The root group's leader validates each change. A follower forwards the request to it.
+
+use super::Core;
+use super::action::{StopReason, Token};
+use super::requests::RequestKind;
+use crate::StateMachine;
+use crate::cluster::change::{RootChange, decode_context, encode_context};
+use crate::cluster::membership::{
+    Health, MembershipChange, check_change, check_learners, decode_change, encode_change,
+};
+use crate::multiraft::wire::NodeMessage;
+use crate::types::{ClusterCommand, ConfChange, Error, GroupId, NodeId, RequestId};
+use bytes::Bytes;
+use quorate_raft::{Dropped, Input};
+use std::collections::{BTreeSet, VecDeque};
+
+/// A validated membership change that is waiting for another one to be applied, with its request ID
+/// and deadline.
+type WaitingConf = (RequestId, RootChange, u64);
+
+/// Maximum number of waiting membership changes. More would only time out.
+const WAITING_CONFS_MAX: usize = 64;
+
+/// The membership requests that this member is working on.
+#[derive(Debug, Default)]
+pub(super) struct Membership {
+    /// Validated membership changes that are waiting for another change to finish.
+    confs_waiting: VecDeque<WaitingConf>,
+    /// The sequence number of the pending request that publishes this member.
+    publishing: Option<u64>,
+}
+
+impl Membership {
+    /// Allows a new publication if `seq` was the pending one.
+    pub fn publication_ended(&mut self, seq: u64) {
+        self.publishing.take_if(|publishing| *publishing == seq);
+    }
+
+    /// Asserts that no change is waiting beyond its deadline.
+    pub fn check_deadlines(&self, now_ms: u64) {
+        let is_late = |(_, _, until): &WaitingConf| now_ms >= *until;
+        assert!(!self.confs_waiting.iter().any(is_late), "a change waits beyond its deadline");
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn change_membership(&mut self, token: Token, change: MembershipChange) {
+        if let Err(error) = self.check_open(GroupId::ROOT) {
+            return self.reply(token, Err(error));
+        }
+        let kind = RequestKind::Membership { change: Some(change) };
+        let seq = self.begin(Some(token), GroupId::ROOT, kind, None);
+        self.dispatch(seq);
+    }
+
+    /// Validates and proposes a membership change on the leader. On a follower, forwards it to the
+    /// leader, once.
+    pub(super) fn dispatch_membership(&mut self, seq: u64) {
+        let id = RequestId { origin: self.config.origin, seq };
+        let entry = &self.groups[&GroupId::ROOT];
+        let (leads, leader) = (entry.leads(), entry.soft.leader);
+        let Some(change) = self.requests.take_change(seq) else { return };
+        if leads {
+            if let Err(error) = self.propose_change(id, change) {
+                self.finish(seq, Err(error));
+            }
+        } else {
+            let change = encode_change(&change);
+            self.send(leader, NodeMessage::MembershipRequest { id, change });
+        }
+    }
+
+    pub(super) fn membership_request_received(
+        &mut self,
+        from: NodeId,
+        id: RequestId,
+        change: &Bytes,
+    ) {
+        let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
+        let result = match decode_change(change) {
+            Some(_) if !leads => Err(Error::NotLeader),
+            Some(change) => self.propose_change(id, change),
+            None => Err(Error::BadMemberUrls),
+        };
+        if let Err(error) = result {
+            self.send(from, NodeMessage::MembershipRefused { id, error });
+        }
+    }
+
+    fn propose_change(&mut self, id: RequestId, change: MembershipChange) -> Result<(), Error> {
+        let health = self.health();
+        let change = check_change(&self.root, change, &health)?;
+        let removed = change.removes();
+        let must_depart = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
+        if must_depart && health.strict {
+            // Non-root groups drop the removed members before any replacement is added, so the
+            // remaining voters must have a healthy majority.
+            let voters = self.root.voters().map(|member| member.id);
+            let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
+            let active = stay.iter().filter(|id| health.connected.contains(id)).count();
+            let is_stuck = self
+                .root
+                .catalogue
+                .placements()
+                .any(|(_, it)| it.blocks_removal(&removed, &health.up));
+            if active <= stay.len() / 2 || is_stuck {
+                return Err(Error::Unhealthy);
+            }
+        }
+        let change = if must_depart { RootChange::Depart(Box::new(change)) } else { change };
+        // An entry beyond the decoder's limits would stop every member.
+        if decode_context(&encode_context(id, &change)).is_none() {
+            return Err(Error::BadMemberUrls);
+        }
+        self.propose_conf(id, change);
+        Ok(())
+    }
+
+    fn propose_conf(&mut self, id: RequestId, change: RootChange) {
+        let joint = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.conf.is_joint());
+        if joint != (change == RootChange::LeaveJoint) {
+            if joint {
+                return self.wait_to_propose(id, change);
+            }
+            // `LeaveJoint` was requested, but the configuration is not joint.
+            return self.refuse_conf(id, Error::NotEnoughStarted);
+        }
+        if matches!(change, RootChange::Depart(_)) && self.root.departing.is_some() {
+            return self.wait_to_propose(id, change);
+        }
+        let conf = change.conf_change(id, &*self.root);
+        self.host.step(GroupId::ROOT, Input::ProposeConfChange(conf));
+    }
+
+    /// Queues a change until the pending one is applied. If the queue is full, the change is
+    /// dropped and its request times out.
+    fn wait_to_propose(&mut self, id: RequestId, change: RootChange) {
+        if self.membership.confs_waiting.len() < WAITING_CONFS_MAX {
+            let until = self.now_ms + self.config.request_ms();
+            self.membership.confs_waiting.push_back((id, change, until));
+        }
+    }
+
+    fn refuse_conf(&mut self, id: RequestId, error: Error) {
+        if id.origin == self.config.origin {
+            self.finish(id.seq, Err(error));
+        }
+    }
+
+    /// Handles a configuration change that Raft dropped. If the cause is temporary, this member
+    /// retries for as long as it leads.
+    pub(super) fn conf_dropped(&mut self, group: GroupId, change: &ConfChange, reason: Dropped) {
+        let Some((id, meaning)) = decode_context(&change.context) else { return };
+        let retry = matches!(reason, Dropped::ConfPending | Dropped::Transferring);
+        // A departure's final change needs no retry here, because every tick proposes it until it
+        // is applied.
+        let departs = self.root.departing.as_ref().is_some_and(|(_, change)| *change == meaning);
+        if group != GroupId::ROOT || departs {
+        } else if retry {
+            self.wait_to_propose(id, meaning);
+        } else if reason == Dropped::ConfInvalid {
+            self.refuse_conf(id, Error::MemberNotFound);
+        }
+    }
+
+    pub(super) fn retry_confs(&mut self) {
+        let leads = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.leads());
+        let now = self.now_ms;
+        self.membership.confs_waiting.retain(|(_, _, until)| leads && now < *until);
+        if let Some((id, change, _)) = self.membership.confs_waiting.pop_front() {
+            // Validate again, because the change that went first may have invalidated this one.
+            let learners_max = self.config.learners_max;
+            let checked = self.root.check(&change);
+            match checked.and_then(|()| check_learners(&self.root, &change, learners_max)) {
+                Ok(()) => self.propose_conf(id, change),
+                Err(error) => self.refuse_conf(id, error),
+            }
+        }
+    }
+
+    fn health(&self) -> Health {
+        let (now, node) = (self.now_ms, self.config.node);
+        let long = |since: u64| now >= since + self.config.healthy_ms;
+        let (mut up, mut connected) = (BTreeSet::from([node]), BTreeSet::from([node]));
+        for &peer in self.root.members.keys() {
+            if let Some(since) = self.peers.connected_since(peer) {
+                up.insert(peer);
+                if long(since) {
+                    connected.insert(peer);
+                }
+            }
+        }
+        let status = self.host.replica(GroupId::ROOT).map(|replica| replica.status());
+        let status = status.unwrap_or_default();
+        Health {
+            strict: self.config.strict_reconfig,
+            learners_max: self.config.learners_max,
+            connected,
+            up,
+            matched: status.progress.iter().map(|peer| (peer.id, peer.matched.0)).collect(),
+            leader_matched: status.last.0,
+        }
+    }
+
+    /// Proposes this member's name, client URLs and incarnation until the membership contains them.
+    ///
+    /// Client writes wait for this, and it is idempotent, so it is retried after two election
+    /// timeouts instead of the full request timeout.
+    pub(super) fn publish(&mut self) {
+        if let Some(seq) = self.membership.publishing {
+            let lost = self
+                .requests
+                .start_ms(seq)
+                .is_none_or(|start_ms| self.now_ms >= start_ms + 2 * self.config.election_ms());
+            if lost {
+                self.forget(seq);
+                self.membership.publishing = None;
+            }
+        }
+        let config = &self.config;
+        let Some(member) = self.root.members.get(&config.node) else { return };
+        let known = member.incarnation == Some(config.incarnation)
+            && member.name == config.name
+            && member.client_urls == config.client_urls;
+        let refused = member.incarnation.is_some_and(|bound| bound != config.incarnation);
+        let led = self.groups.get(&GroupId::ROOT).is_some_and(|entry| !entry.soft.leader.is_none());
+        if known
+            || refused
+            || !led
+            || self.membership.publishing.is_some()
+            || self.shutdown.is_requested()
+        {
+            return;
+        }
+        let command = ClusterCommand::PublishMember {
+            id: config.node,
+            name: config.name.clone(),
+            client_urls: config.client_urls.clone(),
+            incarnation: config.incarnation,
+        };
+        self.membership.publishing = Some(self.propose_own_cluster(&command, RequestKind::Publish));
+    }
+
+    /// Publishes again if the newly connected `peer` is the leader. This member may have heard from
+    /// the leader before it could send to it, in which case the earlier proposal was lost.
+    pub(super) fn publish_again(&mut self, peer: NodeId) {
+        let leader = self.groups.get(&GroupId::ROOT).map(|entry| entry.soft.leader);
+        if leader == Some(peer) {
+            if let Some(lost) = self.membership.publishing.take() {
+                self.forget(lost);
+            }
+            self.publish();
+        }
+    }
+
+    /// Handles the result of this member's publication. The cluster refuses it only if this member was
+    /// removed, or if its ID is bound to another data directory, in which case the member stops.
+    pub(super) fn published(&mut self, is_accepted: bool) {
+        self.membership.publishing = None;
+        if !is_accepted && self.root.members.contains_key(&self.config.node) {
+            self.shutdown.stop_now(StopReason::IncarnationRefused);
+        }
+    }
+}

@@ -1,0 +1,151 @@
+//! The messages that arrive from other members, and the state of the connections to them.
+
+use super::Core;
+use super::action::NotAdmitted;
+use super::effect::Effect;
+use crate::StateMachine;
+use crate::extension::CoreHooks;
+use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
+use crate::types::{Incarnation, MessageBody, NodeId};
+use crate::workers::store::StoreJob;
+use bytes::Bytes;
+use quorate_raft::Input;
+use std::collections::BTreeMap;
+#[derive(Clone, Copy, Debug)]
+struct Peer {
+    /// Whether the connection is up. `since_ms` is when that last changed.
+    up: bool,
+    since_ms: u64,
+}
+
+/// The connections to other members, as far as the transport has reported them.
+#[derive(Debug, Default)]
+pub(super) struct Peers(BTreeMap<NodeId, Peer>);
+
+impl Peers {
+    /// Returns whether the connection is known to be broken. Before the first report it is not.
+    pub fn is_down(&self, peer: NodeId) -> bool {
+        self.0.get(&peer).is_some_and(|peer| !peer.up)
+    }
+
+    /// Returns since when the connection has been up without interruption.
+    pub fn connected_since(&self, peer: NodeId) -> Option<u64> {
+        self.0.get(&peer).filter(|peer| peer.up).map(|peer| peer.since_ms)
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Checks whether to accept messages from `from`, whose data directory is `incarnation`. An
+    /// unset `incarnation` passes, because the handshake has then pinned the peer to the directory
+    /// that it was first seen with. An unknown member passes too: it may have been added in an
+    /// entry that is not applied here yet, and the handshake has verified that it belongs to the
+    /// cluster.
+    pub fn admit(&self, from: NodeId, incarnation: Incarnation) -> Result<(), NotAdmitted> {
+        if self.root.removed.contains(&from) {
+            return Err(NotAdmitted::RemovedMember);
+        }
+        match self.root.members.get(&from).and_then(|member| member.incarnation) {
+            Some(bound) if !incarnation.is_none() && bound != incarnation => {
+                Err(NotAdmitted::IncarnationMismatch)
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn frame(&mut self, from: NodeId, incarnation: Incarnation, message: NodeMessage) {
+        if let Err(refusal) = self.admit(from, incarnation) {
+            self.counters.frames_refused += 1;
+            self.out.push(Effect::Refuse(from, refusal));
+            return;
+        }
+        self.heard_from(from);
+        match message {
+            NodeMessage::NodeHeartbeat(pulse) => self.pulse(from, pulse),
+            NodeMessage::Raft(messages) => {
+                for mut message in messages {
+                    if message.from != from {
+                        self.counters.frames_refused += 1;
+                    } else if self.is_for_current_replica(&message)
+                        && self.admits_forwarded(&mut message)
+                        && self.disk_admits(&mut message)
+                    {
+                        match message.body {
+                            MessageBody::Propose { data } if self.is_behind() => {
+                                for data in data {
+                                    self.throttle_forwarded(message.group, data);
+                                }
+                            }
+                            MessageBody::Propose { data }
+                                if self.must_buffer_proposals(message.group) =>
+                            {
+                                self.buffer_proposals(message.group, data);
+                            }
+                            _ => self.host.receive(message),
+                        }
+                    }
+                }
+            }
+            NodeMessage::SnapshotFetch(fetch) => {
+                self.out.push(Effect::Store(StoreJob::Serve { to: from, fetch }));
+            }
+            NodeMessage::SnapshotChunk(chunk) => self.chunk_arrived(from, chunk),
+            NodeMessage::SnapshotGone { group, id, meta_index } => {
+                self.snapshot_gone(from, group, id, meta_index);
+            }
+            NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
+            NodeMessage::StateHashes { group, hashes } => {
+                if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
+                    entry.agreement.record(from, hashes);
+                }
+            }
+            NodeMessage::VersionReport(report) => self.version_reported(from, report),
+            NodeMessage::PrepareVersion { version, is_automatic } => {
+                self.prepare_version(version, is_automatic);
+            }
+            NodeMessage::MembershipRequest { id, change } => {
+                self.membership_request_received(from, id, &change)
+            }
+            NodeMessage::MembershipRefused { id, error } => {
+                if id.origin == self.config.origin && self.requests.is_membership(id.seq) {
+                    self.finish(id.seq, Err(error));
+                }
+            }
+        }
+    }
+
+    pub(super) fn peer(&mut self, peer: NodeId, up: bool) {
+        let now = self.now_ms;
+        let entry = self.peers.0.entry(peer).or_insert(Peer { up: !up, since_ms: now });
+        if entry.up != up {
+            *entry = Peer { up, since_ms: now };
+            if up {
+                self.hurry_elections();
+                self.publish_again(peer);
+            }
+        }
+    }
+
+    pub(super) fn unreachable(&mut self, peer: NodeId) {
+        for group in self.host.awake() {
+            let entry = &self.groups[&group];
+            if entry.leads() && entry.conf.members().contains(&peer) {
+                self.host.step(group, Input::Unreachable(peer));
+            }
+        }
+    }
+
+    pub(super) fn send(&mut self, to: NodeId, message: NodeMessage) {
+        assert!(self.may_send(to, &message), "member {to} may not know the message {message:?}");
+        self.outbox.other(to, message);
+    }
+
+    /// Sends a message to the extension on another member. Its first byte must be one of
+    /// `EXTENSION_TAGS`. It may be lost.
+    pub fn send_extension(&mut self, to: NodeId, message: Bytes) {
+        assert!(
+            message.first().is_some_and(|tag| EXTENSION_TAGS.contains(tag)),
+            "the tag belongs to the engine"
+        );
+        self.send(to, NodeMessage::Extension(message));
+    }
+}

@@ -1,0 +1,298 @@
+//! Quiescence of idle groups. A quiesced group gets no ticks, sends no heartbeats and costs the
+//! core nothing per iteration. The root group never quiesces.
+//!
+//! A member that has non-root groups sends every peer a node heartbeat (`NodeHeartbeat`) on each tick, to
+//! show that it is alive. A peer is *present* while its messages keep arriving.
+//!
+//! | replica | quiesces | wakes |
+//! |---|---|---|
+//! | leader | after `QuiescenceConfig::after_ticks` idle ticks, if the present members are a quorum and have all applied everything with the same hash; it announces this in the node heartbeat | when a quorum is no longer present, a member returns, or a follower reports the leader as missing |
+//! | follower | when the leader announces it, if the follower has the same term and last index | when the leader is absent or itself reports a missing leader; the time for which the leader was silent counts towards the election timeout |
+//! | either | | on a request, a Raft message, or a change in the root group that concerns the group |
+//!
+//! The protocol tolerates lost and reordered messages. An awake replica that hears from no leader
+//! reports that in every node heartbeat. So a leader does not stay quiesced for long while a
+//! follower is awake, whether the follower missed the announcement or restarted. A former leader
+//! sends the same report for one election timeout, and a follower that receives none of those
+//! considers it absent.
+//!
+//! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
+//!
+//! A quiesced group is evicted (`multiraft::folding`), and its Raft log is trimmed as far as the
+//! checkpoints allow.
+//!
+//! Timed work (lease expiry, disarming alarms, automatic compaction) is still checked twice a
+//! second in quiesced groups. Any resulting proposal wakes the group.
+
+use super::Core;
+use super::group::Group;
+use crate::StateMachine;
+use crate::extension::CoreHooks;
+use crate::multiraft::wire::{NodeHeartbeat, NodeMessage};
+use crate::types::{GroupId, NodeId};
+use quorate_raft::types::prng::Prng;
+use quorate_raft::{Input, quorum};
+use std::collections::BTreeSet;
+
+/// Settings for quiescing and waking groups.
+#[derive(Clone, Copy, Debug)]
+pub struct QuiescenceConfig {
+    pub after_ticks: u32,
+    /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
+    /// simultaneous elections would delay the heartbeats of busy groups.
+    pub woken_per_tick: usize,
+}
+
+impl Default for QuiescenceConfig {
+    fn default() -> QuiescenceConfig {
+        QuiescenceConfig { after_ticks: 5, woken_per_tick: 512 }
+    }
+}
+
+/// The quiesced groups that need attention.
+#[derive(Debug, Default)]
+pub(super) struct Quiescence {
+    /// Quiesced groups that are queued to wake on one of the next ticks.
+    to_wake: BTreeSet<GroupId>,
+    /// The groups in `to_wake` in which this member should take over from an absent leader. They
+    /// wake first.
+    to_take_over: BTreeSet<GroupId>,
+    /// Groups that may have timed work even while they are quiesced.
+    timed: BTreeSet<GroupId>,
+}
+
+impl Quiescence {
+    /// Forgets a group that this member no longer hosts.
+    pub fn forget(&mut self, group: GroupId) {
+        self.timed.remove(&group);
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Runs the timed work of the `awake` groups, and of the quiesced groups that have any.
+    pub(super) fn run_timers(&mut self, awake: Vec<GroupId>) {
+        self.quiescence.timed.extend(awake);
+        for group in self.quiescence.timed.iter().copied().collect::<Vec<_>>() {
+            M::Extension::on_scan(self, group);
+            self.offer_leadership(group);
+            self.review_nospace(group);
+        }
+        self.quiescence.timed.retain(|group| self.groups[group].has_timed_work());
+    }
+
+    /// Queues the groups whose leader or quorum has gone absent, and wakes a limited number of
+    /// queued groups. Called before each Raft tick.
+    pub(super) fn wake_queued(&mut self) {
+        if self.host.silence.tick() {
+            self.queue_wakes(|core, group| !core.has_leader_or_quorum(group));
+            self.quiescence.to_take_over = self
+                .quiescence
+                .to_wake
+                .iter()
+                .copied()
+                .filter(|group| self.should_take_over(*group))
+                .collect();
+        }
+        for _ in 0..self.config.quiescence.woken_per_tick {
+            let Some(group) = self
+                .quiescence
+                .to_take_over
+                .pop_first()
+                .or_else(|| self.quiescence.to_wake.pop_first())
+            else {
+                break;
+            };
+            self.quiescence.to_wake.remove(&group);
+            let should_take_over = !self.host.is_awake(group) && self.should_take_over(group);
+            self.host.wake(group);
+            if should_take_over && self.config.pre_vote {
+                self.host.step(group, Input::Campaign);
+            }
+        }
+    }
+
+    pub(super) fn sends_node_heartbeats(&self) -> bool {
+        !self.root.catalogue.groups.is_empty()
+            && !self.shutdown.is_removed()
+            && !self.shutdown.is_outdated_copy()
+    }
+
+    /// Quiesces a non-root group or reports its leader as missing, if either applies, and records
+    /// that in `pulse`. Called before the group's tick.
+    pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut NodeHeartbeat) {
+        let entry = self.group_mut(group);
+        entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
+        let entry = &self.groups[&group];
+        if !entry.leads() {
+            // At this point a heartbeat is overdue, but the leader can still respond within the
+            // minimum election timeout.
+            let missed_ticks = self.config.non_root_heartbeat_ticks() + 1;
+            let replica = self.host.replica(group).expect("every group has a replica");
+            let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
+            if is_silent || entry.deposed_ticks > 0 {
+                pulse.missed.push(group);
+            }
+        } else if self.may_quiesce(group) {
+            pulse.quiesced.push((group, entry.soft.term, entry.applied));
+            self.quiesce(group);
+        }
+    }
+
+    pub(super) fn send_node_heartbeat(&mut self, pulse: &NodeHeartbeat) {
+        for to in self.other_members() {
+            self.send(to, NodeMessage::NodeHeartbeat(pulse.clone()));
+        }
+    }
+
+    /// Records that `peer` is alive. Any message counts.
+    pub(super) fn heard_from(&mut self, peer: NodeId) {
+        if self.host.silence.heard(peer) {
+            self.leaders.returned_ms.insert(peer, self.now_ms);
+            // The peer was absent, so it may have missed entries in the groups that this member
+            // leads.
+            self.queue_wakes(|core, group| core.groups.peek(group, Group::leads) == Some(true));
+        }
+    }
+
+    pub(super) fn pulse(
+        &mut self,
+        from: NodeId,
+        NodeHeartbeat { quiesced, missed }: NodeHeartbeat,
+    ) {
+        for (group, term, index) in quiesced {
+            let is_there = self.groups.get(&group).is_some_and(|entry| {
+                (entry.soft.leader, entry.soft.term, entry.applied) == (from, term, index)
+            });
+            if is_there && group != GroupId::ROOT && self.is_idle(group) {
+                self.quiesce(group);
+            }
+        }
+        for group in missed {
+            // Skip awake groups: their leader is already sending heartbeats, perhaps less often
+            // than the peer expects.
+            let Some(entry) = self.groups.get(&group).filter(|_| !self.host.is_awake(group)) else {
+                continue;
+            };
+            if entry.soft.leader == from || entry.leads() && entry.conf.members().contains(&from) {
+                self.host.wake(group);
+            }
+        }
+    }
+
+    /// Queues the quiesced groups that match `is_concerned` to wake on the next ticks.
+    pub(super) fn queue_wakes(&mut self, is_concerned: impl Fn(&Core<M>, GroupId) -> bool) {
+        let is_due = |group: &GroupId| !self.host.is_awake(*group) && is_concerned(self, *group);
+        let due: Vec<GroupId> = self.group_ids().filter(is_due).collect();
+        self.quiescence.to_wake.extend(due);
+    }
+
+    /// Returns whether the members that the replica depends on are present: a quorum for a leader,
+    /// and the leader for a follower.
+    fn has_leader_or_quorum(&self, group: GroupId) -> bool {
+        let is_present = |id| self.is_present(id);
+        let has_leader_or_quorum = |entry: &Group<M>| match entry.leads() {
+            true => quorum::holds(&entry.conf, is_present),
+            false => is_present(entry.soft.leader),
+        };
+        self.groups.peek(group, has_leader_or_quorum) == Some(true)
+    }
+
+    /// Returns whether the group's leader is absent and this member is designated to campaign
+    /// first. With random timeouts alone, some of thousands of groups would split their votes
+    /// repeatedly.
+    fn should_take_over(&self, group: GroupId) -> bool {
+        let Some(entry) = self.groups.get(&group) else { return false };
+        let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
+        // Hash the group ID, because the plain ID was already used to choose the previous leader.
+        let turn = Prng::new(group.0).below(voters().count().max(1) as u64);
+        !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
+    }
+
+    pub(super) fn is_present(&self, member: NodeId) -> bool {
+        member == self.config.node || self.host.silence.is_present(member)
+    }
+
+    fn is_idle(&self, group: GroupId) -> bool {
+        self.host.is_quiet(group)
+            && !self.groups[&group].has_pending_work()
+            && self.groups[&group].deposed_ticks == 0
+            && self.has_leader_or_quorum(group)
+            && !self.is_leaving()
+    }
+
+    fn may_quiesce(&self, group: GroupId) -> bool {
+        let entry = &self.groups[&group];
+        let agrees = |id: &NodeId| {
+            !self.host.silence.is_present(*id)
+                || entry.agreement.is_in_sync(*id, &entry.hash_history)
+        };
+        self.host.idle_ticks(group) >= self.config.quiescence.after_ticks
+            && self.is_idle(group)
+            && entry.conf.members().iter().all(agrees)
+            && !self.is_changing(group)
+    }
+
+    fn quiesce(&mut self, group: GroupId) {
+        self.host.quiesce(group);
+        self.quiescence.to_wake.remove(&group);
+        // The next scan removes the group from `timed` if it has no timed work.
+        self.quiescence.timed.insert(group);
+        let entry = self.group_mut(group);
+        // A peer may restart with different data before the group wakes.
+        entry.reset_hash_comparison();
+        entry.parked.shrink_to_fit();
+        self.trim_group_again(group);
+    }
+
+    /// Evicts the quiesced groups that have no timed work. Called twice a second.
+    pub(super) fn evict(&mut self) {
+        let is_needed = |group| self.host.is_awake(group) || self.quiescence.timed.contains(&group);
+        let voters = &mut Default::default();
+        self.groups.evict(|group, entry| if is_needed(group) { None } else { entry.evict(voters) });
+        self.host.evict(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
+    }
+
+    /// Returns whether the group is quiesced with all members present, in which case all of them
+    /// should have the whole log.
+    pub(super) fn is_quiesced_everywhere(&self, group: GroupId) -> bool {
+        let is_there =
+            |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);
+        !self.host.is_awake(group)
+            && !self.quiescence.to_wake.contains(&group)
+            && self.groups[&group].conf.members().iter().all(is_there)
+    }
+
+    /// Returns the number of groups that are not quiesced, including the root group.
+    pub fn awake_groups(&self) -> usize {
+        self.host.awake_count()
+    }
+
+    /// Returns the number of groups that are not evicted.
+    pub fn loaded_groups(&self) -> usize {
+        self.groups.loaded().count()
+    }
+
+    /// Returns whether this member's replica of the group is quiesced.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_quiesced(&self, group: GroupId) -> bool {
+        self.groups.contains_key(&group) && !self.host.is_awake(group)
+    }
+
+    /// Asserts the invariants of quiesced groups. Called after every iteration in debug builds.
+    pub(super) fn check_quiesced(&self) {
+        for (&group, entry) in
+            self.groups.loaded().filter(|(group, _)| !self.host.is_awake(**group))
+        {
+            assert!(!entry.has_pending_work(), "group {group} is quiesced with pending work");
+            assert!(
+                !entry.has_timed_work() || self.quiescence.timed.contains(&group),
+                "group {group} is quiesced with untracked timed work"
+            );
+        }
+        for group in self.group_ids().filter(|group| !self.host.is_awake(*group)) {
+            let has_leader_or_quorum =
+                self.has_leader_or_quorum(group) || self.quiescence.to_wake.contains(&group);
+            assert!(has_leader_or_quorum, "group {group} is quiesced without its leader or quorum");
+        }
+    }
+}

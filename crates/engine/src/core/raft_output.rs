@@ -1,0 +1,126 @@
+//! Passes queued proposals and reads to Raft, and acts on Raft's output.
+
+use super::Core;
+use super::action::StopReason;
+use super::effect::{Effect, LogEvent};
+use crate::StateMachine;
+use crate::core::reads::Reader;
+use crate::extension::CoreHooks;
+use crate::multiraft::output::SoftState;
+use crate::types::{Error, GroupId};
+use crate::workers::apply::StateJob;
+use crate::workers::wal::WalJob;
+use quorate_raft::{Input, Role};
+impl<M: StateMachine> Core<M> {
+    /// Passes the queued proposals and reads to their Raft groups.
+    pub(super) fn flush(&mut self) {
+        if self.groups_to_flush.is_empty() {
+            return;
+        }
+        let groups_to_flush = std::mem::take(&mut self.groups_to_flush);
+        for id in groups_to_flush {
+            let Some(group) = self.groups.get_mut(&id) else { continue };
+            self.host.wake(id);
+            if !group.outgoing.is_empty() {
+                let data = std::mem::take(&mut group.outgoing);
+                self.host.step(id, Input::Propose { data });
+            }
+            self.start_read_round(id);
+        }
+    }
+
+    pub(super) fn handle_raft_output(&mut self, turn: crate::multiraft::output::HostOutput) {
+        for message in turn.messages {
+            self.outbox.raft(message);
+        }
+        let applies = turn.applies.into_iter().map(StateJob::Apply);
+        self.out.extend(applies.map(Effect::State));
+        let reads = turn.log_reads.into_iter().map(WalJob::Read);
+        self.out.extend(reads.map(Effect::Log));
+        for (group, note) in turn.notes {
+            if let quorate_raft::Note::OlderCopy { acked, last } = note {
+                let stop = StopReason::OlderCopy { acked, last };
+                self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
+            }
+            self.out.push(Effect::Report(LogEvent::Note(group, note)));
+        }
+        for (group, conf) in turn.confs {
+            self.group_mut(group).conf = conf;
+        }
+        for (group, context, index) in turn.reads_ready {
+            self.group_mut(group).reads.ready(context, index);
+            self.serve_reads(group);
+        }
+        for (group, context) in turn.reads_dropped {
+            let now = self.now_ms;
+            self.group_mut(group).reads.dropped(context, now);
+            self.groups_to_flush.insert(group);
+        }
+        for (group, data, reason) in turn.dropped {
+            self.proposals_dropped(group, data, reason);
+        }
+        for (group, change, reason) in turn.conf_dropped {
+            self.conf_dropped(group, &change, reason);
+        }
+        for soft in turn.soft {
+            self.soft_state(soft);
+        }
+        for (group, to) in turn.snapshots_wanted {
+            self.out.push(Effect::State(StateJob::Pin { group, to }));
+        }
+        for wanted in turn.installs_wanted {
+            self.begin_fetch(wanted);
+        }
+    }
+
+    fn soft_state(&mut self, soft: SoftState) {
+        let (now, election_ticks) = (self.now_ms, self.config.election_ticks);
+
+        let group = self.group_mut(soft.group);
+        let before = std::mem::replace(&mut group.soft, soft);
+        let leader_changed = before.leader != soft.leader;
+        let began_to_lead =
+            soft.role == Role::Leader && (before.role != Role::Leader || before.term != soft.term);
+        if began_to_lead {
+            group.mover = None;
+            if self.root.catalogue.is_drained(self.config.node) {
+                self.leaders.to_rebalance.insert(soft.group);
+            }
+            M::Extension::on_leadership(self, soft.group, true);
+        } else if soft.role != Role::Leader && before.role == Role::Leader {
+            group.sending.clear();
+            group.deposed_ticks = election_ticks;
+            M::Extension::on_leadership(self, soft.group, false);
+        }
+        self.report_leader(before.leader, soft);
+        let group = self.group_mut(soft.group);
+        if leader_changed {
+            group.reset_hash_comparison();
+        }
+        if leader_changed && !soft.leader.is_none() {
+            group.led_since_ms = now;
+            for waiting in group.reads.leader_changed() {
+                // Non-root groups change leaders in normal operation, so retry client reads with
+                // the new leader instead of failing them.
+                if soft.group != GroupId::ROOT && matches!(waiting.reader, Reader::Client(_)) {
+                    self.group_mut(soft.group).reads.push(waiting);
+                    self.groups_to_flush.insert(soft.group);
+                } else {
+                    self.fail_read(soft.group, waiting, Error::LeaderChanged);
+                }
+            }
+        }
+        let has_lost = before.role == Role::Candidate && soft.role == Role::Follower;
+        if has_lost && before.term == soft.term {
+            // The vote was split. Stagger the next campaigns so that it does not split again.
+            self.hurry_election(soft.group, 1);
+        }
+        self.transfers_seen(soft);
+        if !soft.leader.is_none() {
+            self.retry_parked(soft.group);
+            self.forward_buffered();
+            self.publish();
+        }
+        self.roles.push(soft);
+    }
+}

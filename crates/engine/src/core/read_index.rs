@@ -1,0 +1,123 @@
+//! Linearizable reads. The reads of a group that arrive in one iteration share one read-index
+//! round, and each is answered once this member has applied that index.
+
+use super::Core;
+use super::action::{AnswerOf, Token};
+use super::reads::Waiting;
+use crate::StateMachine;
+use crate::core::reads::Reader;
+use crate::extension::{CoreHooks, ReaderOf};
+use crate::types::{Error, GroupId};
+use quorate_raft::Input;
+use quorate_raft::types::prng::Prng;
+/// Maximum number of waiting reads per group; more are refused with "too many requests". Each takes
+/// only a few words of memory.
+const READS_MAX: usize = 65_536;
+
+/// Numbers the read-index rounds of all groups.
+#[derive(Debug)]
+pub(super) struct ReadRounds {
+    next_context: u64,
+}
+
+impl ReadRounds {
+    /// Starts at a random number, so that a reply from before a restart matches no new round.
+    pub fn new(origin: u64) -> ReadRounds {
+        ReadRounds { next_context: Prng::stream(origin, "reads").next_u64() }
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn read(&mut self, group: GroupId, token: Token, allowed: Result<(), Error>) {
+        if self.is_leaving() {
+            return self.reply(token, Err(Error::Stopped));
+        }
+        let (start_ms, deadline_ms) = (self.now_ms, self.now_ms + self.config.request_ms());
+        if let Err(error) = allowed {
+            return self.reply(token, Err(error));
+        }
+        let entry = self.group_mut(group);
+        if entry.reads.len() >= READS_MAX {
+            return self.reply(token, Err(Error::TooManyRequests));
+        }
+        entry.reads.push(Waiting { reader: Reader::Client(token), start_ms, deadline_ms });
+        self.host.wake(group);
+        self.groups_to_flush.insert(group);
+    }
+
+    /// Answers the group's reads whose read index has been applied.
+    pub(super) fn serve_reads(&mut self, group: GroupId) {
+        let entry = self.group_mut(group);
+        let (applied, term) = (entry.applied, entry.soft.term);
+        for waiting in entry.reads.take_applied(applied) {
+            match waiting.reader {
+                Reader::Client(token) => self.reply(token, Ok(AnswerOf::Barrier { applied, term })),
+                Reader::Extension(reader) => M::Extension::on_read(self, group, reader, true),
+                Reader::Membership => self.lifecycle.membership_read_ended(Some(waiting.start_ms)),
+            }
+        }
+    }
+
+    pub(super) fn fail_read(
+        &mut self,
+        group: GroupId,
+        waiting: Waiting<ReaderOf<M>>,
+        error: Error,
+    ) {
+        match waiting.reader {
+            Reader::Client(token) => self.reply(token, Err(error)),
+            Reader::Extension(reader) => M::Extension::on_read(self, group, reader, false),
+            Reader::Membership => self.lifecycle.membership_read_ended(None),
+        }
+    }
+
+    pub(super) fn time_out_reads(&mut self, group: GroupId) {
+        let now = self.now_ms;
+        for waiting in self.group_mut(group).reads.tick(now) {
+            self.fail_read(group, waiting, Error::Timeout);
+        }
+        if self.groups[&group].reads.is_queued() {
+            self.groups_to_flush.insert(group);
+        }
+    }
+
+    /// Returns whether linearizable reads can skip the read-index round. That is the case if this
+    /// member is the group's leader and only voter, because every acknowledged write is then
+    /// visible here. It stays true until a configuration with a second voter takes effect, which
+    /// requires this member.
+    pub fn reads_alone(&self, group: GroupId) -> bool {
+        let (Some(entry), Some(replica)) = (self.groups.get(&group), self.host.replica(group))
+        else {
+            return false;
+        };
+        replica.leads_alone()
+            && replica.log_term(replica.commit()) == Some(replica.term())
+            // Entries committed in earlier terms may not be applied yet.
+            && replica.log_term(entry.applied) == Some(replica.term())
+    }
+
+    /// Confirms this member's leadership, or asks the leader to, and calls `CoreHooks::on_read` once
+    /// the read index is applied. The wait times out as a request that began at `start_ms` would.
+    pub fn read_index(&mut self, group: GroupId, reader: ReaderOf<M>, start_ms: u64) {
+        let deadline_ms = start_ms + self.config.request_ms();
+        self.group_mut(group).reads.push(Waiting {
+            reader: Reader::Extension(reader),
+            start_ms,
+            deadline_ms,
+        });
+        self.groups_to_flush.insert(group);
+    }
+
+    /// Starts a round for the group's queued reads, if it may have another one.
+    pub(super) fn start_read_round(&mut self, group: GroupId) {
+        let reads = &mut self.groups.get_mut(&group).expect("the caller has looked it up").reads;
+        let context = self.read_rounds.next_context.max(1);
+        if reads.issue(self.now_ms, context) {
+            self.read_rounds.next_context = context.wrapping_add(1);
+            self.host.step(group, Input::ReadIndex { context });
+        }
+        if reads.is_queued() {
+            self.groups_to_flush.insert(group);
+        }
+    }
+}

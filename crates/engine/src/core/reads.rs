@@ -1,0 +1,217 @@
+//! Batches one group's linearizable reads into read-index rounds.
+//!
+//! A read always joins the next round, never one in flight, because a round must confirm leadership
+//! after all of its reads began. The round yields an index, and its reads are answered once this
+//! member has applied that index. A round without a response after `ROUND_RETRY_MS` is abandoned,
+//! and its reads join a new one.
+
+use super::action::Token;
+use crate::types::LogIndex;
+use std::collections::BTreeMap;
+
+/// Time after which an unanswered read-index round or lease request is retried.
+pub const ROUND_RETRY_MS: u64 = 500;
+/// Maximum number of rounds in flight. Several are allowed so that a read need not wait for the
+/// previous round to finish.
+const ROUNDS_MAX: usize = 8;
+
+/// The party that is waiting for a read index.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reader<R> {
+    Client(Token),
+    /// A reader of the state machine's extension.
+    Extension(R),
+    /// This member itself, which needs the newest membership (`Core::knows_membership_for`).
+    Membership,
+}
+
+/// A read that is waiting for its read index to be confirmed and applied.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Waiting<R> {
+    pub reader: Reader<R>,
+    pub start_ms: u64,
+    pub deadline_ms: u64,
+}
+
+#[derive(Debug)]
+struct Round<R> {
+    readers: Vec<Waiting<R>>,
+    issued_ms: u64,
+}
+
+/// The pending linearizable reads of one group.
+#[derive(Debug)]
+pub struct Reads<R> {
+    queued: Vec<Waiting<R>>,
+    rounds: BTreeMap<u64, Round<R>>,
+    /// Reads with a confirmed index, waiting for that index to be applied.
+    confirmed: BTreeMap<LogIndex, Vec<Waiting<R>>>,
+    /// After a round is dropped, no new round starts before this time unless the leader changes.
+    not_before_ms: u64,
+}
+
+impl<R> Default for Reads<R> {
+    fn default() -> Reads<R> {
+        Reads {
+            queued: Vec::new(),
+            rounds: BTreeMap::new(),
+            confirmed: BTreeMap::new(),
+            not_before_ms: 0,
+        }
+    }
+}
+
+impl<R: PartialEq> Reads<R> {
+    /// Queues a read for the next round.
+    pub fn push(&mut self, waiting: Waiting<R>) {
+        self.queued.push(waiting);
+    }
+
+    /// Starts a round with ID `context` for the queued reads, if there are any and a round is
+    /// allowed. Returns whether it started one.
+    pub fn issue(&mut self, now_ms: u64, context: u64) -> bool {
+        if self.queued.is_empty() || self.rounds.len() >= ROUNDS_MAX || now_ms < self.not_before_ms
+        {
+            return false;
+        }
+        let readers = std::mem::take(&mut self.queued);
+        let before = self.rounds.insert(context, Round { readers, issued_ms: now_ms });
+        assert!(before.is_none(), "a read context is used once");
+        true
+    }
+
+    /// Records the read index of a round. Unknown or abandoned rounds are ignored.
+    pub fn ready(&mut self, context: u64, index: LogIndex) {
+        if let Some(round) = self.rounds.remove(&context) {
+            self.confirmed.entry(index).or_default().extend(round.readers);
+        }
+    }
+
+    /// Requeues the reads of a round that Raft dropped, and delays the next round.
+    pub fn dropped(&mut self, context: u64, now_ms: u64) {
+        if let Some(mut round) = self.rounds.remove(&context) {
+            round.readers.append(&mut self.queued);
+            self.queued = round.readers;
+            self.not_before_ms = now_ms + ROUND_RETRY_MS;
+        }
+    }
+
+    /// Removes and returns the reads whose read index is at most `applied`.
+    pub fn take_applied(&mut self, applied: LogIndex) -> Vec<Waiting<R>> {
+        if self.confirmed.keys().next().is_none_or(|&index| index > applied) {
+            return Vec::new();
+        }
+        let later = self.confirmed.split_off(&applied.next());
+        std::mem::replace(&mut self.confirmed, later).into_values().flatten().collect()
+    }
+
+    /// Abandons the rounds in flight after a leader change, and returns their reads.
+    pub fn leader_changed(&mut self) -> Vec<Waiting<R>> {
+        self.not_before_ms = 0;
+        let rounds = std::mem::take(&mut self.rounds);
+        rounds.into_values().flat_map(|round| round.readers).collect()
+    }
+
+    /// Requeues the reads of rounds that got no response in time, then removes and returns the
+    /// reads that are past their deadline.
+    pub fn tick(&mut self, now_ms: u64) -> Vec<Waiting<R>> {
+        let stale: Vec<u64> = self
+            .rounds
+            .iter()
+            .filter(|(_, round)| now_ms >= round.issued_ms + ROUND_RETRY_MS)
+            .map(|(&context, _)| context)
+            .collect();
+        for context in stale {
+            let mut round = self.rounds.remove(&context).expect("it was just looked up");
+            round.readers.append(&mut self.queued);
+            self.queued = round.readers;
+        }
+        self.take_if(|waiting| now_ms >= waiting.deadline_ms)
+    }
+
+    /// Returns whether any read is past its deadline.
+    pub fn is_late(&self, now_ms: u64) -> bool {
+        let rounds = self.rounds.values().map(|round| &round.readers);
+        let lists = std::iter::once(&self.queued).chain(rounds).chain(self.confirmed.values());
+        lists.flatten().any(|waiting| now_ms >= waiting.deadline_ms)
+    }
+
+    /// Removes a client's read, and returns whether it was found.
+    pub fn cancel(&mut self, token: Token) -> bool {
+        !self.take_if(|waiting| waiting.reader == Reader::Client(token)).is_empty()
+    }
+
+    /// Removes and returns all pending reads.
+    pub fn take_all(&mut self) -> Vec<Waiting<R>> {
+        self.take_if(|_| true)
+    }
+
+    /// Returns whether any read is waiting for a round to start.
+    pub fn is_queued(&self) -> bool {
+        !self.queued.is_empty()
+    }
+
+    /// Returns the number of pending reads.
+    pub fn len(&self) -> usize {
+        self.queued.len()
+            + self.rounds.values().map(|round| round.readers.len()).sum::<usize>()
+            + self.confirmed.values().map(Vec::len).sum::<usize>()
+    }
+
+    /// Returns whether no read is pending.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    fn take_if(&mut self, wanted: impl Fn(&Waiting<R>) -> bool) -> Vec<Waiting<R>> {
+        let mut taken = Vec::new();
+        let lists = std::iter::once(&mut self.queued)
+            .chain(self.rounds.values_mut().map(|round| &mut round.readers))
+            .chain(self.confirmed.values_mut());
+        for list in lists {
+            taken.extend(list.extract_if(.., |waiting| wanted(waiting)));
+        }
+        self.rounds.retain(|_, round| !round.readers.is_empty());
+        self.confirmed.retain(|_, readers| !readers.is_empty());
+        taken
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    type Reads = super::Reads<()>;
+    type Waiting = super::Waiting<()>;
+
+    fn waiting(token: u64, deadline_ms: u64) -> Waiting {
+        Waiting { reader: Reader::Client(Token(token)), start_ms: 0, deadline_ms }
+    }
+
+    #[test]
+    fn reads_share_rounds_and_wait_for_apply() {
+        let mut reads = Reads::default();
+        reads.push(waiting(1, 7000));
+        reads.push(waiting(2, 7000));
+        assert!(reads.issue(0, 10) && !reads.issue(0, 11));
+        reads.push(waiting(3, 7000));
+        assert!(reads.issue(0, 11));
+        reads.ready(10, LogIndex(5));
+        reads.ready(99, LogIndex(1));
+        assert!(reads.take_applied(LogIndex(4)).is_empty());
+        assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000), waiting(2, 7000)]);
+        assert!(reads.tick(499).is_empty());
+        assert!(reads.tick(500).is_empty());
+        // A late response to an abandoned round is ignored.
+        reads.ready(11, LogIndex(5));
+        assert!(reads.take_applied(LogIndex(9)).is_empty());
+        assert!(reads.issue(500, 12));
+        assert_eq!(reads.leader_changed(), [waiting(3, 7000)]);
+        reads.push(waiting(4, 7000));
+        assert!(reads.issue(600, 13));
+        reads.dropped(13, 600);
+        assert!(!reads.issue(700, 14) && reads.issue(1100, 14));
+        assert_eq!(reads.tick(7000), [waiting(4, 7000)]);
+        assert!(reads.is_empty());
+    }
+}

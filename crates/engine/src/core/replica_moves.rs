@@ -1,0 +1,230 @@
+//! A member's part in moving replicas between members; `multiraft::placement` describes the steps.
+//! The root leader plans moves, a group's leader changes its configuration, and a former holder
+//! discards its replica.
+//!
+//! A member can be given a group again after discarding its replica, including its votes, and
+//! messages for the old replica may still arrive. This is safe because the new replica sends
+//! nothing that counts until it has a snapshot from after its removal (`is_for_current_replica`).
+//! From then on, Raft cannot distinguish it from the old replica after that snapshot. A candidate
+//! that received one of the discarded votes lacks an entry of the snapshot, so it never becomes
+//! leader.
+
+use super::Core;
+use super::requests::RequestKind;
+use crate::StateMachine;
+use crate::cluster::placement::plan::Planner;
+use crate::types::ConfChangeKind::{AddLearner, AddVoter, Remove};
+use crate::types::placement::{Members, PlaceCommand, Placement, Stage};
+use crate::types::{
+    ClusterCommand, ConfChange, ConfChangeKind, GroupId, LogIndex, Message, MessageBody, NodeId,
+};
+use quorate_raft::{Input, Status};
+use std::collections::BTreeMap;
+
+/// Number of ticks for which an outgoing replica stays a learner, so that its clients' last
+/// requests are answered.
+const GRACE_TICKS: u32 = 5;
+const FORGOTTEN_PER_TICK: usize = 64;
+
+/// A member's in-memory state for replica moves.
+#[derive(Debug, Default)]
+pub(super) struct Moves {
+    /// Since when each absent member has been silent. Tracked only while this member leads the root
+    /// group.
+    absent_since_ms: BTreeMap<NodeId, u64>,
+    /// The absent and the lost members for which the planner last found nothing to move. Cleared
+    /// when the root state changes.
+    pub settled: Option<(Members, Members)>,
+    /// Groups whose logs this member has dropped, until the root group has recorded that.
+    forgotten: BTreeMap<GroupId, LogIndex>,
+    /// Commands recently proposed to the root group, with their times, for deduplication.
+    proposed_commands: Vec<(PlaceCommand, u64)>,
+}
+
+/// A leader's in-memory state for the move of its group.
+#[derive(Debug, Default)]
+pub(super) struct Mover {
+    /// For each learner that this leader added, the last log index before the addition.
+    added_after: BTreeMap<NodeId, LogIndex>,
+    /// The last log index just after the latest configuration change was proposed.
+    proposed: LogIndex,
+    /// The commit index one tick ago. A follower that has reached it counts as caught up.
+    commit: LogIndex,
+    grace_ticks: u32,
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Proposes a placement command to the root group, unless the same command was proposed within
+    /// the last election timeout.
+    pub(super) fn propose_placement(&mut self, command: PlaceCommand) {
+        let (now, again_ms) = (self.now_ms, self.config.election_ms());
+        self.moves.proposed_commands.retain(|(_, at)| now < at + again_ms);
+        let mut key = command.clone();
+        if let PlaceCommand::Report { index, .. } = &mut key {
+            *index = LogIndex::ZERO;
+        }
+        if !self.moves.proposed_commands.iter().any(|(earlier, _)| *earlier == key) {
+            self.moves.proposed_commands.push((key, now));
+            self.propose_own_cluster(&ClusterCommand::Place(command), RequestKind::Proposal);
+        }
+    }
+
+    /// Reports this member's load and fullness and, on the root leader, plans replica moves. Called
+    /// twice a second.
+    pub(super) fn plan_moves(&mut self) {
+        let (root, member, now) = (self.root.clone(), self.config.node, self.now_ms);
+        if !root.catalogue.has_placed || self.is_leaving() {
+            return;
+        }
+        self.weigh();
+        let was_full = root.catalogue.sites.get(&member).is_some_and(|site| site.is_full);
+        if was_full == self.is_roomy() {
+            let is_full = Some(!was_full);
+            self.propose_placement(PlaceCommand::Mark {
+                member,
+                zone: None,
+                is_drained: None,
+                is_full,
+            });
+        }
+        if !self.groups[&GroupId::ROOT].leads() {
+            return self.moves.absent_since_ms.clear();
+        }
+        let absent: Members =
+            root.members.keys().copied().filter(|id| !self.is_present(*id)).collect();
+        let absent_since_ms = &mut self.moves.absent_since_ms;
+        absent_since_ms.retain(|id, _| absent.contains(id));
+        let is_lost =
+            |id: &NodeId| now - *absent_since_ms.entry(*id).or_insert(now) >= self.config.lost_ms;
+        let lost: Members = absent.iter().copied().filter(is_lost).collect();
+        let seen = (absent, lost);
+        if self.moves.settled.as_ref() != Some(&seen) {
+            let commands = Planner::new(&root, &seen.0, &seen.1).moves();
+            self.moves.settled = commands.is_empty().then_some(seen);
+            commands.into_iter().for_each(|command| self.propose_placement(command));
+        }
+    }
+
+    /// Takes the next step towards a placed group's target. Called on each tick of the group's
+    /// leader.
+    pub(super) fn lead_move(&mut self, group: GroupId, placement: &Placement) {
+        if !placement.is_moving() {
+            if self.group_mut(group).mover.take().is_some() {
+                self.leaders.to_rebalance.insert(group);
+            }
+            return;
+        }
+        let replica = self.host.replica(group).expect("every group has a replica");
+        let (status, Some(first)) = (replica.status(), replica.leads_from()) else { return };
+        let Status { term, applied: index, ref conf, .. } = status;
+        let report =
+            |stage| PlaceCommand::Report { group, moves: placement.moves, term, index, stage };
+        let mover = self.group_mut(group).mover.get_or_insert_default();
+        let commit = std::mem::replace(&mut mover.commit, status.commit);
+        let has_arrived = placement.homes == placement.target;
+        mover.grace_ticks = if has_arrived { mover.grace_ticks + 1 } else { 0 };
+        let is_grace_over = mover.grace_ticks > GRACE_TICKS;
+        // Wait until no configuration change is pending, whether from this leader or a previous
+        // one.
+        let is_ready = index >= first.max(mover.proposed) && !conf.is_joint();
+        let members = conf.members();
+        if placement.mover != term {
+            self.propose_placement(report(Stage::Taken));
+        } else if !is_ready {
+        } else if let Some(&new) = placement.target.iter().find(|id| !members.contains(id)) {
+            mover.added_after.insert(new, status.last);
+            self.change_conf(group, vec![(AddLearner, new)]);
+        } else if !conf.voters.iter().eq(&placement.target) {
+            let caught_up = status.progress.iter().filter(|peer| peer.matched >= commit.max(first));
+            let caught_up = caught_up.map(|peer| peer.id).filter(|id| self.is_present(*id));
+            let caught_up = caught_up.chain([status.id]).filter(|id| placement.target.contains(id));
+            self.change_voters(group, &status, &placement.target, &caught_up.collect());
+        } else if !has_arrived {
+            self.propose_placement(report(Stage::Arrived));
+        } else if conf.learners.is_empty() {
+            self.propose_placement(report(Stage::Cleared));
+        } else if is_grace_over {
+            self.change_conf(group, vec![(Remove, conf.learners[0])]);
+        }
+    }
+
+    /// Makes `target` the voters, once all new voters and a majority of `target` are in
+    /// `caught_up`, the set of caught-up members.
+    fn change_voters(
+        &mut self,
+        group: GroupId,
+        status: &Status,
+        target: &Members,
+        caught_up: &Members,
+    ) {
+        let voters = &status.conf.voters;
+        let coming = target.iter().filter(|id| !voters.contains(id));
+        if !coming.clone().all(|id| caught_up.contains(id)) || caught_up.len() <= target.len() / 2 {
+            return;
+        }
+        let mut changes: Vec<_> = coming.map(|id| (AddVoter, *id)).collect();
+        if target.contains(&status.id) {
+            changes.extend(
+                voters.iter().filter(|id| !target.contains(id)).map(|id| (AddLearner, *id)),
+            );
+        } else if voters.iter().any(|id| caught_up.contains(id)) {
+            // Transfer leadership first: a leader that demotes itself leaves the group leaderless
+            // for an election timeout.
+            return self.transfer_to_best(group, |id| caught_up.contains(&id));
+        }
+        self.change_conf(group, changes);
+    }
+
+    fn change_conf(&mut self, group: GroupId, changes: Vec<(ConfChangeKind, NodeId)>) {
+        let joint = changes.len() > 1;
+        let change = ConfChange { changes, joint, auto_leave: joint, ..ConfChange::default() };
+        self.host.step(group, Input::ProposeConfChange(change));
+        let last = self.host.replica(group).expect("every group has a replica").last();
+        self.group_mut(group).mover.get_or_insert_default().proposed = last;
+    }
+
+    /// Returns false for a message that may have been sent to or by an earlier, since discarded
+    /// replica on the same member.
+    pub(super) fn is_for_current_replica(&self, message: &Message) -> bool {
+        let group = message.group;
+        let Some(placement) = self.root.catalogue.placement(group) else { return true };
+        let Some(replica) = self.host.replica(group) else { return false };
+        if replica.last() == LogIndex::ZERO {
+            // This replica is empty. Every leader since the `cleared` term treats it as a learner
+            // at most.
+            return message.term >= placement.cleared.1
+                && match &message.body {
+                    MessageBody::Append { .. } => true,
+                    MessageBody::Heartbeat { commit, .. } => *commit == LogIndex::ZERO,
+                    MessageBody::Snapshot { meta } => meta.index > placement.cleared.0,
+                    _ => false,
+                };
+        }
+        let MessageBody::AppendReply { index, reject: None } = message.body else { return true };
+        let mover = self.groups[&group].mover.as_ref();
+        let added_after = mover.and_then(|mover| mover.added_after.get(&message.from));
+        index == LogIndex::ZERO || added_after.is_none_or(|before| index > *before)
+    }
+
+    /// Drops the logs of replicas that left this member at or before the root index `saved`. Both
+    /// checkpoints cover that index, so a restart cannot bring those replicas back.
+    pub(super) fn drop_departed_logs(&mut self, saved: LogIndex) {
+        for (group, at) in self.root.catalogue.left_by(self.config.node) {
+            if at <= saved && self.moves.forgotten.insert(group, at) != Some(at) {
+                self.lifecycle.forget_orphan(group);
+                self.host.drop_log(group);
+            }
+        }
+    }
+
+    pub(super) fn report_forgotten(&mut self) {
+        let (catalogue, member) = (&self.root.catalogue, self.config.node);
+        let since = |group| catalogue.placement(group)?.left.get(&member).copied();
+        self.moves.forgotten.retain(|group, at| since(*group) == Some(*at));
+        if !self.host.is_dropping() && !self.is_leaving() {
+            for (group, at) in self.moves.forgotten.clone().into_iter().take(FORGOTTEN_PER_TICK) {
+                self.propose_placement(PlaceCommand::Forgotten { group, member, at });
+            }
+        }
+    }
+}

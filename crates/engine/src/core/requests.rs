@@ -1,0 +1,557 @@
+//! The life cycle of requests: proposing, parking, timing out and responding.
+//!
+//! A proposal is validated, encoded once and passed to Raft. Raft appends it, forwards it to the
+//! leader, or reports that it dropped it. Only a dropped proposal is parked and retried once a
+//! leader is known. A forwarded proposal is never resent: either it is applied, or it times out
+//! with an unknown outcome.
+
+mod queries;
+mod timeouts;
+
+pub use queries::PendingQuery;
+
+use super::Core;
+use super::action::{Answer, AnswerOf, Token};
+use super::effect::{Effect, LogEvent};
+use super::events::ClusterEvent;
+use crate::StateMachine;
+use crate::apply::{AppliedEntry, Outcome};
+use crate::cluster::membership::MembershipChange;
+use crate::codec::Reader as ByteReader;
+use crate::codec::proposal::{decode_header, encode_cluster_proposal};
+use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
+use crate::types::placement::PlaceCommand;
+use crate::types::{
+    AlarmKind, ClusterCommand, Error, GroupId, Message, MessageBody, NodeId, Payload, RequestId,
+};
+use bytes::Bytes;
+use quorate_raft::{Dropped, quorum};
+use quorate_storage::types::map::Map;
+use std::collections::{BTreeMap, VecDeque};
+
+/// First sequence number of the core's internal requests. A client request uses its token as the
+/// sequence number, so the apply worker can respond to it directly.
+pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
+
+/// A request that has not been answered yet.
+#[derive(Debug)]
+struct Request<M: StateMachine> {
+    /// `None` for the core's internal requests.
+    token: Option<Token>,
+    group: GroupId,
+    start_ms: u64,
+    /// Estimated bytes that the request adds to the store when it is applied.
+    cost: u64,
+    kind: RequestKind<M>,
+    /// The encoded proposal, until Raft accepts it.
+    parked: Option<Bytes>,
+}
+
+#[derive(Debug)]
+pub(super) enum RequestKind<M: StateMachine> {
+    Proposal,
+    /// This member's `PublishMember` command. It is exempt from the `Core::is_bound` gate, which it
+    /// is needed to open.
+    Publish,
+    /// A request of the extension that does not go through the log.
+    Query(QueryOf<M>),
+    /// A proposal that has replaced a query, and that gives the query's answer once it is applied.
+    ForQuery(QueryAnswerOf<M>),
+    /// A membership change. `change` is `None` once it has been forwarded or proposed.
+    Membership {
+        change: Option<MembershipChange>,
+    },
+    /// A physical compaction in progress. Only the client's own deadline applies to it.
+    Compacting,
+}
+
+/// What an extension has found out about a command before it is proposed.
+#[derive(Debug)]
+pub struct Admission<E> {
+    /// Estimated bytes that the command adds to the store.
+    pub growth: u64,
+    /// Why the command is refused. An oversized command is reported as such instead.
+    pub refusal: Option<E>,
+    /// Whether the command adds data that no quota counts. It is refused on an exhausted disk.
+    pub adds_metadata: bool,
+    /// Whether the command may exceed `CoreConfig::request_bytes_max`.
+    pub may_be_oversized: bool,
+    /// Whether the encoded command is certain to decode, so that the core need not try.
+    pub is_decodable: bool,
+}
+
+impl<E> Default for Admission<E> {
+    fn default() -> Admission<E> {
+        Admission {
+            growth: 0,
+            refusal: None,
+            adds_metadata: false,
+            may_be_oversized: false,
+            is_decodable: false,
+        }
+    }
+}
+
+/// The pending requests of all groups, other than reads, by sequence number.
+#[derive(Debug)]
+pub(super) struct Requests<M: StateMachine> {
+    pending: BTreeMap<u64, Request<M>>,
+    tokens: Map<Token, u64>,
+    /// Deadline and sequence number of each request, in order. Entries of finished requests are
+    /// skipped.
+    deadlines: VecDeque<(u64, u64)>,
+    /// Total size of the parked proposals.
+    parked_bytes: usize,
+    /// Estimated bytes that the pending proposals will add to the store.
+    pending_bytes: u64,
+    next_seq: u64,
+    /// No dropped proposal is logged before this time.
+    log_dropped_at_ms: u64,
+}
+
+impl<M: StateMachine> Requests<M> {
+    pub fn new() -> Requests<M> {
+        Requests {
+            pending: BTreeMap::new(),
+            tokens: Map::default(),
+            deadlines: VecDeque::new(),
+            parked_bytes: 0,
+            pending_bytes: 0,
+            next_seq: INTERNAL_SEQ,
+            log_dropped_at_ms: 0,
+        }
+    }
+
+    pub fn len(&self) -> usize {
+        self.pending.len()
+    }
+
+    pub fn pending_bytes(&self) -> u64 {
+        self.pending_bytes
+    }
+
+    /// Returns the time at which a request began, if it is still pending.
+    pub fn start_ms(&self, seq: u64) -> Option<u64> {
+        self.pending.get(&seq).map(|request| request.start_ms)
+    }
+
+    pub fn is_membership(&self, seq: u64) -> bool {
+        self.pending.get(&seq).is_some_and(Request::is_membership)
+    }
+
+    /// Takes the change out of a membership request, which is dispatched only once.
+    pub fn take_change(&mut self, seq: u64) -> Option<MembershipChange> {
+        let RequestKind::Membership { change } = &mut self.pending.get_mut(&seq)?.kind else {
+            return None;
+        };
+        change.take()
+    }
+
+    /// Recomputes the running totals, and asserts that they and the token index are right.
+    pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
+        let requests = || self.pending.values();
+        let parked: usize = requests().map(Request::parked_bytes).sum();
+        assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
+        let growth: u64 = requests().map(|request| request.cost).sum();
+        assert_eq!(growth, self.pending_bytes, "bytes that pending proposals will add");
+        let tokens = self.pending.iter().filter_map(|(seq, request)| Some((request.token?, seq)));
+        let known = tokens.filter(|(token, seq)| self.tokens.get(token) == Some(seq)).count();
+        assert_eq!(known, self.tokens.len(), "every waiting client has one request");
+        assert_eq!(requests().filter(|request| request.token.is_some()).count(), known);
+        assert!(requests().all(|request| is_hosted(request.group)), "a request outlives its group");
+    }
+}
+
+impl<M: StateMachine> Request<M> {
+    /// Returns whether the request is a membership change.
+    fn is_membership(&self) -> bool {
+        matches!(self.kind, RequestKind::Membership { .. })
+    }
+    /// Returns the size of the parked proposal, or 0 if there is none.
+    fn parked_bytes(&self) -> usize {
+        self.parked.as_ref().map_or(0, Bytes::len)
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Proposes a client's command, or answers `token` with an error. Call `check_open` first.
+    pub fn propose(
+        &mut self,
+        group: GroupId,
+        token: Token,
+        command: &M::Command,
+        admission: Admission<ErrorOf<M>>,
+    ) {
+        if let Err(error) = self.check_version(M::Extension::min_version(command)) {
+            return self.reply(token, Err(error));
+        }
+        let data = M::Extension::encode(self.request_id(token.0), command);
+        self.submit(group, token, data, admission);
+    }
+
+    pub(super) fn propose_cluster(&mut self, token: Token, command: &ClusterCommand) {
+        let checked = self.check_open(GroupId::ROOT);
+        if let Err(error) = checked.and_then(|()| self.check_version(command.min_version())) {
+            return self.reply(token, Err(error));
+        }
+        let adds_metadata = matches!(
+            command,
+            ClusterCommand::CreateGroup { .. }
+                | ClusterCommand::CreateToLoad { .. }
+                | ClusterCommand::Place(PlaceCommand::Create { .. })
+        );
+        let data = encode_cluster_proposal(self.request_id(token.0), command);
+        self.submit(
+            GroupId::ROOT,
+            token,
+            data,
+            Admission { adds_metadata, ..Admission::default() },
+        );
+    }
+
+    /// Returns the ID under which other members know this member's request `seq`.
+    pub fn request_id(&self, seq: u64) -> RequestId {
+        RequestId { origin: self.config.origin, seq }
+    }
+
+    /// Dispatches an encoded proposal, unless it is too large, refused, or beyond a limit.
+    fn submit(
+        &mut self,
+        group: GroupId,
+        token: Token,
+        data: Bytes,
+        admission: Admission<ErrorOf<M>>,
+    ) {
+        let Admission { growth, refusal, adds_metadata, may_be_oversized, is_decodable } =
+            admission;
+        // The decoder has its own limits, and a committed entry that exceeds them would stop every
+        // member.
+        let decodes = || is_decodable || M::Extension::decode(&data).is_ok();
+        if data.len() > self.config.request_bytes_max && !may_be_oversized || !decodes() {
+            return self.reply(token, Err(Error::RequestTooLarge));
+        }
+        if let Some(error) = refusal {
+            return self.respond(token, Err(error));
+        }
+        if self.requests.parked_bytes + data.len() > self.config.waiting_bytes_max {
+            return self.reply(token, Err(Error::TooManyRequests));
+        }
+        let is_refused = adds_metadata && self.is_disk_exhausted() || self.is_left_behind(group);
+        if is_refused || !self.reserve_wal_space(data.len() as u64) {
+            return self.reply(token, Err(Error::NoSpace));
+        }
+        let seq = self.begin(Some(token), group, RequestKind::Proposal, Some(data));
+        self.requests.pending.get_mut(&seq).expect("it has just begun").cost = growth;
+        self.requests.pending_bytes = self.requests.pending_bytes.saturating_add(growth);
+        let entry = self.group_mut(group);
+        entry.pending_bytes = entry.pending_bytes.saturating_add(growth);
+        self.dispatch(seq);
+    }
+
+    /// Removes forwarded proposals that a member could not apply, because committing one would stop
+    /// every member. Returns false if no proposal is left.
+    pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
+        let MessageBody::Propose { data } = &mut message.body else { return true };
+        let (count, version_max) = (data.len(), self.forwarded_version_max());
+        data.retain(|data| {
+            M::Extension::decode(data).is_ok_and(|proposal| {
+                version_max
+                    >= match &proposal.payload {
+                        Payload::Cluster(command) => command.min_version(),
+                        Payload::Machine(command) => M::Extension::min_version(command),
+                    }
+            })
+        });
+        if data.len() < count {
+            self.counters.frames_refused += 1;
+            self.log_dropped_proposal(message.from);
+        }
+        !data.is_empty()
+    }
+
+    /// Logs a dropped proposal, at most once per election timeout.
+    fn log_dropped_proposal(&mut self, from: NodeId) {
+        if self.now_ms >= self.requests.log_dropped_at_ms {
+            self.requests.log_dropped_at_ms = self.now_ms + self.config.election_ms();
+            self.out
+                .push(Effect::Report(LogEvent::Cluster(ClusterEvent::ProposalDropped { from })));
+        }
+    }
+
+    pub fn has_alarm(&self, group: GroupId, kind: AlarmKind) -> bool {
+        self.groups[&group].alarms.iter().any(|(_, active)| *active == kind)
+    }
+
+    /// Checks that a new request can be accepted for the group.
+    pub fn check_open(&self, group: GroupId) -> Result<(), Error> {
+        if self.is_leaving() {
+            return Err(Error::Stopped);
+        }
+        self.check_served(group)?;
+        if self.requests.pending.len() >= self.config.pending_max {
+            return Err(Error::TooManyRequests);
+        }
+        Ok(())
+    }
+
+    pub(super) fn check_hosted(&self, group: GroupId) -> Result<(), Error> {
+        match self.groups.contains_key(&group) {
+            true => Ok(()),
+            false if self.root.catalogue.placement(group).is_some() => Err(Error::GroupElsewhere),
+            false => Err(Error::GroupNotFound),
+        }
+    }
+
+    /// Checks that the group's keyspace is serving clients on this member.
+    pub(super) fn check_served(&self, group: GroupId) -> Result<(), Error> {
+        self.check_hosted(group)?;
+        self.root.catalogue.phase(group).check_served()
+    }
+
+    /// Proposes a command that no client waits for, and returns its sequence number.
+    pub fn propose_internal(&mut self, group: GroupId, command: &M::Command) -> u64 {
+        self.propose_own(group, command, RequestKind::Proposal)
+    }
+
+    fn propose_own(&mut self, group: GroupId, command: &M::Command, kind: RequestKind<M>) -> u64 {
+        assert!(
+            M::Extension::min_version(command) <= self.root.version,
+            "the cluster version does not allow {command:?}"
+        );
+        let data = M::Extension::encode(self.request_id(self.requests.next_seq), command);
+        let seq = self.begin(None, group, kind, Some(data));
+        self.dispatch(seq);
+        seq
+    }
+
+    /// Proposes a cluster command that no client waits for, and returns its sequence number.
+    pub(super) fn propose_own_cluster(
+        &mut self,
+        command: &ClusterCommand,
+        kind: RequestKind<M>,
+    ) -> u64 {
+        let sets_version = matches!(command, ClusterCommand::SetClusterVersion { .. });
+        assert!(
+            sets_version || command.min_version() <= self.root.version,
+            "the cluster version does not allow {command:?}"
+        );
+        let data = encode_cluster_proposal(self.request_id(self.requests.next_seq), command);
+        let seq = self.begin(None, GroupId::ROOT, kind, Some(data));
+        self.dispatch(seq);
+        seq
+    }
+
+    /// Registers a request and returns its sequence number: the token for a client request, or the
+    /// next number in the internal range.
+    pub(super) fn begin(
+        &mut self,
+        token: Option<Token>,
+        group: GroupId,
+        kind: RequestKind<M>,
+        parked: Option<Bytes>,
+    ) -> u64 {
+        let seq = match token {
+            Some(token) => token.0,
+            None => {
+                self.requests.next_seq += 1;
+                self.requests.next_seq - 1
+            }
+        };
+        if let Some(token) = token {
+            assert!(token.0 < INTERNAL_SEQ, "token {token:?} is in the core's own range");
+            let before = self.requests.tokens.insert(token, seq);
+            assert!(before.is_none(), "token {token:?} is already in use");
+        }
+        let start_ms = self.now_ms;
+        let request = Request { token, group, start_ms, cost: 0, kind, parked };
+        self.requests.parked_bytes += request.parked_bytes();
+        self.requests.pending.insert(seq, request);
+        self.requests.deadlines.push_back((start_ms + self.config.request_ms(), seq));
+        seq
+    }
+
+    /// Passes a request to Raft or to the leader, or parks it if that is not possible yet.
+    pub(super) fn dispatch(&mut self, seq: u64) {
+        let Some(request) = self.requests.pending.get(&seq) else { return };
+        let group = request.group;
+        self.host.wake(group);
+        let gated = match &request.kind {
+            RequestKind::Query(_) => return M::Extension::dispatch_query(self, seq),
+            RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {
+                false
+            }
+            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.is_bound(),
+        };
+        let is_client_write =
+            request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
+        if is_client_write && self.is_behind() {
+            return self.throttle(group, seq);
+        }
+        // Do not forward to a disconnected leader. The proposal would be lost and never resent, so
+        // the client would wait until its deadline.
+        let away = self.is_leader_disconnected(group);
+        let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
+        if gated || away || entry.soft.leader.is_none() {
+            entry.parked.push_back(seq);
+            return;
+        }
+        let request = self.requests.pending.get_mut(&seq).expect("it was just looked up");
+        if request.is_membership() {
+            return self.dispatch_membership(seq);
+        }
+        if let Some(data) = request.parked.take() {
+            self.requests.parked_bytes -= data.len();
+            entry.outgoing.push(data);
+            self.groups_to_flush.insert(group);
+        }
+    }
+
+    /// Returns whether the group's leader is another member and the connection to it is down.
+    fn is_leader_disconnected(&self, group: GroupId) -> bool {
+        let leader = self.groups[&group].soft.leader;
+        leader != self.config.node && self.peers.is_down(leader)
+    }
+
+    /// Returns whether this member and a quorum (of both halves of a joint configuration) have
+    /// published their incarnations. Client writes wait for this. Until then, a member with a wiped
+    /// disk could rejoin undetected and vote against writes that it had acknowledged.
+    pub(super) fn is_bound(&self) -> bool {
+        let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
+        bound(self.config.node) == Some(self.config.incarnation)
+            && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())
+    }
+
+    /// Handles proposals that Raft dropped. This member's own are parked for a retry. Other
+    /// members' are queued if the cause is load, and otherwise time out on the member that
+    /// forwarded them.
+    pub(super) fn proposals_dropped(&mut self, group: GroupId, data: Vec<Bytes>, reason: Dropped) {
+        let is_load = reason == Dropped::TooMany;
+        for bytes in data {
+            let Ok((_, id)) = decode_header(&mut ByteReader::new(&bytes)) else { continue };
+            if id.origin != self.config.origin {
+                if is_load {
+                    self.throttle_forwarded(group, bytes);
+                }
+            } else if is_load
+                && self.requests.parked_bytes + bytes.len() > self.config.waiting_bytes_max
+            {
+                self.finish(id.seq, Err(Error::TooManyRequests));
+            } else if let Some(request) = self.requests.pending.get_mut(&id.seq) {
+                self.requests.parked_bytes += bytes.len();
+                request.parked = Some(bytes);
+                match is_load {
+                    true => self.throttle(group, id.seq),
+                    false => self.group_mut(group).parked.push_back(id.seq),
+                }
+            }
+        }
+    }
+
+    /// Dispatches the group's parked requests again if the group has a leader.
+    pub(super) fn retry_parked(&mut self, group: GroupId) {
+        let Some(entry) = self.groups.get_mut(&group) else { return };
+        if entry.parked.is_empty() || entry.soft.leader.is_none() {
+            return;
+        }
+        let mut parked: Vec<u64> = std::mem::take(&mut entry.parked).into();
+        parked.sort_unstable();
+        parked.dedup();
+        for seq in parked {
+            self.dispatch(seq);
+        }
+    }
+
+    /// Completes the request of an applied entry, if this process proposed the entry.
+    pub(super) fn answer_applied(&mut self, entry: AppliedEntry<M>) {
+        let AppliedEntry { id, index, term, result } = entry;
+        if id.origin != self.config.origin {
+            return;
+        }
+        let Some(request) = self.requests.pending.get_mut(&id.seq) else { return };
+        let result = match (&request.kind, result) {
+            (_, Ok(Outcome::Compacting | Outcome::AfterCompaction(_))) => {
+                request.kind = RequestKind::Compacting;
+                return;
+            }
+            (RequestKind::Publish, result) => {
+                self.published(result.is_ok());
+                Err(Error::Stopped.into())
+            }
+            (RequestKind::ForQuery(answer), Ok(_)) => Ok(AnswerOf::Extension(answer.clone())),
+            (_, Ok(Outcome::Answered)) => {
+                self.forget(id.seq);
+                return;
+            }
+            (_, Ok(Outcome::Reply(response) | Outcome::Followed(response))) => {
+                Ok(AnswerOf::Applied { response, index, term })
+            }
+            (_, Ok(Outcome::Root(reply))) => Ok(AnswerOf::Root { reply, index }),
+            // The removal itself is applied later, under the same request ID.
+            (_, Ok(Outcome::Departing)) => return,
+            (_, Ok(Outcome::Members { member, members })) => {
+                Ok(AnswerOf::Members { member, members })
+            }
+            (_, Err(error)) => Err(error),
+        };
+        if let Some(token) = self.forget(id.seq) {
+            self.respond(token, result);
+        }
+    }
+
+    /// Removes a request and sends `result` to its client, if it has one.
+    pub fn finish(&mut self, seq: u64, result: Result<Answer<M>, Error>) {
+        if let Some(token) = self.forget(seq) {
+            self.reply(token, result);
+        }
+    }
+
+    /// Removes a request and returns its client's token, if it has one.
+    pub(super) fn forget(&mut self, seq: u64) -> Option<Token> {
+        let token = self.remove(seq)?.token?;
+        self.requests.tokens.remove(&token);
+        Some(token)
+    }
+
+    fn remove(&mut self, seq: u64) -> Option<Request<M>> {
+        let request = self.requests.pending.remove(&seq)?;
+        self.requests.parked_bytes -= request.parked_bytes();
+        self.extension.on_request_ended(seq);
+        self.requests.pending_bytes = self.requests.pending_bytes.saturating_sub(request.cost);
+        if let Some(entry) = self.groups.get_mut(&request.group) {
+            entry.pending_bytes = entry.pending_bytes.saturating_sub(request.cost);
+        }
+        Some(request)
+    }
+
+    pub(super) fn cancel(&mut self, token: Token) {
+        if let Some(seq) = self.requests.tokens.remove(&token) {
+            self.remove(seq);
+            return;
+        }
+        self.upgrade.cancel(token);
+        for group in self.host.awake() {
+            let group = self.group_mut(group);
+            group.transfers.retain(|(waiting, ..)| *waiting != token);
+            if group.reads.cancel(token) {
+                return;
+            }
+        }
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Fails the pending requests of the groups that `is_affected` selects, because the member or those
+    /// groups are stopping.
+    pub(super) fn fail_requests(&mut self, is_affected: impl Fn(GroupId) -> bool) {
+        let affected =
+            self.requests.pending.iter().filter(|(_, request)| is_affected(request.group));
+        for seq in affected.map(|(seq, _)| *seq).collect::<Vec<_>>() {
+            self.finish(seq, Err(Error::Stopped));
+        }
+    }
+
+    /// Returns whether the request `seq` has not ended yet.
+    pub fn is_pending(&self, seq: u64) -> bool {
+        self.requests.pending.contains_key(&seq)
+    }
+}

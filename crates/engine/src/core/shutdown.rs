@@ -1,0 +1,177 @@
+//! Stops a member: on request, after its removal from the cluster, or because its data directory
+//! cannot be trusted.
+
+use super::Core;
+use super::action::StopReason;
+use super::group::Group;
+use crate::StateMachine;
+use crate::types::{Error, GroupId, NodeId};
+use quorate_raft::quorum;
+use std::collections::BTreeSet;
+/// Maximum time that a removed member waits for confirmation if the others do not need it. They may
+/// all be gone too.
+const LINGER_MS: u64 = 60_000;
+
+/// The state of this member after the cluster has removed it.
+#[derive(Debug, Default)]
+struct Removal {
+    since_ms: Option<u64>,
+    /// The peers that have rejected this member as removed, and so have applied the removal.
+    rejected_by: BTreeSet<NodeId>,
+    /// Whether the remaining voters lack a quorum of the old configuration. If so, they cannot make
+    /// progress until they learn from this member that the removal is committed.
+    is_needed: bool,
+}
+
+/// Whether and why the member is stopping.
+#[derive(Debug)]
+pub(super) struct Shutdown {
+    /// When a graceful shutdown was requested.
+    stopping_since_ms: Option<u64>,
+    removal: Option<Removal>,
+    /// Set if the data directory turns out to be an outdated copy: the stop reason and the time to
+    /// stop. The delay lets this member inform the leaders first.
+    outdated_copy_stop: Option<(StopReason, u64)>,
+    /// Set if the member stops at the end of this iteration.
+    stop_reason: Option<StopReason>,
+}
+
+impl Shutdown {
+    pub fn new(is_removed: bool) -> Shutdown {
+        Shutdown {
+            stopping_since_ms: None,
+            removal: is_removed.then(Removal::default),
+            outdated_copy_stop: None,
+            stop_reason: None,
+        }
+    }
+
+    pub fn is_requested(&self) -> bool {
+        self.stopping_since_ms.is_some()
+    }
+
+    pub fn is_removed(&self) -> bool {
+        self.removal.is_some()
+    }
+
+    pub fn is_outdated_copy(&self) -> bool {
+        self.outdated_copy_stop.is_some()
+    }
+
+    /// Stops the member at the end of this iteration.
+    pub fn stop_now(&mut self, reason: StopReason) {
+        self.stop_reason = Some(reason);
+    }
+
+    /// Stops the member at `at_ms`, because its data directory is an outdated copy.
+    pub fn stop_outdated_copy(&mut self, reason: StopReason, at_ms: u64) {
+        self.outdated_copy_stop.get_or_insert((reason, at_ms));
+    }
+
+    pub fn take_reason(&mut self) -> Option<StopReason> {
+        self.stop_reason.take()
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Returns whether the member is about to stop, and therefore refuses new requests.
+    pub(super) fn is_leaving(&self) -> bool {
+        self.shutdown.stopping_since_ms.is_some()
+            || self.shutdown.removal.is_some()
+            || self.shutdown.outdated_copy_stop.is_some()
+    }
+
+    /// Starts the shutdown of this member if the applied membership says that it was removed.
+    ///
+    /// The member does not stop immediately, because it may be the only one that knows. Suppose
+    /// that the voters are 1 and 3, and leader 3 removes itself. If 3 stopped before 1 learned that
+    /// the removal is committed, 1 would request its vote forever. So a removed member keeps
+    /// responding, as a non-voter, until a quorum of the remaining members has rejected it, which
+    /// shows that they have applied the removal.
+    pub(super) fn check_removal(&mut self) {
+        if self.shutdown.removal.is_none() && self.root.removed.contains(&self.config.node) {
+            // This is still the old configuration, because Raft has not been given the change yet.
+            let before = &self.groups[&GroupId::ROOT].conf;
+            let is_needed = !quorum::holds(before, |id| !self.root.removed.contains(&id));
+            let (since_ms, rejected_by) = (Some(self.now_ms), BTreeSet::new());
+            self.shutdown.removal = Some(Removal { since_ms, rejected_by, is_needed });
+            self.fail_requests(|_| true);
+        }
+        self.tick_removal();
+    }
+
+    /// Handles a peer's report that this member was removed, which means that the peer has applied
+    /// the removal. If this member has not applied it too, it stops only when a majority has
+    /// `agreed`.
+    pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
+        match &mut self.shutdown.removal {
+            Some(removal) => {
+                removal.rejected_by.insert(by);
+                self.tick_removal();
+            }
+            // This member has not applied the removal, so no other member depends on learning of it
+            // from here.
+            None if agreed => self.shutdown.stop_reason = Some(StopReason::Removed),
+            None => {}
+        }
+    }
+
+    pub(super) fn tick_removal(&mut self) {
+        let now = self.now_ms;
+        let Some(removal) = &mut self.shutdown.removal else { return };
+        let since = *removal.since_ms.get_or_insert(now);
+        let conf = self.groups.get(&GroupId::ROOT).map(|entry| entry.conf.clone());
+        let known =
+            conf.is_some_and(|conf| quorum::holds(&conf, |id| removal.rejected_by.contains(&id)));
+        if known || !removal.is_needed && now >= since + LINGER_MS {
+            self.shutdown.stop_reason = Some(StopReason::Removed);
+        }
+    }
+
+    /// Starts a graceful shutdown: fails all pending requests, and transfers each group that this
+    /// member leads to its most up-to-date follower.
+    pub(super) fn stop(&mut self) {
+        if self.shutdown.stopping_since_ms.is_some() {
+            return;
+        }
+        self.shutdown.stopping_since_ms = Some(self.now_ms);
+        self.fail_requests(|_| true);
+        for group in self.group_ids().collect::<Vec<_>>() {
+            for waiting in self.group_mut(group).reads.take_all() {
+                self.fail_read(group, waiting, Error::Stopped);
+            }
+            for (token, ..) in std::mem::take(&mut self.group_mut(group).transfers) {
+                self.reply(token, Err(Error::Stopped));
+            }
+            if self.groups[&group].leads() {
+                self.host.wake(group);
+            }
+            self.transfer_to_best(group, |_| true);
+        }
+    }
+
+    pub(super) fn tick_stop(&mut self) {
+        if let Some((reason, _)) =
+            self.shutdown.outdated_copy_stop.filter(|(_, at)| self.now_ms >= *at)
+        {
+            self.shutdown.stop_now(reason);
+        }
+        if self.shutdown.stopping_since_ms.is_some() {
+            for group in self.host.awake() {
+                self.transfer_to_best(group, |_| true);
+            }
+        }
+    }
+
+    /// Completes a graceful shutdown once this member leads no group that another member could take
+    /// over, or after two election timeouts.
+    pub(super) fn finish_stop(&mut self) {
+        let Some(since) = self.shutdown.stopping_since_ms else { return };
+        let may_lead = |voter: &NodeId| *voter != self.config.node && !self.peers.is_down(*voter);
+        let others = |entry: &Group<M>| entry.leads() && entry.conf.voters.iter().any(may_lead);
+        let leads = self.group_ids().any(|group| others(&self.groups[&group]));
+        if !leads || self.now_ms >= since + 2 * self.config.election_ms() {
+            self.shutdown.stop_reason.get_or_insert(StopReason::Asked);
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The core's side of fetching a Raft snapshot from the leader, one chunk at a time. Every fetch
+//! eventually completes or is aborted.
+
+use super::Core;
+use super::effect::{Effect, LogEvent};
+use crate::StateMachine;
+use crate::apply::snapshots::{ChunkInstalled, InstallStep};
+use crate::multiraft::output::InstallWanted;
+use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
+use crate::types::{GroupId, LogIndex, NodeId};
+use crate::workers::store::StoreJob;
+use bytes::Bytes;
+use quorate_raft::Input;
+use quorate_raft::types::message::SnapshotMeta;
+
+/// Time after which a chunk that has not arrived is requested again.
+const CHUNK_RETRY_MS: u64 = 2_000;
+/// Time without progress after which a fetch is aborted.
+const FETCH_IDLE_MS: u64 = 20_000;
+/// Maximum number of concurrent snapshot fetches. Others are queued.
+const FETCHES_MAX: usize = 4;
+/// Maximum time for which the leader retains log entries for a follower that is fetching a
+/// snapshot.
+const SENDING_MS: u64 = 600_000;
+
+#[derive(Debug)]
+pub(super) struct Fetch {
+    from: NodeId,
+    meta: SnapshotMeta,
+    id: u64,
+    cursor: Option<(u8, Bytes)>,
+    state: State,
+    asked_ms: u64,
+    progress_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// Waiting for other fetches to finish.
+    Queued,
+    /// Waiting for a requested chunk.
+    Asking,
+    /// Waiting for the installer to write a chunk.
+    Loading,
+    /// All chunks have arrived. Waiting for the snapshot to be applied and checkpointed.
+    Finishing,
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn begin_fetch(&mut self, wanted: InstallWanted) {
+        let InstallWanted { group, from, meta } = wanted;
+        let now = self.now_ms;
+        match self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) {
+            // Do not abort a fetch that is nearly done. The leader offers another snapshot if it is
+            // still needed.
+            Some(fetch) if fetch.state == State::Finishing => {
+                self.host.step(group, Input::SnapshotRefused { index: meta.index });
+                return;
+            }
+            Some(_) => self.install(InstallStep::Abort { group }),
+            None => {}
+        }
+        let fetch = Fetch {
+            from,
+            meta,
+            id: 0,
+            cursor: None,
+            state: State::Queued,
+            asked_ms: now,
+            progress_ms: now,
+        };
+        self.group_mut(group).fetch = Some(fetch);
+        self.start_fetches();
+    }
+
+    pub(super) fn install(&mut self, step: InstallStep) {
+        self.out.push(Effect::Store(StoreJob::Install(step)));
+    }
+
+    pub(super) fn start_fetches(&mut self) {
+        if self.now_ms < self.disk.fetch_at_ms {
+            return;
+        }
+        let fetches = self.groups.loaded().filter_map(|(group, entry)| {
+            Some((*group, entry.fetch.as_ref()?.state == State::Queued))
+        });
+        let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
+        for (group, _) in queued.into_iter().take(FETCHES_MAX.saturating_sub(busy.len())) {
+            let now = self.now_ms;
+            let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
+            fetch.state = State::Asking;
+            fetch.progress_ms = now;
+            let meta = fetch.meta.clone();
+            self.install(InstallStep::Begin { group, meta });
+            self.request_chunk(group);
+        }
+    }
+
+    fn request_chunk(&mut self, group: GroupId) {
+        let now = self.now_ms;
+        let Some(fetch) = &mut self.group_mut(group).fetch else { return };
+        fetch.state = State::Asking;
+        fetch.asked_ms = now;
+        let from = fetch.from;
+        let ask = SnapshotFetch {
+            group,
+            id: fetch.id,
+            meta_index: fetch.meta.index,
+            cursor: fetch.cursor.clone(),
+        };
+        self.send(from, NodeMessage::SnapshotFetch(ask));
+    }
+
+    pub(super) fn chunk_arrived(&mut self, from: NodeId, chunk: SnapshotChunk) {
+        let Some(entry) = self.groups.get_mut(&chunk.group) else { return };
+        let Some(fetch) = &mut entry.fetch else { return };
+        let expected = fetch.state == State::Asking
+            && fetch.from == from
+            && fetch.meta.index == chunk.meta_index
+            && (fetch.id == 0 || fetch.id == chunk.id)
+            && fetch.cursor == chunk.after;
+        if !expected {
+            return;
+        }
+        fetch.id = chunk.id;
+        fetch.state = State::Loading;
+        self.install(InstallStep::Chunk(chunk));
+    }
+
+    pub(super) fn chunk_installed(&mut self, installed: ChunkInstalled) {
+        let ChunkInstalled { group, id, ok, cursor, last } = installed;
+        let now = self.now_ms;
+        let Some(fetch) = self.groups.get_mut(&group).and_then(|entry| entry.fetch.as_mut()) else {
+            return;
+        };
+        if fetch.id != id || fetch.state != State::Loading {
+            return;
+        }
+        let index = fetch.meta.index;
+        if !ok {
+            return self.refuse_fetch(group, index);
+        }
+        fetch.cursor = cursor;
+        fetch.progress_ms = now;
+        if !last {
+            return self.request_chunk(group);
+        }
+        // The snapshot is obsolete if the Raft log has caught up to its index in the meantime.
+        let commit = self.host.replica(group).map(|replica| replica.commit());
+        if commit.is_none_or(|commit| commit >= index) {
+            return self.refuse_fetch(group, index);
+        }
+        self.group_mut(group).fetch.as_mut().expect("it was just looked up").state =
+            State::Finishing;
+        self.install(InstallStep::Finish { group });
+    }
+
+    /// Notifies Raft that the snapshot is in a durable checkpoint, so that the log may start at its
+    /// index.
+    pub(super) fn snapshot_durable(&mut self, group: GroupId, meta: SnapshotMeta) {
+        self.counters.snapshots_fetched += 1;
+        self.disk.fetch_pause_ms = 0;
+        if let Some(entry) = self.groups.get_mut(&group) {
+            entry.fetch = None;
+            entry.conf = meta.conf.clone();
+        }
+        self.host.step(group, Input::SnapshotInstalled { meta });
+        self.start_fetches();
+    }
+
+    pub(super) fn snapshot_gone(&mut self, from: NodeId, group: GroupId, id: u64, index: LogIndex) {
+        let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
+        let Some(fetch) = fetch else { return };
+        let this = fetch.from == from && fetch.meta.index == index && fetch.id == id;
+        if this && fetch.state == State::Asking {
+            self.refuse_fetch(group, index);
+        }
+    }
+
+    pub(super) fn snapshot_too_large(&mut self, group: GroupId, index: LogIndex) {
+        let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
+        if fetch.is_some_and(|fetch| fetch.meta.index == index && fetch.state == State::Loading) {
+            self.out.push(Effect::Report(LogEvent::SnapshotTooLarge(group)));
+            self.pause_fetches();
+            self.refuse_fetch(group, index);
+        }
+    }
+
+    /// Aborts the fetch of the snapshot at `index`, and notifies Raft that the snapshot was not
+    /// installed.
+    pub(super) fn refuse_fetch(&mut self, group: GroupId, index: LogIndex) {
+        if let Some(entry) = self.groups.get_mut(&group)
+            && entry.fetch.as_ref().is_some_and(|fetch| fetch.meta.index == index)
+        {
+            entry.fetch = None;
+            self.install(InstallStep::Abort { group });
+        }
+        self.host.step(group, Input::SnapshotRefused { index });
+        self.start_fetches();
+    }
+
+    pub(super) fn tick_fetch(&mut self, group: GroupId) {
+        let now = self.now_ms;
+        let Some(fetch) = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) else {
+            return;
+        };
+        // Abort if the leader has changed. This replica accepts no entries during a fetch, and the
+        // new leader may need it for a quorum. That leader offers its own snapshot if necessary.
+        let leader = self.groups[&group].soft.leader;
+        if fetch.state != State::Finishing && !leader.is_none() && leader != fetch.from {
+            let index = fetch.meta.index;
+            return self.refuse_fetch(group, index);
+        }
+        if fetch.state != State::Asking {
+            return;
+        }
+        if now >= fetch.progress_ms + FETCH_IDLE_MS {
+            let index = fetch.meta.index;
+            self.refuse_fetch(group, index);
+        } else if now >= fetch.asked_ms + CHUNK_RETRY_MS {
+            self.request_chunk(group);
+        }
+    }
+
+    /// On the leader: records that the snapshot `meta` is pinned for `to`, and notifies Raft.
+    pub(super) fn snapshot_ready(&mut self, group: GroupId, to: NodeId, meta: SnapshotMeta) {
+        let until = self.now_ms + SENDING_MS;
+        if let Some(entry) = self.groups.get_mut(&group) {
+            entry.sending.insert(to, (meta.index, until));
+        }
+        self.host.step(group, Input::SnapshotReady { to, meta });
+    }
+}

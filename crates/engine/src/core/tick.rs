@@ -1,0 +1,97 @@
+//! The periodic work of the core.
+
+use super::{Core, REQUESTS_COUNTED_MAX};
+use crate::StateMachine;
+use crate::extension::CoreHooks;
+use crate::multiraft::wire::NodeHeartbeat;
+use crate::types::GroupId;
+/// Maximum number of Raft ticks to catch up after a pause. With more, a paused member would start
+/// an election before reading the messages that arrived in the meantime.
+const TICKS_AT_ONCE_MAX: u64 = 2;
+/// Interval between scans for timed work, such as the extension's timers and disk space checks.
+pub const SCAN_MS: u64 = 500;
+
+/// When the periodic work last ran.
+#[derive(Debug, Default)]
+pub(super) struct Ticker {
+    ticked_ms: Option<u64>,
+    scanned_ms: u64,
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn tick(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        let now = self.now_ms;
+        let last = *self.ticker.ticked_ms.get_or_insert(now);
+        let due = (now - last) / self.config.tick_ms;
+        if due > TICKS_AT_ONCE_MAX {
+            self.ticker.ticked_ms = Some(now);
+        } else {
+            self.ticker.ticked_ms = Some(last + due * self.config.tick_ms);
+        }
+        let due = due.min(TICKS_AT_ONCE_MAX);
+        for _ in 0..due {
+            self.wake_queued();
+            self.host.tick();
+        }
+        self.time_out_requests();
+        let groups = self.host.awake();
+        let mut pulse = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
+        // Use a single pass: with thousands of groups, a second pass would miss the CPU cache.
+        for &group in &groups {
+            if let Some(pulse) = pulse.as_mut().filter(|_| group != GroupId::ROOT) {
+                self.review_quiescence(group, pulse);
+            }
+            if self.host.is_awake(group) {
+                self.tick_group(group, due);
+            }
+        }
+        if let Some(pulse) = pulse {
+            self.send_node_heartbeat(&pulse);
+        }
+        M::Extension::on_tick(self);
+        self.retry_confs();
+        if now >= self.ticker.scanned_ms + SCAN_MS {
+            self.ticker.scanned_ms = now;
+            self.scan_disk();
+            self.run_timers(groups);
+            self.destroy_deleted();
+            self.plan_moves();
+            self.evict();
+        }
+        self.report_forgotten();
+        self.tick_leaders();
+        self.publish();
+        self.release_throttled();
+        self.tick_upgrade();
+        self.tick_removal();
+
+        self.tick_stop();
+        self.check_deadlines();
+    }
+
+    fn tick_group(&mut self, group: GroupId, ticks: u64) {
+        (0..ticks).for_each(|_| self.host.tick_group(group));
+        self.time_out_transfers(group);
+        self.time_out_reads(group);
+        self.hurry_first_election(group);
+        self.retry_parked(group);
+        self.tick_fetch(group);
+        self.compare_replicas(group);
+        self.report_leaderless(group);
+        self.lead_membership(group);
+    }
+
+    /// Asserts that, after a tick, no read or membership change is past its deadline and no lease
+    /// request is overdue for a retry.
+    fn check_deadlines(&self) {
+        if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_COUNTED_MAX {
+            return;
+        }
+        let now = self.now_ms;
+        for (group, entry) in self.groups.loaded() {
+            assert!(!entry.reads.is_late(now), "group {group}: a read waits beyond its time");
+        }
+        self.membership.check_deadlines(now);
+    }
+}

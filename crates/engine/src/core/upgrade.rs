@@ -1,0 +1,414 @@
+//! Finalizing an upgrade: how the members raise the cluster version.
+//!
+//! ```text
+//!  coordinator                every member                      leader of the root group
+//!  PrepareVersion(v) ───────► raises its store format, durably
+//!                             VersionReport(prepared: v) ─────► all members have prepared:
+//!                                                               proposes SetClusterVersion(v, members)
+//! ```
+//!
+//! An older binary refuses a prepared data directory. So by the time the version is in the log, no
+//! member can be rolled back, and no older binary can miss the entry or meet a newer command. The
+//! entry names the members that had prepared and has no effect if another one was added in the
+//! meantime.
+//!
+//! Preparing ends a member's rollback, so the coordinator first waits for a fresh report from every
+//! member: an open connection does not show that a process still runs.
+//!
+//! Nothing is replicated before that entry. A member that is rolled back during the exchange leaves
+//! the cluster at its old version, with some members prepared; finalizing again completes it.
+//!
+//! The coordinator is the member that the operator asks, or the root leader once all members have
+//! supported the version for `UpgradeConfig::finalize_after_ms`. The first members of a new cluster
+//! prepare at their first start (`boot`). Their initial state has version 1 all the same, because
+//! it must be equal on members of any release.
+
+use super::Core;
+use super::action::{AnswerOf, Token};
+use super::effect::Effect;
+use super::requests::RequestKind;
+use crate::StateMachine;
+use crate::multiraft::wire::{NodeMessage, VersionReport};
+use crate::types::version::ClusterVersion;
+use crate::types::{ClusterCommand, Error, GroupId, NodeId};
+use crate::workers::apply::StateJob;
+use std::collections::BTreeMap;
+
+/// Maximum number of pending requests to finalize.
+const WAITING_MAX: usize = 64;
+/// Members report once per election timeout. A member is considered unresponsive after this many
+/// timeouts without a report.
+const SILENT_ELECTIONS: u64 = 3;
+
+/// How this member takes part in upgrades.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct UpgradeConfig {
+    /// The newest cluster version that this member supports. Only the simulator lowers it.
+    pub supported: ClusterVersion,
+    /// Never finalize without the operator's command.
+    pub hold: bool,
+    /// How long all members must have supported a version before it is finalized automatically.
+    pub finalize_after_ms: u64,
+}
+
+impl Default for UpgradeConfig {
+    fn default() -> UpgradeConfig {
+        let finalize_after_ms = 24 * 60 * 60 * 1000;
+        UpgradeConfig { supported: ClusterVersion::LATEST, hold: false, finalize_after_ms }
+    }
+}
+
+/// The state of the upgrade as one member sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    pub cluster_version: ClusterVersion,
+    pub members: BTreeMap<NodeId, MemberVersion>,
+    /// `None` if nothing is to be finalized, a member lacks the new release, or a member holds the
+    /// version.
+    pub finalizes_in_ms: Option<u64>,
+}
+
+/// One member's upgrade state, as seen by this member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberVersion {
+    pub is_connected: bool,
+    /// The newest cluster version that the member supports, as of its last connection. `None` if it
+    /// has not connected since this member started.
+    pub supported: Option<ClusterVersion>,
+    /// The last report. Members send reports only while they support more than the cluster version.
+    pub report: Option<VersionReport>,
+}
+
+impl MemberVersion {
+    fn supports(&self, version: ClusterVersion) -> bool {
+        self.supported.is_some_and(|supported| supported >= version)
+    }
+    fn has_prepared(&self, version: ClusterVersion) -> bool {
+        self.report.is_some_and(|report| report.prepared >= version)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Upgrade {
+    /// The version that this member's data directory durably requires.
+    pub prepared: ClusterVersion,
+    /// The last known state of each peer. Its `is_connected` is not maintained.
+    peers: BTreeMap<NodeId, MemberVersion>,
+    /// Since when every member is known to support this member's newest version, and no member has
+    /// set `hold`.
+    all_upgraded_since_ms: Option<u64>,
+    /// Operators' requests to finalize, with their deadlines.
+    waiting: Vec<(Token, u64)>,
+    /// Since when the waiting requests need a report from every member. `None` once the members are
+    /// asked to prepare.
+    probing_since_ms: Option<u64>,
+    /// When each peer's last report arrived.
+    reported_at_ms: BTreeMap<NodeId, u64>,
+    /// When reports and requests are sent again.
+    resend_at_ms: u64,
+    /// Sequence number of the pending `SetClusterVersion` proposal.
+    proposal: Option<u64>,
+}
+
+impl Upgrade {
+    /// Creates the state of a member that has prepared only version 1.
+    pub fn new() -> Upgrade {
+        Upgrade {
+            prepared: ClusterVersion::V1,
+            peers: BTreeMap::new(),
+            all_upgraded_since_ms: None,
+            waiting: Vec::new(),
+            probing_since_ms: None,
+            reported_at_ms: BTreeMap::new(),
+            resend_at_ms: 0,
+            proposal: None,
+        }
+    }
+
+    /// Removes a pending request to finalize.
+    pub fn cancel(&mut self, token: Token) {
+        self.waiting.retain(|(waiting, _)| *waiting != token);
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Returns the version that finalizing would set, or `None` if the cluster already has that
+    /// version.
+    fn upgrade_target(&self) -> Option<ClusterVersion> {
+        Some(self.config.upgrade.supported).filter(|supported| *supported > self.root.version)
+    }
+
+    fn own_report(&self) -> VersionReport {
+        VersionReport { prepared: self.upgrade.prepared, hold: self.config.upgrade.hold }
+    }
+
+    fn member_version(&self, id: NodeId) -> MemberVersion {
+        if id == self.config.node {
+            let supported = Some(self.config.upgrade.supported);
+            return MemberVersion {
+                is_connected: true,
+                supported,
+                report: Some(self.own_report()),
+            };
+        }
+        let known = self.upgrade.peers.get(&id).copied().unwrap_or_default();
+        MemberVersion { is_connected: self.peers.connected_since(id).is_some(), ..known }
+    }
+
+    fn member_versions(&self) -> impl Iterator<Item = (NodeId, MemberVersion)> + '_ {
+        self.root.members.keys().map(|id| (*id, self.member_version(*id)))
+    }
+
+    /// Returns the cluster version and each member's upgrade state.
+    pub fn upgrade_status(&self) -> UpgradeStatus {
+        let due_ms = self.automatic_due_ms();
+        UpgradeStatus {
+            cluster_version: self.root.version,
+            members: self.member_versions().collect(),
+            finalizes_in_ms: due_ms.map(|due_ms| due_ms.saturating_sub(self.now_ms)),
+        }
+    }
+
+    pub(super) fn reply_upgrade_status(&mut self, token: Token) {
+        self.reply(token, Ok(AnswerOf::Upgrade(Box::new(self.upgrade_status()))));
+    }
+
+    fn automatic_due_ms(&self) -> Option<u64> {
+        let since_ms = self.upgrade.all_upgraded_since_ms?;
+        Some(since_ms.saturating_add(self.config.upgrade.finalize_after_ms))
+    }
+
+    /// The members that keep the cluster from moving to `version` now, each with the reason.
+    fn holding_back(&self, version: ClusterVersion) -> Vec<String> {
+        let reasons = self.member_versions().filter_map(|(id, member)| {
+            let name = self.root.names_of(&[id].into());
+            match member.supported {
+                Some(supported) if supported < version => {
+                    Some(format!("{name} (supports only version {supported})"))
+                }
+                Some(_) if member.is_connected => None,
+                _ => Some(format!("{name} (not connected)")),
+            }
+        });
+        reasons.collect()
+    }
+
+    /// Refuses a request that needs a newer cluster version.
+    pub(super) fn check_version(&self, needed: ClusterVersion) -> Result<(), Error> {
+        if needed <= self.root.version {
+            return Ok(());
+        }
+        let held_back_by = self.holding_back(needed).join(", ");
+        Err(Error::ClusterVersionTooLow { needed, held_back_by })
+    }
+
+    /// The newest version whose commands a peer may forward. The peer may have applied a version
+    /// before this member has, but not before this member has prepared for it.
+    pub(super) fn forwarded_version_max(&self) -> ClusterVersion {
+        self.root.version.max(self.upgrade.prepared)
+    }
+
+    /// Whether `to` can decode the message. The messages that negotiate a version depend on the
+    /// peer's release, all others on the cluster version.
+    pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
+        let needed = message.min_version();
+        match message {
+            NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
+                self.member_version(to).supports(needed)
+            }
+            _ => needed <= self.root.version,
+        }
+    }
+
+    /// Records the version that a peer reported in its handshake.
+    pub(super) fn peer_supports(&mut self, peer: NodeId, supported: ClusterVersion) {
+        let known = self.upgrade.peers.entry(peer).or_default();
+        known.supported = Some(supported);
+        known.report = known.report.filter(|report| report.prepared <= supported);
+        if supported < self.config.upgrade.supported {
+            self.upgrade.all_upgraded_since_ms = None;
+        }
+        if self.upgrade_target().is_some() {
+            self.send_if_supported(peer, NodeMessage::VersionReport(self.own_report()));
+            self.propose_version();
+        }
+    }
+
+    pub(super) fn version_reported(&mut self, from: NodeId, report: VersionReport) {
+        if self.root.members.contains_key(&from) {
+            self.upgrade.peers.entry(from).or_default().report = Some(report);
+            self.upgrade.reported_at_ms.insert(from, self.now_ms);
+            self.end_probe();
+            self.propose_version();
+        }
+    }
+
+    pub(super) fn prepare_version(&mut self, version: ClusterVersion, is_automatic: bool) {
+        let config = self.config.upgrade;
+        let is_held = is_automatic && config.hold;
+        if version > self.upgrade.prepared && version <= config.supported && !is_held {
+            self.out.push(Effect::State(StateJob::PrepareVersion(version)));
+        }
+    }
+
+    pub(super) fn version_prepared(&mut self, version: ClusterVersion) {
+        self.upgrade.prepared = self.upgrade.prepared.max(version);
+        if self.upgrade_target().is_some() {
+            self.send_reports();
+            self.propose_version();
+        }
+    }
+
+    /// Handles the operator's request to finalize. No member prepares unless all members support
+    /// the new version.
+    pub(super) fn finalize_upgrade(&mut self, token: Token) {
+        let Some(target) = self.upgrade_target() else {
+            return self.reply_upgrade_status(token);
+        };
+        let held_back_by = self.holding_back(target).join(", ");
+        let refusal = if let Err(error) = self.check_open(GroupId::ROOT) {
+            error
+        } else if !held_back_by.is_empty() {
+            Error::ClusterVersionTooLow { needed: target, held_back_by }
+        } else if self.groups[&GroupId::ROOT].soft.leader.is_none() || self.root.members.is_empty()
+        {
+            Error::NoLeader
+        } else if self.upgrade.waiting.len() >= WAITING_MAX {
+            Error::TooManyRequests
+        } else {
+            if self.upgrade.waiting.is_empty() {
+                self.upgrade.probing_since_ms = Some(self.now_ms);
+            }
+            self.upgrade.waiting.push((token, self.now_ms + self.config.request_ms()));
+            return self.end_probe();
+        };
+        self.reply(token, Err(refusal));
+    }
+
+    /// The peers that have sent no report after `since_ms`.
+    fn silent_since(&self, since_ms: u64) -> Vec<NodeId> {
+        let mut peers = self.other_members();
+        peers.retain(|id| self.upgrade.reported_at_ms.get(id).is_none_or(|at| *at <= since_ms));
+        peers
+    }
+
+    /// Starts the preparation once every member has reported, or refuses the waiting requests if
+    /// one stays silent.
+    fn end_probe(&mut self) {
+        let since_ms = self.upgrade.probing_since_ms.filter(|_| !self.upgrade.waiting.is_empty());
+        let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
+        let silent = self.silent_since(since_ms);
+        if silent.is_empty() && self.holding_back(target).is_empty() {
+            self.upgrade.probing_since_ms = None;
+            self.ask_all_to_prepare(target, false);
+        } else if self.now_ms >= since_ms + SILENT_ELECTIONS * self.config.election_ms() {
+            let mut reasons = self.holding_back(target);
+            if reasons.is_empty() {
+                let name = |id| format!("{} (not responding)", self.root.names_of(&[id].into()));
+                reasons = silent.into_iter().map(name).collect();
+            }
+            let held_back_by = reasons.join(", ");
+            let refusal = Error::ClusterVersionTooLow { needed: target, held_back_by };
+            for (token, _) in std::mem::take(&mut self.upgrade.waiting) {
+                self.reply(token, Err(refusal.clone()));
+            }
+        }
+    }
+
+    pub(super) fn tick_upgrade(&mut self) {
+        let Some(target) = self.upgrade_target() else { return };
+        let now = self.now_ms;
+        let is_member = self.root.members.contains_key(&self.config.node);
+        // The delay does not run during a hold, so that a restart without the flag does not
+        // finalize immediately.
+        let is_ready =
+            |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
+        let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
+        let since_ms = self.upgrade.all_upgraded_since_ms.unwrap_or(now);
+        self.upgrade.all_upgraded_since_ms = all_upgraded.then_some(since_ms);
+        self.end_probe();
+        let late: Vec<_> = self.upgrade.waiting.extract_if(.., |(_, at)| now >= *at).collect();
+        for (token, _) in late {
+            self.reply(token, Err(Error::Timeout));
+        }
+        if now >= self.upgrade.resend_at_ms {
+            self.upgrade.resend_at_ms = now + self.config.election_ms();
+            self.send_reports();
+            if self.holding_back(target).is_empty() {
+                if !self.upgrade.waiting.is_empty() && self.upgrade.probing_since_ms.is_none() {
+                    self.ask_all_to_prepare(target, false);
+                } else if self.is_automatic_due() {
+                    self.ask_all_to_prepare(target, true);
+                }
+            }
+        }
+        self.propose_version();
+    }
+
+    fn is_automatic_due(&self) -> bool {
+        let recently_ms = self.now_ms.saturating_sub(2 * self.config.election_ms());
+        self.groups[&GroupId::ROOT].leads()
+            && self.silent_since(recently_ms).is_empty()
+            && self.automatic_due_ms().is_some_and(|due_ms| self.now_ms >= due_ms)
+            && self.member_versions().all(|(_, it)| it.report.is_some_and(|report| !report.hold))
+    }
+
+    fn ask_all_to_prepare(&mut self, version: ClusterVersion, is_automatic: bool) {
+        self.prepare_version(version, is_automatic);
+        for peer in self.other_members() {
+            if !self.member_version(peer).has_prepared(version) {
+                self.send_if_supported(peer, NodeMessage::PrepareVersion { version, is_automatic });
+            }
+        }
+    }
+
+    fn send_reports(&mut self) {
+        for peer in self.other_members() {
+            if self.peers.connected_since(peer).is_some() {
+                self.send_if_supported(peer, NodeMessage::VersionReport(self.own_report()));
+            }
+        }
+    }
+
+    pub(super) fn other_members(&self) -> Vec<NodeId> {
+        self.root.members.keys().copied().filter(|id| *id != self.config.node).collect()
+    }
+
+    fn send_if_supported(&mut self, to: NodeId, message: NodeMessage) {
+        if self.root.members.contains_key(&to) && self.may_send(to, &message) {
+            self.send(to, message);
+        }
+    }
+
+    /// The root leader sets the version as soon as every member has prepared for it.
+    fn propose_version(&mut self) {
+        let Some(version) = self.upgrade_target() else { return };
+        let is_pending = self.upgrade.proposal.is_some_and(|seq| self.is_pending(seq));
+        if is_pending
+            || self.is_leaving()
+            || !self.groups[&GroupId::ROOT].leads()
+            || !self.member_versions().all(|(_, it)| it.has_prepared(version))
+        {
+            return;
+        }
+        let members = self.root.members.keys().copied().collect();
+        let command = ClusterCommand::SetClusterVersion { version, members };
+        self.upgrade.proposal = Some(self.propose_own_cluster(&command, RequestKind::Proposal));
+    }
+
+    /// Updates the upgrade state after the membership or the cluster version has changed.
+    pub(super) fn follow_version(&mut self) {
+        self.upgrade.peers.retain(|id, _| !self.root.removed.contains(id));
+        self.upgrade.reported_at_ms.retain(|id, _| !self.root.removed.contains(id));
+        if self.upgrade_target().is_some() {
+            return self.propose_version();
+        }
+        self.upgrade.all_upgraded_since_ms = None;
+        for (token, _) in std::mem::take(&mut self.upgrade.waiting) {
+            self.reply_upgrade_status(token);
+        }
+    }
+}

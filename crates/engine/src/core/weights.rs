@@ -1,0 +1,64 @@
+//! Computes each placed keyspace's weight from its size and write rate. The keyspace's leader
+//! reports the weight to the root group, which balances it across members
+//! (`multiraft::placement::plan`).
+//!
+//! Moves are expensive, so the write rate is averaged over more than a minute, and a weight is
+//! reported only if it has changed by more than half. Reads are not counted, because no single
+//! member sees all of them.
+
+use super::Core;
+use crate::StateMachine;
+use crate::types::placement::PlaceCommand;
+use crate::types::{GroupId, LogIndex};
+use std::collections::BTreeMap;
+
+const WEIGH_MS: u64 = 10_000;
+/// The size that adds as much weight as an empty keyspace has. The next constant is the write rate
+/// that does so.
+const UNIT_BYTES: u64 = 64 << 20;
+const UNIT_WRITES_PER_SECOND: u64 = 100;
+/// Cap on the weight from writes, so that a busy keyspace displaces only a limited number of
+/// others.
+const WRITE_UNITS_MAX: u64 = 8;
+/// The newest sample contributes 1/`AVERAGE_DIVISOR` to the moving average of the write rate.
+const AVERAGE_DIVISOR: u64 = 8;
+
+#[derive(Debug, Default)]
+pub(super) struct Weights {
+    weighed_ms: u64,
+    /// For each group that this member led at `weighed_ms`: the applied index, and the average
+    /// writes per second.
+    writes: BTreeMap<GroupId, (LogIndex, u64)>,
+}
+
+impl<M: StateMachine> Core<M> {
+    pub(super) fn weigh(&mut self) {
+        let passed_ms = self.now_ms - self.weights.weighed_ms;
+        if passed_ms < WEIGH_MS {
+            return;
+        }
+        self.weights.weighed_ms = self.now_ms;
+        let before = std::mem::take(&mut self.weights.writes);
+        for (group, placement) in self.root.clone().catalogue.placements() {
+            let seen = self.groups.peek(group, |it| (it.leads(), it.used_bytes, it.applied));
+            let Some((true, used_bytes, applied)) = seen else {
+                continue;
+            };
+            let (size, agreed) = (used_bytes / UNIT_BYTES, u64::from(placement.weight));
+            let rate = match before.get(&group) {
+                Some((then, rate)) => {
+                    let newest = applied.0.saturating_sub(then.0).saturating_mul(1_000) / passed_ms;
+                    (rate * (AVERAGE_DIVISOR - 1) + newest) / AVERAGE_DIVISOR
+                }
+                // Start from the rate that the previous leader's weight implies.
+                None => agreed.saturating_sub(size) * UNIT_WRITES_PER_SECOND,
+            };
+            self.weights.writes.insert(group, (applied, rate));
+            let weight = u16::try_from(size + (rate / UNIT_WRITES_PER_SECOND).min(WRITE_UNITS_MAX))
+                .unwrap_or(u16::MAX);
+            if weight.abs_diff(placement.weight) > 1 + weight.min(placement.weight) / 2 {
+                self.propose_placement(PlaceCommand::Weigh { group, weight });
+            }
+        }
+    }
+}

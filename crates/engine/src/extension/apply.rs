@@ -1,0 +1,132 @@
+//! The hooks that run on the apply worker.
+
+use crate::StateMachine;
+use crate::apply::checkpoint::CheckpointPolicy;
+use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
+use crate::codec::DecodeError;
+use crate::core::effect::Effect;
+use crate::types::version::ClusterVersion;
+use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
+use bytes::Bytes;
+use quorate_storage::btree::{TreeKind, View};
+use std::fmt::Debug;
+use std::path::Path;
+
+/// The progress of a state machine's background compaction, which removes data that commands have
+/// made obsolete. The state machine chooses the unit of `target` and `reached`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Compaction {
+    /// The point up to which commands have asked for data to be removed.
+    pub target: i64,
+    /// The point up to which data has been removed.
+    pub reached: i64,
+    /// Number of records stored. The engine logs how far it falls.
+    pub records: u64,
+}
+
+impl Compaction {
+    /// Returns whether there is data left to remove.
+    pub fn is_pending(&self) -> bool {
+        self.reached < self.target
+    }
+}
+
+/// Extends how commands are encoded and applied, and how a state machine's trees are maintained.
+#[expect(unused_variables, reason = "the default hooks ignore their arguments")]
+pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
+    /// What a client receives for a successful command.
+    type Response: Debug + Send;
+    /// What a client receives for a failed request.
+    type Error: From<Error> + Clone + Debug + PartialEq + Send;
+    /// What the commands of one batch changed, for the core and the frontend.
+    type Changes: Default + Debug + Send;
+    /// Work that the core asks the apply worker to do.
+    type Job: Debug + Send + Sync;
+    /// An effect that the frontend executes.
+    type Effect: Debug + Send;
+
+    /// Trees that snapshots leave out. A replica that installs a snapshot gets them empty.
+    const LOCAL_TREES: &'static [TreeKind] = &[];
+
+    /// Encodes a proposal. It must begin with `codec::proposal::encode_header`.
+    fn encode(id: RequestId, command: &M::Command) -> Bytes;
+
+    /// Decodes a proposal of either a cluster command or the state machine's command.
+    fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError>;
+
+    /// Splits a reply into the client's outcome and what is added to the batch.
+    fn collect(
+        reply: M::Reply,
+        batch: &mut BatchBuilder<M>,
+    ) -> Result<Outcome<Self::Response>, Self::Error>;
+
+    /// Runs a job that the core has sent.
+    fn run_job(applier: &mut Applier<M>, job: Self::Job) -> Result<Effect<M>, StorageError>;
+
+    /// Returns the oldest cluster version at which every member can apply `command`.
+    fn min_version(command: &M::Command) -> ClusterVersion {
+        ClusterVersion::V1
+    }
+
+    /// Estimates the bytes that `command` adds to the store. A command that adds none is accepted
+    /// even over the quota or on a full disk.
+    fn growth(command: &M::Command) -> u64 {
+        1
+    }
+
+    /// Runs before the commands of a batch are applied.
+    fn begin_batch(machine: &mut M, policy: &CheckpointPolicy) {}
+
+    /// Completes a batch that began after the log index `before`.
+    fn end_batch(machine: &M, before: LogIndex, batch: &mut AppliedBatch<M>) {}
+
+    /// Describes the whole state as changes, after a start or an installed snapshot. `applied` is
+    /// the group's applied index, and `path` names the store in errors.
+    fn describe(
+        machine: &M,
+        applied: LogIndex,
+        path: &Path,
+        is_snapshot: bool,
+    ) -> Result<Self::Changes, StorageError> {
+        Ok(Self::Changes::default())
+    }
+
+    /// Adds effects that run after readers can see a batch, and before its clients are answered.
+    fn publish(batch: &mut AppliedBatch<M>, effects: &mut Vec<Effect<M>>) {}
+
+    /// Returns the progress of background compaction.
+    fn compaction(machine: &M) -> Compaction {
+        Compaction::default()
+    }
+
+    /// Examines up to `budget` records for compaction. Returns whether more work remains.
+    fn compact_step(machine: &mut M, budget: usize) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
+    /// Returns the disk space that the extension's own commands may need without warning.
+    fn reserved_bytes(machine: &M) -> u64 {
+        0
+    }
+
+    /// Returns the trees of a snapshot.
+    fn snapshot_trees(machine: &mut M) -> Result<Vec<(TreeKind, View)>, StorageError> {
+        crate::apply::flushed_trees(machine)
+    }
+
+    /// Runs after a checkpoint has become durable.
+    fn on_checkpoint(machine: &mut M) {}
+
+    /// Drops views that the state machine keeps, because their pages are needed.
+    fn release_views(machine: &M) {}
+
+    /// Returns `false` if background work has left state that only `StateMachine::flush` would save.
+    fn is_flushed(machine: &M) -> bool {
+        true
+    }
+
+    /// Returns whether an idle, checkpointed state machine may be dropped and opened again later.
+    fn may_evict(machine: &M) -> bool {
+        true
+    }
+}

@@ -1,0 +1,92 @@
+//! The hooks that run in the core.
+
+use super::ApplyHooks;
+use crate::StateMachine;
+use crate::core::action::Token;
+use crate::core::config::CoreConfig;
+use crate::core::{Admission, Core};
+use crate::types::{AlarmKind, GroupId, NodeId};
+use bytes::Bytes;
+use std::fmt::Debug;
+
+/// Extends the core with requests, timers and messages. Each core has one value of this type, in
+/// [`Core::extension`].
+#[expect(unused_variables, reason = "the default hooks ignore their arguments")]
+pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
+    /// The extension's settings.
+    type Config: Clone + Debug + Default + Send + Sync;
+    /// An input that only the extension handles.
+    type Action: Debug + Send;
+    /// A pending request that does not go through the log (see [`Core::begin_query`]).
+    type Query: Debug + Send;
+    /// The answer to a query.
+    type Answer: Clone + Debug + Send;
+    /// Something that waits for a read index (see [`Core::read_index`]).
+    type Reader: Copy + Debug + PartialEq + Send;
+    /// The extension's state for one group.
+    type Group: Default + Debug + Send;
+    /// The compact form of `Group`, for an evicted group.
+    type EvictedGroup: Debug + Send;
+
+    /// Creates the extension's state for one core.
+    fn new(config: Self::Config, core: &CoreConfig) -> Self;
+
+    /// Returns the compact form of a quiesced group's state, or `None` to keep the group loaded.
+    fn evict_group(group: &Self::Group) -> Option<Self::EvictedGroup>;
+
+    /// Restores an evicted group's state.
+    fn load_group(evicted: &Self::EvictedGroup, is_leader: bool) -> Self::Group;
+
+    /// Checks a client's command, and either proposes it or answers `token` with an error.
+    fn submit(core: &mut Core<M>, group: GroupId, token: Token, command: M::Command) {
+        let growth = Self::growth(&command);
+        match core.check_open(group).and_then(|()| core.check_space(group, growth)) {
+            Ok(()) => {
+                core.propose(group, token, &command, Admission { growth, ..Admission::default() })
+            }
+            Err(error) => core.respond(token, Err(error.into())),
+        }
+    }
+
+    /// Handles one of the extension's own inputs.
+    fn on_action(core: &mut Core<M>, action: Self::Action) {}
+
+    /// Handles a message that the extension on another member sent with [`Core::send_extension`].
+    fn on_message(core: &mut Core<M>, from: NodeId, message: &Bytes) {}
+
+    /// Sends a new or parked query on its way.
+    fn dispatch_query(core: &mut Core<M>, seq: u64) {}
+
+    /// Handles a reader whose read index has been applied, or that has failed.
+    fn on_read(core: &mut Core<M>, group: GroupId, reader: Self::Reader, is_confirmed: bool) {}
+
+    /// Releases what the extension holds for a request that has ended.
+    fn on_request_ended(&mut self, seq: u64) {}
+
+    /// Runs on every tick.
+    fn on_tick(core: &mut Core<M>) {}
+
+    /// Runs twice a second for each group that is awake or has timers.
+    fn on_scan(core: &mut Core<M>, group: GroupId) {}
+
+    /// Returns whether `on_scan` must run for a group even while it is quiesced.
+    fn has_timers(group: &Self::Group, is_leader: bool) -> bool {
+        false
+    }
+
+    /// Runs when this member becomes the group's leader, or stops being it.
+    fn on_leadership(core: &mut Core<M>, group: GroupId, is_leader: bool) {}
+
+    /// Handles the changes of a batch, before the core answers any of its requests. `is_snapshot`
+    /// means that they describe a state that replaces the previous one.
+    fn on_changes(core: &mut Core<M>, group: GroupId, changes: Self::Changes, is_snapshot: bool) {}
+
+    /// Runs after the group's applied index or the cluster's state has changed.
+    fn on_progress(core: &mut Core<M>, group: GroupId) {}
+
+    /// Returns the command that raises or disarms an alarm, if the state machine stores alarms. It
+    /// then reports them in [`AppliedBatch::alarms`].
+    fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<M::Command> {
+        None
+    }
+}

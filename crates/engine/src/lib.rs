@@ -1,0 +1,88 @@
+//! A Multi-Raft consensus engine for any state machine.
+//!
+//! An application supplies a deterministic state machine. The engine supplies the rest: Raft, a
+//! write-ahead log, checkpoints, snapshots, a peer transport with TLS, membership changes,
+//! linearizable reads, and thousands of groups in one process.
+//!
+//! - Implement [`MemoryMachine`] for state that fits in memory, or [`StateMachine`] for state in the
+//!   engine's B+trees.
+//! - Start one [`Node`] in each process, from a [`Config`].
+//! - Write with [`Node::propose`], and read with [`Node::read`].
+//!
+//! ```
+//! use quorate_engine::{Config, InMemory, LoadError, MemoryMachine, Node};
+//!
+//! #[derive(Default)]
+//! struct Counter(u64);
+//!
+//! impl MemoryMachine for Counter {
+//!     type Command = u64;
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, amount: u64) -> u64 {
+//!         self.0 = self.0.saturating_add(amount);
+//!         self.0
+//!     }
+//!     fn save(&self) -> Vec<u8> {
+//!         quorate_engine::encode(&self.0)
+//!     }
+//!     fn load(bytes: &[u8]) -> Result<Counter, LoadError> {
+//!         quorate_engine::decode(bytes).map(Counter)
+//!     }
+//! }
+//!
+//! #[tokio::main(flavor = "current_thread")]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     // A cluster of one member. For three, give each process its own URL and list all three.
+//!     let dir = std::env::temp_dir().join(format!("counter-{}", std::process::id()));
+//!     let url = "http://127.0.0.1:0";
+//!     let config = Config::new("counter", &dir, url, [url]);
+//!
+//!     let node = Node::<InMemory<Counter>>::start(config.clone()).await?;
+//!     assert_eq!(node.propose(5).await?, 5);
+//!     assert_eq!(node.propose(2).await?, 7);
+//!     node.shutdown().await?;
+//!
+//!     // The state survives a restart.
+//!     let node = Node::<InMemory<Counter>>::start(config).await?;
+//!     assert_eq!(node.read().await?.read(|counter| counter.0), 7);
+//!     node.shutdown().await?;
+//!     Ok(std::fs::remove_dir_all(dir)?)
+//! }
+//! ```
+//!
+//! `docs/engine.md` in the repository is the guide, and `examples/` has whole programs. Applications
+//! need only the items at the top level of this crate. The modules are for simulators, and for
+//! servers that extend the engine, as Quorate's etcd server does.
+
+#![warn(missing_docs)]
+
+// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+#![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
+
+pub mod apply;
+pub mod boot;
+pub mod cluster;
+pub mod codec;
+mod compat;
+pub mod core;
+pub mod extension;
+pub mod io;
+mod machine;
+mod memory;
+pub mod multiraft;
+#[deny(missing_docs)]
+mod node;
+pub mod runtime;
+pub mod tls;
+pub mod transport;
+pub mod types;
+pub mod workers;
+
+pub use bytes::Bytes;
+pub use machine::{ApplyContext, StateMachine};
+pub use memory::{InMemory, LoadError, MemoryMachine, MemoryView, decode, encode};
+pub use node::{Config, ExitError, Group, Node, PeerTls, RequestError, StartError};
+pub use quorate_storage::btree::{Cursor, Item, Tree, TreeKind, View};
+pub use types::version::ClusterVersion;
+pub use types::{ClusterId, Error, GroupId, LogIndex, Member, NodeId, StorageError, Term};

@@ -1,0 +1,37 @@
+//! Runs many Raft groups on one node, as synchronous state machines.
+//!
+//! ```text
+//!   inputs of all groups ──► Host ──► `drain`: messages, apply jobs, reads, ...; `seal`: one WAL batch
+//!                                        │
+//!          apply jobs ──► Applier (store, keyspaces, membership) ──► AppliedBatch
+//!                            │                     ▲
+//!                       checkpoints           Raft snapshot
+//!                            ▼                     │
+//!                          store   SnapshotServer ─┴─ Installer   (snapshots between nodes)
+//! ```
+//!
+//! There are four components, which communicate only by passing values: `Host` on the core's
+//! thread, `Applier` on the apply worker, and on the store worker both `CheckpointJob` and the
+//! snapshot transfer (`SnapshotServer`, `Installer`). The simulator runs each of them as separate
+//! events.
+//!
+//! Invariants:
+//! - A message that depends on durable state is sent only after its WAL batch is synced (`host`).
+//! - Each entry is applied once, in order, and only after it is durable on this node (`host`,
+//!   `apply`).
+//! - A checkpoint records each group's applied index (`meta`), and logs are trimmed only up to the
+//!   older of the two valid checkpoints.
+//!
+//! Start with `turn` (the host's output), `host` and `apply`, and then read `snapshots`.
+
+pub mod evicting_map;
+pub mod host;
+pub mod liveness;
+pub mod outbox;
+pub mod output;
+pub mod trim;
+pub mod wire;
+
+pub use host::{Host, TrimPolicy};
+pub use output::{ApplyJob, BatchId, HostOutput, LogRead, SoftState, WalBatch};
+pub use wire::NodeMessage;

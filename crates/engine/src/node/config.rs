@@ -1,0 +1,247 @@
+//! A member's settings, their validation, and their translation for `boot`.
+
+use super::StartError;
+use crate::StateMachine;
+use crate::boot::{BootConfig, Bootstrap};
+use crate::core::config::CoreConfig;
+use crate::tls::{Port, TlsContext, TlsOptions};
+use crate::types::{Url, limits};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+const CLUSTER_NAME_BYTES_MAX: usize = 255;
+/// The largest `Config::command_bytes_max`, which leaves ample space in a peer frame.
+const COMMAND_BYTES_MAX: usize = 16 << 20;
+const CACHE_BYTES_MIN: usize = 1 << 20;
+/// The election timeout must allow this many heartbeats, so that one late heartbeat deposes no leader.
+const ELECTION_HEARTBEATS_MIN: u32 = 5;
+const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
+/// A peer counts as healthy for membership changes after this many election timeouts connected.
+const HEALTHY_ELECTIONS: u64 = 5;
+
+/// The settings of one member. Create them with [`Config::new`], then change any field.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Config {
+    /// The cluster's name, which keeps the members and data directories of different clusters apart.
+    /// It cannot be changed later.
+    pub cluster_name: String,
+    /// The directory for this member's WAL and store. It is created if it does not exist.
+    pub data_dir: PathBuf,
+    /// The URL at which other members reach this one: `http://host:port`, or `https://host:port`
+    /// with [`tls`](Self::tls). A member that will never have peers may use port 0.
+    pub url: String,
+    /// The URLs of the initial members. A joining member may list any running members instead.
+    pub peers: Vec<String>,
+    /// The `host:port` on which to listen for peers, such as `0.0.0.0:7100`. Default: that of `url`.
+    pub listen: Option<String>,
+    /// Addresses at which the application serves its clients. The engine only publishes them, in
+    /// [`Member::client_urls`](crate::Member::client_urls). Default: none.
+    pub client_urls: Vec<String>,
+    /// Mutual TLS between the members. Default: none, so traffic is neither encrypted nor
+    /// authenticated.
+    pub tls: Option<PeerTls>,
+    /// The interval between a leader's heartbeats. Default: 100 ms.
+    pub heartbeat_interval: Duration,
+    /// How long a follower waits for a leader before it campaigns: at least five heartbeat
+    /// intervals, and at most 50 s. A request times out after 5 s plus twice this. Default: 1 s.
+    pub election_timeout: Duration,
+    /// The maximum size of an encoded command, up to 16 MiB. Default: 1.5 MiB.
+    pub command_bytes_max: usize,
+    /// The memory for caching B+tree pages, shared by all groups; at least 1 MiB. Default: 256 MiB.
+    pub cache_bytes: usize,
+    /// The size of the store at which this member refuses every command, including those that
+    /// would free space, with [`Error::NoSpace`](crate::Error::NoSpace). Default: no quota.
+    pub quota_bytes: Option<u64>,
+    /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
+    pub evict_after: Duration,
+    /// How long a member may be unreachable before its replicas of placed groups are recreated on
+    /// other members. Default: 5 minutes.
+    pub replace_after: Duration,
+    /// Whether the cluster version is raised automatically once every member has supported a newer
+    /// one for 24 hours. See [`Node::finalize_upgrade`](crate::Node::finalize_upgrade). Default: true.
+    pub auto_finalize_upgrade: bool,
+}
+
+/// The PEM files for mutual TLS between members. Changed files are used for new connections.
+#[derive(Clone, Debug)]
+pub struct PeerTls {
+    /// This member's certificate chain, leaf first. The certificate must allow server and client
+    /// authentication, and be valid for the host in [`Config::url`] and for the address from which
+    /// the member connects.
+    pub cert_file: PathBuf,
+    /// The private key for `cert_file`.
+    pub key_file: PathBuf,
+    /// The certificate authorities that sign the members' certificates. Use a CA that signs nothing
+    /// else.
+    pub ca_file: PathBuf,
+}
+
+/// The parsed URLs of a valid `Config`.
+pub(super) struct Urls {
+    pub own: Url,
+    pub peers: Vec<Url>,
+    /// The address to listen on, in the form that `io::Net` expects.
+    pub listen: String,
+}
+
+impl Urls {
+    /// Returns the peers other than this member.
+    pub fn others(&self) -> impl Iterator<Item = &Url> {
+        self.peers.iter().filter(|url| **url != self.own)
+    }
+}
+
+impl Config {
+    /// Creates the settings of the member at `url`, with defaults for everything else.
+    ///
+    /// `peers` lists the URLs of the cluster's initial members, and can stay the same on every
+    /// member for the life of the cluster:
+    ///
+    /// - If `data_dir` holds a member, that member restarts with its stored identity and membership.
+    /// - Otherwise, if the cluster has added a member at `url` (see
+    ///   [`Node::add_learner`](crate::Node::add_learner)), this process joins as that member.
+    /// - Otherwise, if `peers` contains `url`, an initial member is bootstrapped. All initial members
+    ///   must have the same `cluster_name` and the same `peers`, in any order.
+    pub fn new(
+        cluster_name: impl Into<String>,
+        data_dir: impl Into<PathBuf>,
+        url: impl Into<String>,
+        peers: impl IntoIterator<Item: Into<String>>,
+    ) -> Config {
+        Config {
+            cluster_name: cluster_name.into(),
+            data_dir: data_dir.into(),
+            url: url.into(),
+            peers: peers.into_iter().map(Into::into).collect(),
+            listen: None,
+            client_urls: Vec::new(),
+            tls: None,
+            heartbeat_interval: Duration::from_millis(100),
+            election_timeout: Duration::from_secs(1),
+            command_bytes_max: limits::REQUEST_BYTES_DEFAULT,
+            cache_bytes: limits::CACHE_BYTES_DEFAULT,
+            quota_bytes: None,
+            evict_after: Duration::from_secs(5),
+            replace_after: Duration::from_secs(300),
+            auto_finalize_upgrade: true,
+        }
+    }
+
+    /// Checks every setting, and returns the parsed URLs.
+    pub(super) fn validate(&self) -> Result<Urls, StartError> {
+        self.check_values().and_then(|()| self.parse_urls()).map_err(StartError::Config)
+    }
+
+    fn check_values(&self) -> Result<(), String> {
+        let (name, heartbeat) = (&self.cluster_name, self.heartbeat_interval);
+        let election_min = heartbeat.saturating_mul(ELECTION_HEARTBEATS_MIN);
+        let rules = [
+            (
+                (1..=CLUSTER_NAME_BYTES_MAX).contains(&name.len())
+                    && !name.contains(char::is_control),
+                "cluster_name must have 1 to 255 bytes and no control characters",
+            ),
+            (!self.data_dir.as_os_str().is_empty(), "data_dir is empty"),
+            (heartbeat.as_millis() > 0, "heartbeat_interval must be at least 1 ms"),
+            (
+                (election_min..=ELECTION_TIMEOUT_MAX).contains(&self.election_timeout),
+                "election_timeout must be at least five times heartbeat_interval, and at most 50 s",
+            ),
+            (
+                (1..=COMMAND_BYTES_MAX).contains(&self.command_bytes_max),
+                "command_bytes_max must be between 1 byte and 16 MiB",
+            ),
+            (self.cache_bytes >= CACHE_BYTES_MIN, "cache_bytes must be at least 1 MiB"),
+            (self.quota_bytes != Some(0), "quota_bytes must not be 0; use None for no quota"),
+            (self.evict_after.as_millis() > 0, "evict_after must be at least 1 ms"),
+            (
+                self.replace_after >= self.election_timeout,
+                "replace_after must be at least election_timeout",
+            ),
+        ];
+        rules.iter().find(|(holds, _)| !holds).map_or(Ok(()), |(_, rule)| Err(rule.to_string()))
+    }
+
+    fn parse_urls(&self) -> Result<Urls, String> {
+        let parse = |text: &String| {
+            let url = Url::parse(text)?;
+            match (url.scheme().is_secure(), self.tls.is_some()) {
+                _ if url.scheme().is_unix() => Err(format!("{url} must be an http or https URL")),
+                (true, false) => Err(format!("{url} uses TLS, but tls is not set")),
+                (false, true) => Err(format!("tls is set, so {url} must be an https URL")),
+                _ => Ok(url),
+            }
+        };
+        let own = parse(&self.url)?;
+        let mut peers = self.peers.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+        peers.sort();
+        if peers.is_empty() {
+            return Err("peers is empty; for a cluster of one, list this member's own URL".into());
+        }
+        if let Some(pair) = peers.windows(2).find(|pair| pair[0] == pair[1]) {
+            return Err(format!("peers lists {} twice", pair[0]));
+        }
+        if peers.iter().any(|peer| *peer != own) {
+            peers.iter().chain([&own]).try_for_each(check_reachable)?;
+        }
+        let scheme = if self.tls.is_some() { "https" } else { "http" };
+        let listen = match &self.listen {
+            None => own.address(),
+            Some(address) => Url::parse(&format!("{scheme}://{address}"))
+                .map_err(|_| format!("listen must have the form host:port, but is {address:?}"))?
+                .address(),
+        };
+        Ok(Urls { own, peers, listen })
+    }
+
+    /// Loads the TLS files, if there are any.
+    pub(super) fn tls_context(&self) -> Result<Option<Arc<TlsContext>>, StartError> {
+        let Some(tls) = self.tls.clone() else { return Ok(None) };
+        let options = TlsOptions {
+            cert_file: Some(tls.cert_file),
+            key_file: Some(tls.key_file),
+            trusted_ca_file: Some(tls.ca_file),
+            client_cert_auth: true,
+            ..TlsOptions::default()
+        };
+        let context = TlsContext::open(&options, Port::Peers);
+        context.map(Some).map_err(|error| StartError::Config(format!("tls: {error}")))
+    }
+
+    /// Adds these settings to `core`, which has the member's identity.
+    pub(super) fn boot_config<M: StateMachine>(
+        &self,
+        mut core: CoreConfig,
+        bootstrap: Bootstrap,
+    ) -> BootConfig<M> {
+        // The core adds these to timestamps, so `Duration::MAX` must not overflow there.
+        let ms = |duration: Duration| duration.as_millis().min(1 << 42) as u64;
+        core.name = self.url.trim().to_string();
+        core.client_urls = self.client_urls.clone();
+        core.tick_ms = ms(self.heartbeat_interval);
+        core.election_ticks = (ms(self.election_timeout) / core.tick_ms) as u32;
+        core.healthy_ms = HEALTHY_ELECTIONS * core.election_ms();
+        core.request_bytes_max = self.command_bytes_max;
+        core.quota_bytes = self.quota_bytes.unwrap_or(0);
+        core.lost_ms = ms(self.replace_after);
+        core.upgrade.hold = !self.auto_finalize_upgrade;
+        let mut boot = BootConfig::new(&self.data_dir, core, bootstrap);
+        boot.store.cache_bytes = self.cache_bytes;
+        boot.checkpoint.buffer_bytes = limits::buffer_bytes(self.cache_bytes);
+        boot.checkpoint.fold_ms = ms(self.evict_after);
+        boot
+    }
+}
+
+/// Checks that other members could dial `url`.
+pub(super) fn check_reachable(url: &Url) -> Result<(), String> {
+    match url.port() == 0 || url.host().is_empty() || url.is_unspecified() {
+        true => Err(format!(
+            "other members cannot connect to {url}; give a specific host and port, and use listen \
+             for a wildcard address"
+        )),
+        false => Ok(()),
+    }
+}

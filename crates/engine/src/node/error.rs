@@ -1,0 +1,179 @@
+//! Why a member did not start, failed a request, or stopped.
+
+use crate::boot::BootError;
+use crate::types::{LogIndex, Member};
+use crate::{Error, StorageError};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The remedy for a member whose data is lost or outdated.
+const REPLACE: &str = "remove the member from the cluster, add it again, and start it with an \
+                       empty data directory";
+
+/// Why [`Node::start`](crate::Node::start) failed. A refused start never removes a member's data.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// A setting is invalid, or the TLS files cannot be used.
+    #[error("invalid configuration: {0}")]
+    Config(String),
+    /// The data directory or a peer belongs to another cluster than the configuration describes.
+    #[error("{0}")]
+    OtherCluster(String),
+    /// The data directory belongs to another member of this cluster.
+    #[error(
+        "{data_dir} belongs to the member at {owner}, but {url} is the URL of another member; give \
+         each member its own data directory"
+    )]
+    OtherMember {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The peer URL of the member that the directory belongs to.
+        owner: String,
+        /// The configured peer URL.
+        url: String,
+    },
+    /// The data directory was written by an etcd server, either Quorate's or etcd itself.
+    #[error(
+        "{data_dir} was not created by this application: it looks like the data directory of an \
+         etcd server (etcd or quorate); choose another directory"
+    )]
+    ForeignDirectory {
+        /// The data directory.
+        data_dir: PathBuf,
+    },
+    /// The data directory is empty, but the cluster reports that this member has run before. It
+    /// must not vote, because it has forgotten its votes and the writes that it acknowledged.
+    #[error(
+        "{data_dir} is empty, but the member at {url} has run before. Use its original data \
+         directory. If that is lost, {REPLACE}"
+    )]
+    DataLost {
+        /// The data directory.
+        data_dir: PathBuf,
+        /// The member's peer URL.
+        url: String,
+    },
+    /// The cluster could not be reached, or does not expect this member.
+    #[error("cannot join the cluster: {0}")]
+    Join(String),
+    /// The peer port could not be opened.
+    #[error("cannot listen for peers on {address}: {error}")]
+    Listen {
+        /// The address to listen on.
+        address: String,
+        /// The operating system's error.
+        error: io::Error,
+    },
+    /// The data directory is in use or damaged, or the disk has failed.
+    #[error("cannot open the data directory: {0}")]
+    Storage(#[from] BootError),
+    /// The member's thread or its event loop could not be created.
+    #[error("cannot start the member's thread: {0}")]
+    Thread(io::Error),
+}
+
+impl From<StorageError> for StartError {
+    fn from(error: StorageError) -> StartError {
+        StartError::Storage(error.into())
+    }
+}
+
+/// Why a request to a [`Node`](crate::Node) or a [`Group`](crate::Group) failed.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum RequestError {
+    /// The engine refused the request, or could not complete it in time.
+    #[error(transparent)]
+    Engine(#[from] Error),
+    /// This member has no replica of the group. Send the request to one of `hosts`.
+    #[error("this member has no replica of group {group:?}, which is hosted by {}", urls(hosts))]
+    NotHosted {
+        /// The group's name.
+        group: String,
+        /// The members that serve the group.
+        hosts: Vec<Member>,
+    },
+    /// This member's replica is new or was not shut down gracefully, and has yet to catch up.
+    #[error(
+        "this member has not caught up in group {group:?}: {}",
+        if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
+    )]
+    CatchingUp {
+        /// The name of the group that is behind: the requested one, or the default group.
+        group: String,
+        /// Whether this member knows a leader of that group. If not, a quorum may be down.
+        has_leader: bool,
+    },
+    /// The default group cannot be created or deleted.
+    #[error("the default group always exists, and cannot be created or deleted")]
+    DefaultGroup,
+}
+
+impl RequestError {
+    /// Returns whether the request may have taken effect, or may still do so. Retrying such a
+    /// command is safe only if the state machine recognizes duplicates.
+    pub fn is_outcome_unknown(&self) -> bool {
+        matches!(
+            self,
+            RequestError::Engine(
+                Error::Stopped
+                    | Error::Timeout
+                    | Error::TimeoutLeaderFail
+                    | Error::TimeoutConnectionLost
+                    | Error::TimeoutLeaderTransfer
+            )
+        )
+    }
+
+    /// Returns whether the same request to the same member may succeed after a short wait.
+    pub fn is_transient(&self) -> bool {
+        match self {
+            RequestError::Engine(Error::Stopped) => false,
+            RequestError::Engine(
+                Error::TooManyRequests
+                | Error::NoLeader
+                | Error::LeaderChanged
+                | Error::Unhealthy
+                | Error::NotEnoughStarted
+                | Error::LearnerNotReady,
+            )
+            | RequestError::CatchingUp { .. } => true,
+            other => other.is_outcome_unknown(),
+        }
+    }
+}
+
+fn urls(members: &[Member]) -> String {
+    members.iter().map(|member| member.peer_urls.join(",")).collect::<Vec<_>>().join(", ")
+}
+
+/// Why a member stopped without being asked to. Restarting it does not help until the cause is fixed.
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ExitError {
+    /// The cluster has removed this member.
+    #[error("this member has been removed from the cluster")]
+    Removed,
+    /// The cluster knows this member with another data directory, so its disk was wiped or replaced.
+    #[error(
+        "the cluster knows this member with another data directory, so its disk was wiped or \
+         replaced. Use the original directory. If that is lost, {REPLACE}"
+    )]
+    DataLost,
+    /// The data directory is an outdated copy, such as a restored backup.
+    #[error(
+        "the data directory is an outdated copy: its log ends at index {last}, but this member had \
+         acknowledged index {acked}. To recover, {REPLACE}"
+    )]
+    OutdatedCopy {
+        /// The last log index that this member had acknowledged.
+        acked: LogIndex,
+        /// The last log index in the data directory.
+        last: LogIndex,
+    },
+    /// The disk failed, a file is damaged, or the state machine returned an error.
+    #[error("storage failure: {0}")]
+    Storage(Arc<StorageError>),
+}

@@ -1,0 +1,285 @@
+//! Decides which member of which cluster a starting process is.
+//!
+//! | the data directory | the peers' member lists | result |
+//! |---|---|---|
+//! | holds a member | (read only if the configuration describes another cluster) | restart |
+//! | is empty | have an added member at this URL that has not started | join as that member |
+//! | is empty | have a member at this URL that has started | refused: its data is lost |
+//! | is empty | are unavailable, or have this initial member as not started | bootstrap, if the URL is among the peers |
+//!
+//! These checks only give early and clear errors. Safety does not depend on them: if no peer
+//! answers here, the handshake later refuses a wiped member or one of another cluster.
+//!
+//! The file `member/cluster-name` holds the cluster's ID and name. The etcd server uses the same
+//! store and WAL formats for another state machine, and its directories lack that file.
+
+use super::config::Urls;
+use super::{Config, StartError};
+use crate::boot::{self, Bootstrap, side_file};
+use crate::cluster::membership::{cluster_id, member_id};
+use crate::cluster::state::ClusterState;
+use crate::io::{Disk, Io, OpenMode};
+use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::transport::{Roster, roster};
+use crate::types::version::QUORATE_VERSION;
+use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
+use futures_util::future::join_all;
+use std::time::Duration;
+
+const NAME_FILE: &str = "member/cluster-name";
+/// Number of times that a joining member asks its peers, which may not have applied its addition yet.
+const JOIN_ATTEMPTS: u32 = 5;
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
+/// The magic number of etcd's database (bbolt), which follows a page header of 16 bytes.
+const BBOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
+
+/// Who the process is, and what `boot` must do with an empty data directory.
+pub(super) struct Identity {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    pub bootstrap: Bootstrap,
+}
+
+/// Returns the member's identity. Writes nothing.
+pub(super) async fn identify(
+    io: &Io,
+    config: &Config,
+    urls: &Urls,
+) -> Result<Identity, StartError> {
+    if is_of_etcd(&*io.disk, config)? {
+        return Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() });
+    }
+    match boot::whose(&io.disk, &config.data_dir, None)? {
+        Some((stored, state)) => {
+            let (cluster, node) = (stored.cluster, stored.node);
+            check_name(&*io.disk, config, cluster)?;
+            check_url(config, urls, node, &state)?;
+            check_peers(io, config, urls, cluster).await?;
+            Ok(Identity { cluster, node, bootstrap: Bootstrap::Never })
+        }
+        None => identify_new(io, config, urls).await,
+    }
+}
+
+/// Marks the data directory of a new member. This must be durable before the member exists.
+pub(super) fn record_name(
+    disk: &dyn Disk,
+    config: &Config,
+    cluster: ClusterId,
+) -> Result<(), StorageError> {
+    let dir = &config.data_dir;
+    disk.create_dir_all(&dir.join("member"))?;
+    let _lock = disk.lock(&dir.join("member/lock"))?;
+    // A store without its WAL is not a new member. `boot` refuses it, and it keeps its mark.
+    if disk.exists(&dir.join("member/snap/db"))? {
+        return Ok(());
+    }
+    side_file::set(disk, &dir.join(NAME_FILE), Some(&format!("{cluster} {}", config.cluster_name)))
+}
+
+/// Returns the version for handshakes and member lists. Its fingerprint stands for the cluster's
+/// name, so that a joining member can check the name without a change to the protocol.
+pub(super) fn server_version(config: &Config) -> String {
+    fingerprint(config).append_to(QUORATE_VERSION)
+}
+
+fn fingerprint(config: &Config) -> Fingerprint {
+    Fingerprint(member_id(&[], &token(config), None).0)
+}
+
+/// Returns the text that is hashed into the IDs. The prefix keeps them apart from those of an etcd
+/// cluster with the same URLs and token.
+fn token(config: &Config) -> String {
+    format!("quorate-engine/{}", config.cluster_name)
+}
+
+fn initial_member(config: &Config, url: &Url) -> Member {
+    let peer_urls = vec![url.to_string()];
+    Member { id: member_id(&peer_urls, &token(config), None), peer_urls, ..Member::default() }
+}
+
+/// Returns the ID of the cluster whose initial members are the configured peers.
+fn initial_cluster(config: &Config, urls: &Urls) -> ClusterId {
+    cluster_id(urls.peers.iter().map(|url| initial_member(config, url).id))
+}
+
+fn is_at(member: &Member, url: &Url) -> bool {
+    member.peer_urls.iter().any(|own| own == url.as_str())
+}
+
+fn is_of_etcd(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
+    let (path, mut head) = (config.data_dir.join("member/snap/db"), [0; 20]);
+    if disk.exists(&path)? {
+        disk.open(&path, OpenMode::Read)?.read_at(&mut head, 0)?;
+    }
+    Ok(head[16..] == BBOLT_MAGIC)
+}
+
+fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<(), StartError> {
+    let line = side_file::read(disk, &config.data_dir.join(NAME_FILE))?.unwrap_or_default();
+    match line.strip_prefix(&format!("{cluster} ")) {
+        None => Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() }),
+        Some(name) if name == config.cluster_name => Ok(()),
+        Some(name) => Err(StartError::OtherCluster(format!(
+            "{} belongs to the cluster named {name:?}, not to {:?}; check the data directory and \
+             the cluster name",
+            config.data_dir.display(),
+            config.cluster_name
+        ))),
+    }
+}
+
+/// Refuses the URL of another member. Any other new URL is allowed, because the member may have moved.
+fn check_url(
+    config: &Config,
+    urls: &Urls,
+    node: NodeId,
+    state: &ClusterState,
+) -> Result<(), StartError> {
+    let Some(stored) = state.members.get(&node).filter(|it| !is_at(it, &urls.own)) else {
+        return Ok(());
+    };
+    let (owner, url) = (stored.peer_urls.join(","), urls.own.to_string());
+    if state.members.values().any(|other| is_at(other, &urls.own)) {
+        return Err(StartError::OtherMember { data_dir: config.data_dir.clone(), owner, url });
+    }
+    tracing::warn!(
+        registered = owner,
+        configured = url,
+        "this member's URL differs from the one in the membership; if the member has moved, \
+         register its new URL with `Node::set_member_url`"
+    );
+    Ok(())
+}
+
+/// Refuses a restart if the configured peers turn out to form another cluster of the same name.
+async fn check_peers(
+    io: &Io,
+    config: &Config,
+    urls: &Urls,
+    stored: ClusterId,
+) -> Result<(), StartError> {
+    if initial_cluster(config, urls) == stored {
+        return Ok(());
+    }
+    // An unreachable peer proves nothing.
+    let (answers, _) = ask_peers(io, urls).await;
+    match answers.first() {
+        Some((url, other)) if answers.iter().all(|(_, roster)| roster.cluster != stored) => {
+            Err(StartError::OtherCluster(format!(
+                "{} belongs to cluster {stored}, but the peer {url} belongs to cluster {}; check \
+                 the data directory and the peers",
+                config.data_dir.display(),
+                other.cluster
+            )))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Returns the member lists of the peers that know the membership, and why the others gave none.
+async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<String>) {
+    let ask = async |url: &'a Url| (url, roster::ask(io, &url.address()).await);
+    let (mut answers, mut failures) = (Vec::new(), Vec::new());
+    for (url, answer) in join_all(urls.others().map(ask)).await {
+        match answer {
+            Ok(roster) if roster.members.is_empty() => {
+                failures.push(format!("{url}: still joining"))
+            }
+            Ok(roster) => answers.push((url, roster)),
+            Err(error) => failures.push(format!("{url}: {error}")),
+        }
+    }
+    (answers, failures)
+}
+
+async fn identify_new(io: &Io, config: &Config, urls: &Urls) -> Result<Identity, StartError> {
+    let mut attempts = 1;
+    loop {
+        let (answers, failures) = ask_peers(io, urls).await;
+        match decide(config, urls, &answers, &failures) {
+            Err(StartError::Join(_) | StartError::DataLost { .. }) if attempts < JOIN_ATTEMPTS => {}
+            decided => return decided,
+        }
+        attempts += 1;
+        io.clock.sleep_until(io.clock.now() + JOIN_RETRY_DELAY).await;
+    }
+}
+
+/// Applies the table in the module documentation to an empty data directory.
+fn decide(
+    config: &Config,
+    urls: &Urls,
+    answers: &[(&Url, Roster)],
+    failures: &[String],
+) -> Result<Identity, StartError> {
+    let (own, is_listed) = (&urls.own, urls.peers.contains(&urls.own));
+    let initial = Identity {
+        cluster: initial_cluster(config, urls),
+        node: initial_member(config, own).id,
+        bootstrap: Bootstrap::New {
+            members: urls.peers.iter().map(|url| initial_member(config, url)).collect(),
+            groups: Vec::new(),
+        },
+    };
+    let Some((peer, first)) = answers.first() else {
+        return is_listed.then_some(initial).ok_or_else(|| {
+            StartError::Join(format!(
+                "{own} is not among the peers, so it is not an initial member, and no peer \
+                 answered ({})",
+                failures.join("; ")
+            ))
+        });
+    };
+    for (url, roster) in answers {
+        check_roster(config, url, roster)?;
+        if roster.cluster != first.cluster {
+            return Err(StartError::OtherCluster(format!(
+                "the peers {peer} and {url} belong to different clusters"
+            )));
+        }
+    }
+    // Some lists may be outdated, so a member has started if any list says so.
+    let listed = || answers.iter().flat_map(|(_, it)| &it.members).filter(|it| is_at(it, own));
+    let has_started = |id| listed().any(|member| member.id == id && !member.name.is_empty());
+    let unstarted = listed().map(|member| member.id).filter(|id| !has_started(*id));
+    // An added member replaces an initial one at the same URL.
+    match unstarted.max_by_key(|id| *id != initial.node) {
+        Some(node) if node != initial.node => {
+            Ok(Identity { cluster: first.cluster, node, bootstrap: Bootstrap::Join })
+        }
+        Some(_) if first.cluster == initial.cluster => Ok(initial),
+        Some(_) => Err(StartError::OtherCluster(format!(
+            "the peer {peer} was bootstrapped with other initial members; give every initial \
+             member the same peers"
+        ))),
+        None if listed().next().is_some() => {
+            Err(StartError::DataLost { data_dir: config.data_dir.clone(), url: own.to_string() })
+        }
+        None => {
+            let members = first.members.iter().map(|member| member.peer_urls.join(","));
+            Err(StartError::Join(format!(
+                "it has no member at {own}, only at {}; add this member first, or correct its URL",
+                members.collect::<Vec<_>>().join(", ")
+            )))
+        }
+    }
+}
+
+fn check_roster(config: &Config, url: &Url, roster: &Roster) -> Result<(), StartError> {
+    if Fingerprint::in_version(&roster.server_version) != Some(fingerprint(config)) {
+        return Err(StartError::OtherCluster(format!(
+            "the peer {url} does not belong to a cluster named {:?}; check the peers and the \
+             cluster name",
+            config.cluster_name
+        )));
+    }
+    if !(PROTOCOL_VERSION_MIN..=PROTOCOL_VERSION).contains(&roster.protocol_version) {
+        return Err(StartError::Join(format!(
+            "its cluster version is {}, but this release of the engine supports versions \
+             {PROTOCOL_VERSION_MIN} to {PROTOCOL_VERSION}",
+            roster.protocol_version
+        )));
+    }
+    Ok(())
+}

@@ -1,0 +1,101 @@
+//! Listing and changing the members of a cluster, and finalizing an upgrade.
+
+use super::{Node, RequestError};
+use crate::cluster::membership::MembershipChange;
+use crate::core::action::{Action, AnswerOf};
+use crate::types::version::ClusterVersion;
+use crate::types::{Member, Url};
+use crate::{Error, NodeId, StateMachine};
+use serde::{Serialize, de::DeserializeOwned};
+
+impl<M> Node<M>
+where
+    M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
+{
+    /// Returns the members, ordered by ID. The list is linearizable.
+    ///
+    /// A member's `name` is its peer URL, or empty if it has not started yet. Its `incarnation` is
+    /// always `None` here, because members authenticate each other with it.
+    pub async fn members(&self) -> Result<Vec<Member>, RequestError> {
+        self.root.barrier().await?;
+        Ok(self.root.member.cluster_state().members.values().map(without_secret).collect())
+    }
+
+    /// Adds a learner, which replicates but does not vote, and returns its ID. Then start a process
+    /// with this peer URL and an empty data directory, and [`promote`](Self::promote) it.
+    ///
+    /// A cluster has at most one learner.
+    pub async fn add_learner(&self, url: &str) -> Result<NodeId, RequestError> {
+        self.add(url, true).await
+    }
+
+    /// Adds a voter, and returns its ID. The voter counts toward the quorum before it has started,
+    /// so [`add_learner`](Self::add_learner) is safer: a one-member cluster that adds a voter with
+    /// a wrong URL has lost its quorum.
+    pub async fn add_voter(&self, url: &str) -> Result<NodeId, RequestError> {
+        self.add(url, false).await
+    }
+
+    /// Makes a learner a voter. Fails with [`Error::LearnerNotReady`] until the learner has caught
+    /// up in the default group.
+    pub async fn promote(&self, id: NodeId) -> Result<(), RequestError> {
+        self.change_membership(MembershipChange::Promote { id }).await.map(drop)
+    }
+
+    /// Removes a member permanently, after moving its replicas of placed groups. If the member is
+    /// running, it exits with [`ExitError::Removed`](crate::ExitError::Removed).
+    pub async fn remove_member(&self, id: NodeId) -> Result<(), RequestError> {
+        self.change_membership(MembershipChange::Remove { id }).await.map(drop)
+    }
+
+    /// Changes the URL at which the other members reach a member that moves with its data directory.
+    pub async fn set_member_url(&self, id: NodeId, url: &str) -> Result<(), RequestError> {
+        let peer_urls = self.peer_urls(url)?;
+        self.change_membership(MembershipChange::UpdatePeerUrls { id, peer_urls }).await.map(drop)
+    }
+
+    /// Raises the cluster version to the newest that this release of the engine supports, and
+    /// returns it. Every member must be running such a release. Afterwards, no member can be rolled
+    /// back to a release that lacks the version.
+    pub async fn finalize_upgrade(&self) -> Result<ClusterVersion, RequestError> {
+        match self.root.request(|token| Action::FinalizeUpgrade { token }).await? {
+            AnswerOf::Upgrade(status) => Ok(status.cluster_version),
+            other => unreachable!("a request to finalize was answered with {other:?}"),
+        }
+    }
+
+    async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
+        let peer_urls = self.peer_urls(url)?;
+        // The number only makes the new ID unique. The time would repeat the ID of a member that
+        // was removed within the same second.
+        let unix_seconds = self.root.member.shared.io.entropy.u64();
+        let added =
+            self.change_membership(MembershipChange::Add { peer_urls, learner, unix_seconds });
+        Ok(added.await?.expect("an addition is answered with the new member").id)
+    }
+
+    /// Checks that the members could connect to `url`.
+    fn peer_urls(&self, url: &str) -> Result<Vec<String>, Error> {
+        let is_usable = |url: &Url| {
+            super::config::check_reachable(url).is_ok()
+                && url.scheme().is_secure() == self.root.member.uses_tls
+        };
+        let url = Url::parse(url).ok().filter(is_usable).ok_or(Error::BadMemberUrls)?;
+        Ok(vec![url.to_string()])
+    }
+
+    async fn change_membership(
+        &self,
+        change: MembershipChange,
+    ) -> Result<Option<Member>, RequestError> {
+        match self.root.request(|token| Action::Membership { token, change }).await? {
+            AnswerOf::Members { member, .. } => Ok(member),
+            other => unreachable!("a membership change was answered with {other:?}"),
+        }
+    }
+}
+
+/// Returns a copy of `member` that an application can safely log or send to its clients.
+pub(super) fn without_secret(member: &Member) -> Member {
+    Member { incarnation: None, ..member.clone() }
+}

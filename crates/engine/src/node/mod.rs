@@ -1,0 +1,192 @@
+//! [`Node`], the interface through which an application runs one member of a cluster.
+//!
+//! This is a thin layer over `boot` and `runtime`, and has no consensus logic. `identity` decides
+//! which member a process is, `lifecycle` starts and stops it, and the other files turn method
+//! calls into requests to the core.
+
+mod config;
+mod error;
+mod group;
+mod identity;
+mod lifecycle;
+mod logger;
+mod membership;
+
+pub use config::{Config, PeerTls};
+pub use error::{ExitError, RequestError, StartError};
+pub use group::Group;
+
+use crate::core::action::{Action, AnswerOf};
+use crate::types::group::ROOT_GROUP_NAME;
+use crate::types::placement::PlaceCommand;
+use crate::types::{ClusterCommand, ClusterId, Member};
+use crate::{Error, GroupId, NodeId, StateMachine};
+use lifecycle::Handle;
+use serde::{Serialize, de::DeserializeOwned};
+use std::fmt;
+use std::sync::Arc;
+
+/// One running member of a cluster that replicates the state machine `M`.
+///
+/// Every cluster has a default group, which [`propose`](Self::propose) and [`read`](Self::read)
+/// use. [`create_group`](Self::create_group) adds more, each with its own log, leader and state.
+///
+/// A `Node` is cheap to clone. The member runs on its own threads, so the futures of its methods
+/// work on any executor. Dropping the last `Node` and [`Group`] starts a graceful shutdown.
+pub struct Node<M: StateMachine> {
+    root: Group<M>,
+}
+
+impl<M> Node<M>
+where
+    M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned>,
+{
+    /// Starts the member in the data directory. If the directory has none, bootstraps an initial
+    /// member or joins the running cluster, as [`Config::new`] describes.
+    ///
+    /// This returns once the member listens for peers, without waiting for a quorum.
+    ///
+    /// # Panics
+    ///
+    /// Panics if [`StateMachine::open`] panics during the start. A later panic in the state machine
+    /// aborts the process.
+    pub async fn start(config: Config) -> Result<Node<M>, StartError> {
+        let member = Arc::new(Handle::start(config).await?);
+        Ok(Node { root: Group::new(member, GroupId::ROOT, ROOT_GROUP_NAME) })
+    }
+
+    /// Returns this member's ID.
+    pub fn id(&self) -> NodeId {
+        self.root.member.shared.node
+    }
+
+    /// Returns the cluster's ID.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.root.member.shared.cluster
+    }
+
+    /// Calls [`Group::propose`] on the default group.
+    pub async fn propose(&self, command: M::Command) -> Result<M::Reply, RequestError> {
+        self.root.propose(command).await
+    }
+
+    /// Calls [`Group::read`] on the default group.
+    pub async fn read(&self) -> Result<M::View, RequestError> {
+        self.root.read().await
+    }
+
+    /// Calls [`Group::stale_read`] on the default group.
+    pub async fn stale_read(&self) -> Result<M::View, RequestError> {
+        self.root.stale_read().await
+    }
+
+    /// Calls [`Group::leader`] on the default group.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.root.leader()
+    }
+
+    /// Calls [`Group::transfer_leadership`] on the default group.
+    pub async fn transfer_leadership(&self, to: NodeId) -> Result<(), RequestError> {
+        self.root.transfer_leadership(to).await
+    }
+
+    /// Creates a group with a replica on every member, including members that are added later.
+    /// Does nothing if the group exists with the same settings, so every member may call this.
+    ///
+    /// A name has 1 to 63 lowercase letters, digits and inner hyphens. `default` is reserved.
+    pub async fn create_group(&self, name: &str) -> Result<(), RequestError> {
+        let name = unreserved(name)?.to_string();
+        self.propose_cluster(ClusterCommand::CreateGroup { name, quota_bytes: 0 }).await
+    }
+
+    /// Like [`create_group`](Self::create_group), but keeps only `replicas` replicas. The engine
+    /// chooses their hosts, and moves them when members are added, removed or lost.
+    pub async fn create_placed_group(&self, name: &str, replicas: u64) -> Result<(), RequestError> {
+        let (name, shared) = (unreserved(name)?.to_string(), &self.root.member.shared);
+        let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
+        let away = peers.into_iter().filter(|(_, peer)| !peer.is_up).map(|(id, _)| id).collect();
+        let create =
+            PlaceCommand::Create { name, quota_bytes: 0, load: None, copies: replicas, away };
+        self.propose_cluster(ClusterCommand::Place(create)).await
+    }
+
+    /// Returns a handle to the group with this name, and loads the group if it was evicted from
+    /// memory. Fails with [`RequestError::NotHosted`] if the group's replicas are on other members.
+    ///
+    /// The lookup takes time linear in the number of groups, so keep the handle.
+    pub async fn group(&self, name: &str) -> Result<Group<M>, RequestError> {
+        let member = &self.root.member;
+        self.root.wait_current().await?;
+        let id = match member.cluster_state().catalogue.find(name) {
+            Some(id) => id,
+            // Another member may have created the group a moment ago.
+            None => self.find_group(name).await?,
+        };
+        let group = Group::new(member.clone(), id, name);
+        group.load().await?;
+        Ok(group)
+    }
+
+    /// Returns the names of all groups except the default one, in order of creation. The list is
+    /// linearizable.
+    pub async fn groups(&self) -> Result<Vec<String>, RequestError> {
+        self.root.barrier().await?;
+        let state = self.root.member.cluster_state();
+        Ok(state.catalogue.groups.values().map(|entry| entry.keyspace.name.clone()).collect())
+    }
+
+    /// Returns the members that serve the group with this name. The list is linearizable.
+    pub async fn hosts(&self, name: &str) -> Result<Vec<Member>, RequestError> {
+        let id = self.find_group(name).await?;
+        Ok(group::hosts(&self.root.member.cluster_state(), id))
+    }
+
+    /// Deletes a group and its data on every member. This cannot be undone. Handles to the group
+    /// then fail with [`Error::GroupNotFound`], even if the name is used again.
+    pub async fn delete_group(&self, name: &str) -> Result<(), RequestError> {
+        let group = self.find_group(unreserved(name)?).await?;
+        self.propose_cluster(ClusterCommand::DestroyGroup { group, only_in: None }).await
+    }
+
+    /// Shuts the member down gracefully: transfers its leaderships, fails pending requests, and
+    /// writes a checkpoint. Then returns what [`exited`](Self::exited) returns.
+    pub async fn shutdown(&self) -> Result<(), ExitError> {
+        self.root.member.stop();
+        self.exited().await
+    }
+
+    /// Waits until the member has stopped and released its port and data directory. Returns `Ok`
+    /// after a graceful shutdown, and otherwise the reason why the member stopped by itself.
+    pub async fn exited(&self) -> Result<(), ExitError> {
+        self.root.member.exited().await
+    }
+
+    async fn find_group(&self, name: &str) -> Result<GroupId, RequestError> {
+        self.root.barrier().await?;
+        Ok(self.root.member.cluster_state().catalogue.find(name).ok_or(Error::GroupNotFound)?)
+    }
+
+    async fn propose_cluster(&self, command: ClusterCommand) -> Result<(), RequestError> {
+        match self.root.request(|token| Action::ProposeCluster { token, command }).await? {
+            AnswerOf::Root { .. } => Ok(()),
+            other => unreachable!("a cluster command was answered with {other:?}"),
+        }
+    }
+}
+
+fn unreserved(name: &str) -> Result<&str, RequestError> {
+    if name == ROOT_GROUP_NAME { Err(RequestError::DefaultGroup) } else { Ok(name) }
+}
+
+impl<M: StateMachine> Clone for Node<M> {
+    fn clone(&self) -> Node<M> {
+        Node { root: self.root.clone() }
+    }
+}
+
+impl<M: StateMachine> fmt::Debug for Node<M> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let shared = &self.root.member.shared;
+        write!(f, "Node(member {} of cluster {})", shared.node, shared.cluster)
+    }
+}

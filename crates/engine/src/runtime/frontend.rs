@@ -1,0 +1,116 @@
+//! The hooks through which an application extends the runtime.
+
+use super::shared::Shared;
+use super::slots::GroupSlot;
+use crate::StateMachine;
+use crate::apply::snapshots::InstallStep;
+use crate::apply::{AppliedBatch, Applier};
+use crate::cluster::state::ClusterState;
+use crate::core::effect::LogEvent;
+use crate::extension::EffectOf;
+use crate::io::{Mono, TaskHandle};
+use crate::multiraft::output::ApplyJob;
+use crate::multiraft::wire::NodeMessage;
+use crate::types::{GroupId, GroupInfo, NodeId};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Something that the runtime has done or measured, for logs and metrics.
+#[derive(Debug)]
+#[non_exhaustive]
+pub enum Observation<'a, M: StateMachine> {
+    /// The core or a worker has reported an event.
+    Event(LogEvent),
+    /// The membership or the catalogue has changed.
+    ClusterChanged(&'a Arc<ClusterState>),
+    /// The core has ticked, and this many groups are awake.
+    Ticked(usize),
+    /// The root group's leader has ticked late: the tick interval, and the time since the last tick.
+    HeartbeatLate(Duration, Duration),
+    /// A WAL batch was written: the time taken, and its size in bytes.
+    WalWritten(Duration, u64),
+    /// The WAL was synced, in this time.
+    WalSynced(Duration),
+    /// A batch was applied in this time, and is about to be published.
+    Applied(&'a AppliedBatch<M>, Duration),
+    /// An apply job was applied and published in this time.
+    Published(&'a ApplyJob, Duration),
+    /// When the oldest entry that the store file lacks was applied, if there is one.
+    StoreBehindSince(Option<Mono>),
+    /// One synced chunk of a checkpoint was written in this time.
+    CheckpointChunk(Duration),
+    /// A step of installing a snapshot is about to run.
+    Installing(&'a InstallStep),
+    /// A reply to a snapshot fetch is being sent to this member.
+    ChunkSent(NodeId, &'a NodeMessage),
+    /// An idle group was evicted from memory.
+    Evicted,
+    /// The connection to this peer was lost.
+    PeerDown(NodeId),
+    /// This peer is no longer a member.
+    PeerRemoved(NodeId),
+    /// A ping was answered: the peer, the round-trip time, and the difference between the clocks.
+    RoundTrip(NodeId, Duration, Duration),
+}
+
+/// The application's side of a running member. Its value is in [`Shared::frontend`].
+#[expect(unused_variables, reason = "the default hooks ignore their arguments")]
+pub trait Frontend: Sized + Send + Sync + 'static {
+    /// The state machine of every group.
+    type Machine: StateMachine;
+    /// The frontend's state for a group that is in memory.
+    type Slot: Send + Sync;
+    /// What the frontend remembers of an evicted group.
+    type Summary: Clone + Send + Sync;
+
+    /// Creates the state of a group that is new, or that was evicted with `summary`.
+    fn open_slot(
+        shared: &Shared<Self>,
+        group: GroupId,
+        view: &ViewOf<Self>,
+        summary: Option<&Self::Summary>,
+    ) -> Self::Slot;
+
+    /// Returns what to remember of a group if it is evicted.
+    fn summarize(slot: &GroupSlot<Self>) -> Self::Summary;
+
+    /// Logs or counts something that the runtime has done.
+    fn observe(shared: &Shared<Self>, observation: Observation<'_, Self::Machine>);
+
+    /// Returns whether an idle group that no client holds may be evicted.
+    fn may_evict(slot: &Self::Slot, now: Mono) -> bool {
+        true
+    }
+
+    /// Runs just before readers can see `view`.
+    fn on_view(slot: &Self::Slot, view: &ViewOf<Self>) {}
+
+    /// Runs when a non-root group is opened, and when its settings change.
+    fn on_settings(slot: &Self::Slot, settings: &GroupInfo) {}
+
+    /// Wakes the group's waiting clients, because the group has opened or closed, or the member stops.
+    fn interrupt(slot: &Self::Slot) {}
+
+    /// Releases the last view of a group that has left this member, although clients hold its slot.
+    fn release_view(view: &mut ViewOf<Self>) {}
+
+    /// Runs on the apply worker before it applies a job of the group.
+    fn before_apply(shared: &Shared<Self>, applier: &mut Applier<Self::Machine>, group: GroupId) {}
+
+    /// Inspects committed entries just before they are applied.
+    fn inspect(shared: &Shared<Self>, job: &ApplyJob) {}
+
+    /// Executes an effect of the state machine's extension.
+    fn execute(shared: &Shared<Self>, effect: EffectOf<Self::Machine>) {}
+
+    /// Runs after a batch of the group was published and its clients were answered.
+    fn after_publish(shared: &Shared<Self>, group: GroupId) {}
+
+    /// Spawns the frontend's own tasks. A member has ended once they have.
+    fn spawn_tasks(shared: &Arc<Shared<Self>>) -> Vec<TaskHandle> {
+        Vec::new()
+    }
+}
+
+/// The view type of a frontend's state machine.
+pub type ViewOf<F> = <<F as Frontend>::Machine as StateMachine>::View;

@@ -1,0 +1,408 @@
+//! Connects the core to the peer transport. It converts between messages and frames, and keeps the
+//! transport's addresses and identities in line with the membership.
+//!
+//! A message that cannot be sent is dropped, the core is notified that the peer is unreachable, and
+//! Raft retransmits. Incoming frames are dropped too while the core has `INBOX_MAX` actions queued:
+//! a core that far behind is limited by its disk, so buffering more would not help.
+//!
+//! The applied membership determines which peers are trusted. A member whose incarnation is not yet
+//! in the Raft log may not know of members that were added after it, and cannot prove its identity
+//! to them. Until its incarnation is registered, it requests the member list once a second
+//! (`poll_member_list`).
+
+use super::shared::{ExitReason, Shared, lock};
+use super::{Frontend, Observation};
+use crate::cluster::state::ClusterState;
+use crate::core::action::{Action, NotAdmitted};
+use crate::io::{Io, Mono, TaskKind, biased_select};
+use crate::multiraft::wire::NodeMessage;
+use crate::transport::book::Release;
+use crate::transport::rate_limit::RateLimiter;
+use crate::transport::{
+    LocalIdentity, PeerBook, PeerCounters, PeerEvent, PeerFrame, Peers, Refusal, RefusedBy,
+    StartError, roster,
+};
+use crate::types::url::address_of;
+use crate::types::{ClusterId, Incarnation, Member, NodeId};
+use bytes::{Bytes, BytesMut};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
+use std::time::Duration;
+
+/// Length of the core's queue at which incoming frames are dropped.
+const INBOX_MAX: usize = 65_536;
+/// Maximum number of peers to dial that are not in the applied membership yet.
+const AHEAD_MAX: usize = 16;
+const ASK_EVERY: Duration = Duration::from_secs(1);
+
+/// The addresses of each peer.
+type Known = BTreeMap<NodeId, Vec<String>>;
+/// Maximum number of addresses that a peer may advertise in addition to those in the membership.
+const ADVERTISED_MAX: usize = 4;
+
+/// A member's connections to its peers.
+pub struct Streams<F: Frontend> {
+    node: NodeId,
+    book: Arc<Mutex<PeerBook>>,
+    peers: OnceLock<Peers>,
+    known: Mutex<Known>,
+    /// The addresses that peers advertised in their handshakes. They let a member that has moved be
+    /// dialed before its peer URLs are updated, which may be needed to restore a quorum.
+    advertised: Mutex<Known>,
+    shared: OnceLock<Weak<Shared<F>>>,
+    /// Rate limit for warnings about peers that reject this member.
+    refusal_log_limit: RateLimiter,
+    /// Peers refused for having another initial state, until a connection to them succeeds.
+    mismatched: Mutex<BTreeSet<NodeId>>,
+}
+
+impl<F: Frontend> Streams<F> {
+    /// Creates the connection state of member `node`. Nothing is dialed or accepted before `start`.
+    pub fn new(node: NodeId) -> Arc<Streams<F>> {
+        Arc::new(Streams {
+            node,
+            book: Arc::default(),
+            peers: OnceLock::new(),
+            known: Mutex::default(),
+            advertised: Mutex::default(),
+            shared: OnceLock::new(),
+            refusal_log_limit: RateLimiter::new(10 * ASK_EVERY, 10, 1),
+            mismatched: Mutex::default(),
+        })
+    }
+
+    /// Listens for peers and dials the known members. `ask` lists addresses (`host:port`) from
+    /// which to request the member list.
+    pub async fn start(
+        self: &Arc<Self>,
+        io: Io,
+        local: LocalIdentity,
+        listen: Vec<String>,
+        ask: Vec<String>,
+        shared: &Arc<Shared<F>>,
+    ) -> Result<(), StartError> {
+        let _ = self.shared.set(Arc::downgrade(shared));
+        let root = lock(&shared.root).clone();
+        self.fill_book(&root);
+        // A joining member with no address to ask must trust the first peer that connects.
+        lock(&self.book).admit_unknown(root.members.is_empty() && ask.is_empty());
+        let this = Arc::downgrade(self);
+        let sink = Arc::new(move |event: PeerEvent| {
+            if let Some(this) = this.upgrade() {
+                this.event(event);
+            }
+        });
+        let cluster = local.cluster;
+        let peers = Peers::start(io.clone(), local, self.book.clone(), listen, sink).await?;
+        let _ = self.peers.set(peers);
+        self.membership(&root);
+        if !self.is_bound(&root) {
+            let task = poll_member_list(Arc::downgrade(self), io.clone(), cluster, ask);
+            io.tasks.spawn("peer-roster", TaskKind::Shared, Box::pin(task));
+        }
+        Ok(())
+    }
+
+    fn fill_book(&self, root: &ClusterState) {
+        let mut book = lock(&self.book);
+        for member in root.members.values() {
+            book.add(member.id, member.incarnation);
+        }
+        if !root.members.is_empty() {
+            book.admit_unknown(false);
+        }
+        if self.is_bound(root) {
+            book.retain(|id| root.members.contains_key(&id));
+        }
+        for removed in &root.removed {
+            book.remove(*removed);
+        }
+        book.set_cluster_version(root.version);
+        book.set_roster(root.members.values());
+    }
+
+    /// Applies a new membership: dials members that are new or have moved, and disconnects removed
+    /// ones.
+    pub fn membership(&self, root: &ClusterState) {
+        self.fill_book(root);
+        let Some(peers) = self.peers.get() else { return };
+        peers.recheck_inbound();
+        let mut known = lock(&self.known);
+        for member in root.members.values() {
+            self.reach(peers, &mut known, member.id, &member.peer_urls);
+        }
+        // Keep peers that were learned from other members until this member's own membership is
+        // authoritative or lists them as removed.
+        let is_gone = |id: &&NodeId| {
+            !root.members.contains_key(id) && (self.is_bound(root) || root.removed.contains(id))
+        };
+        let gone: Vec<NodeId> = known.keys().filter(is_gone).copied().collect();
+        for id in gone {
+            peers.remove_peer(id);
+            known.remove(&id);
+            lock(&self.advertised).remove(&id);
+            if let Some(shared) = self.shared.get().and_then(Weak::upgrade) {
+                F::observe(&shared, Observation::PeerRemoved(id));
+            }
+        }
+    }
+
+    fn reach(&self, peers: &Peers, known: &mut Known, id: NodeId, urls: &[String]) {
+        let mut addrs: Vec<String> = urls.iter().map(|url| address_of(url)).collect();
+        for advertised in lock(&self.advertised).get(&id).into_iter().flatten() {
+            if !addrs.contains(advertised) {
+                addrs.push(advertised.clone());
+            }
+        }
+        if id != self.node && known.get(&id) != Some(&addrs) {
+            peers.set_peer(id, addrs.clone());
+            known.insert(id, addrs);
+        }
+    }
+
+    /// Adds the unknown members from a peer's member list. The applied membership takes precedence
+    /// over that list.
+    fn add_unknown_members(&self, members: &[Member]) {
+        let Some(peers) = self.peers.get() else { return };
+        let mut known = lock(&self.known);
+        for member in members {
+            let mut book = lock(&self.book);
+            if !book.is_known(member.id) && !book.is_removed(member.id) {
+                book.add(member.id, None);
+                drop(book);
+                self.reach(peers, &mut known, member.id, &member.peer_urls);
+            }
+        }
+    }
+
+    /// Returns whether the applied membership contains this member's incarnation.
+    fn is_bound(&self, root: &ClusterState) -> bool {
+        root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
+    }
+
+    /// Sends a message to a peer without blocking. The message may be dropped.
+    pub fn send(&self, to: NodeId, message: NodeMessage) {
+        let Some(peers) = self.peers.get() else { return };
+        let frame = match message {
+            NodeMessage::Raft(messages) => PeerFrame::Raft(messages),
+            other => PeerFrame::Node(encode(&other)),
+        };
+        peers.send(to, frame);
+    }
+
+    /// Sends a message that is not latency-sensitive, such as a snapshot chunk.
+    pub fn send_bulk(&self, to: NodeId, message: NodeMessage) {
+        if let Some(peers) = self.peers.get() {
+            peers.send_bulk(to, PeerFrame::Node(encode(&message)));
+        }
+    }
+
+    /// Closes the connections to a peer whose messages the core has rejected. The next handshake
+    /// gives the peer the reason.
+    pub fn refuse(&self, peer: NodeId, refusal: NotAdmitted) {
+        tracing::warn!(
+            "remote-peer-id" = %peer,
+            refusal = ?refusal,
+            "rejected messages from a peer that was removed from the cluster or whose data \
+             directory was replaced"
+        );
+        if let Some(peers) = self.peers.get() {
+            peers.remove_peer(peer);
+            let addrs = lock(&self.known).get(&peer).cloned();
+            if let Some(addrs) = addrs {
+                peers.set_peer(peer, addrs);
+            }
+        }
+    }
+
+    /// Returns the release that a peer reported in its last handshake.
+    pub fn release(&self, peer: NodeId) -> Option<Release> {
+        lock(&self.book).release(peer).cloned()
+    }
+
+    /// Returns the transport, or `None` before `start`.
+    pub fn peers(&self) -> Option<&Peers> {
+        self.peers.get()
+    }
+    /// Returns the connection state and counters of every peer.
+    pub fn now(&self) -> BTreeMap<NodeId, PeerNow> {
+        let Some(peers) = self.peers.get() else { return BTreeMap::new() };
+        let counters = peers.counters().into_iter();
+        counters.map(|(id, counters)| (id, PeerNow { counters, is_up: peers.is_up(id) })).collect()
+    }
+    /// The current members whose initial state differs from this member's.
+    pub fn mismatched_peers(&self) -> Vec<NodeId> {
+        let mismatched = lock(&self.mismatched).clone();
+        let known = lock(&self.known);
+        mismatched.into_iter().filter(|id| known.contains_key(id)).collect()
+    }
+    /// Stops the transport and closes all peer connections.
+    pub fn stop(&self) {
+        if let Some(peers) = self.peers.get() {
+            peers.stop();
+        }
+    }
+
+    /// Returns the peer's published incarnation, or the unset value if it has none yet. The
+    /// handshake ensures that only that incarnation can use the peer's connections.
+    fn incarnation(&self, peer: NodeId) -> Incarnation {
+        lock(&self.book).published(peer).unwrap_or_default()
+    }
+
+    /// Handles a transport event. Called from the transport's tasks.
+    fn event(&self, event: PeerEvent) {
+        let Some(shared) = self.shared.get().and_then(Weak::upgrade) else { return };
+        match event {
+            PeerEvent::Frame { from, frame } => {
+                let message = match frame {
+                    PeerFrame::Raft(messages) => NodeMessage::Raft(messages),
+                    PeerFrame::Node(bytes) => match NodeMessage::decode(&bytes) {
+                        Ok(message) => message,
+                        Err(error) => {
+                            tracing::warn!(
+                                "remote-peer-id" = %from,
+                                %error,
+                                "dropped a peer message that cannot be decoded"
+                            );
+                            return;
+                        }
+                    },
+                    PeerFrame::Ping(_) | PeerFrame::Pong { .. } => return,
+                };
+                let incarnation = self.incarnation(from);
+                let action = Action::Frame { from, incarnation, message };
+                let _ = shared.core.try_send(action, INBOX_MAX);
+            }
+            PeerEvent::Up { peer } => {
+                tracing::info!("remote-peer-id" = %peer, "peer became active");
+                lock(&self.book).accepted_by(peer);
+                lock(&self.mismatched).remove(&peer);
+                if let Some(release) = self.release(peer) {
+                    shared.core.send(Action::PeerSupports { peer, version: release.supported });
+                }
+                shared.core.send(Action::PeerUp { peer });
+            }
+            PeerEvent::Down { peer } => {
+                tracing::warn!("remote-peer-id" = %peer, "peer became inactive");
+                F::observe(&shared, Observation::PeerDown(peer));
+                shared.core.send(Action::PeerDown { peer });
+            }
+            PeerEvent::Unreachable { peer } | PeerEvent::BulkLost { peer } => {
+                shared.core.send(Action::Unreachable { peer });
+            }
+            PeerEvent::RoundTrip { peer, took, clock_apart } => {
+                F::observe(&shared, Observation::RoundTrip(peer, took, clock_apart));
+            }
+            PeerEvent::Met { peer, peer_urls } => {
+                if let Some(peers) = self.peers.get() {
+                    let root = lock(&shared.root).clone();
+                    let mut known = lock(&self.known);
+                    if let Some(member) = root.members.get(&peer) {
+                        let advertised =
+                            peer_urls.iter().take(ADVERTISED_MAX).map(|url| address_of(url));
+                        lock(&self.advertised).insert(peer, advertised.collect());
+                        self.reach(peers, &mut known, peer, &member.peer_urls);
+                    } else if known.len() < root.members.len() + AHEAD_MAX {
+                        self.reach(peers, &mut known, peer, &peer_urls);
+                    }
+                }
+            }
+            PeerEvent::Refused { by: RefusedBy::Peer, refusal, peer, .. } => match refusal {
+                Refusal::IncarnationMismatch { id, .. }
+                    if id == self.node
+                        && self.majority_refuses(peer, &refusal, shared.io.clock.now()) =>
+                {
+                    tracing::error!(
+                        "remote-peer-id" = %peer,
+                        "local-member-id" = %self.node,
+                        "this member's data directory is not the one registered with the cluster, \
+                         so its disk was wiped or replaced. Remove the member, add it again, and \
+                         start it with an empty data directory and --initial-cluster-state \
+                         existing"
+                    );
+                    shared.end(ExitReason::IncarnationRefused);
+                }
+                Refusal::RemovedMember { id } if id == self.node => {
+                    let agreed = self.majority_refuses(peer, &refusal, shared.io.clock.now());
+                    if agreed {
+                        tracing::error!(
+                            "remote-peer-id" = %peer,
+                            "local-member-id" = %self.node,
+                            "the member has been permanently removed from the cluster"
+                        );
+                    }
+                    // The core stops the member once no other member depends on it to learn of the
+                    // removal.
+                    shared.core.send(Action::RemovalReported { by: peer, agreed });
+                }
+                _ => {}
+            },
+            PeerEvent::Refused { refusal: Refusal::InitialStateMismatch { id, .. }, .. } => {
+                lock(&self.mismatched).insert(id);
+            }
+            PeerEvent::Refused { .. } => {}
+        }
+    }
+
+    /// Records that `peer` rejected this member's identity, and returns whether a majority of the
+    /// other members have done so. A single peer may be wrong.
+    fn majority_refuses(&self, peer: NodeId, refusal: &Refusal, now: Mono) -> bool {
+        let majority = lock(&self.book).refused_by(self.node, peer);
+        if !majority && self.refusal_log_limit.take(now, &peer.to_string()).is_some() {
+            tracing::warn!(
+                "remote-peer-id" = %peer,
+                "local-member-id" = %self.node,
+                error = %refusal,
+                "a peer rejected this member, reporting that this member was removed or that its \
+                 data directory was replaced. This member will stop if most of the other members \
+                 also reject it"
+            );
+        }
+        majority
+    }
+}
+
+/// Requests the member list from other members once a second, until the cluster has registered this
+/// member's incarnation.
+async fn poll_member_list<F: Frontend>(
+    this: Weak<Streams<F>>,
+    io: Io,
+    cluster: ClusterId,
+    ask: Vec<String>,
+) {
+    loop {
+        let Some(streams) = this.upgrade() else { return };
+        let Some(shared) = streams.shared.get().and_then(Weak::upgrade) else { return };
+        if streams.is_bound(&lock(&shared.root)) {
+            return;
+        }
+        let known: Vec<String> = lock(&streams.known).values().flatten().cloned().collect();
+        for addr in ask.iter().chain(&known) {
+            if let Ok(list) = roster::ask(&io, addr).await
+                && list.cluster == cluster
+                && !list.members.is_empty()
+            {
+                streams.add_unknown_members(&list.members);
+                break;
+            }
+        }
+        drop(streams);
+        biased_select! {
+            () = shared.stopping() => return,
+            () = io.clock.sleep_until(io.clock.now() + ASK_EVERY) => {},
+        }
+    }
+}
+
+fn encode(message: &NodeMessage) -> Bytes {
+    let mut out = BytesMut::new();
+    message.encode(&mut out);
+    out.freeze()
+}
+
+/// The connection state and transport counters of one peer.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PeerNow {
+    pub counters: PeerCounters,
+    pub is_up: bool,
+}

@@ -1,0 +1,306 @@
+//! Tracks which replicas have caught up, so that a member never answers from a state older than one
+//! it has served.
+//!
+//! After a crash the store is behind the WAL. Replaying the WAL is not enough either: the commit
+//! index on disk lags, and an installed snapshot is visible before it is durable. A replica that
+//! was just bootstrapped, restored or added has never been compared with its group at all. So a
+//! replica serves clients only after one of these:
+//!
+//! - it has completed a read-index round and applied up to that index, which covers everything
+//!   committed earlier;
+//! - the previous process had caught it up and stopped gracefully at this very state
+//!   (`clean_shutdown`);
+//! - its keyspace was created after the root group had caught up, so no earlier answer exists.
+//!
+//! The root group routes every request, so no keyspace is served before it has caught up. A replica
+//! that has caught up stays so: within one process the applied state only moves forward.
+
+use super::Frontend;
+use super::shared::{Shared, lock};
+use crate::core::action::Action;
+use crate::io::{TaskKind, biased_select, until};
+use crate::types::group::ROOT_GROUP_NAME;
+use crate::types::{Error, GroupId, LogIndex};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// A request waits this long plus two election timeouts. With the default timeouts that is less
+/// than the 5 s after which etcdctl gives up, so its user sees the reason.
+const WAIT: Duration = Duration::from_secs(2);
+/// Bounds of the backoff between failed rounds. The minimum is short because the core learns of a
+/// new replica slightly after this module does.
+const RETRY_MIN: Duration = Duration::from_millis(2);
+const RETRY_MAX: Duration = Duration::from_millis(200);
+/// Interval between warnings about keyspaces that are still catching up. Each lists at most
+/// `REPORTED_NAMES_MAX` names.
+const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+const REPORTED_NAMES_MAX: usize = 10;
+
+/// Why a replica has to catch up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cause {
+    /// Nothing proves that the store holds all that the previous process served.
+    UncleanShutdown,
+    /// The replica was just bootstrapped, restored, joined or moved here.
+    NewReplica,
+}
+
+impl Cause {
+    /// All causes.
+    pub const ALL: [Cause; 2] = [Cause::UncleanShutdown, Cause::NewReplica];
+
+    /// The value of the `cause` label in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Cause::UncleanShutdown => "unclean_shutdown",
+            Cause::NewReplica => "new_replica",
+        }
+    }
+}
+
+/// Why this member does not serve a keyspace yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CatchingUp {
+    pub keyspace: String,
+    pub cause: Cause,
+    pub has_leader: bool,
+}
+
+impl fmt::Display for CatchingUp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let cause = match self.cause {
+            Cause::UncleanShutdown => "its last shutdown was not clean",
+            Cause::NewReplica => "its replica is new",
+        };
+        let waits = match self.has_leader {
+            true => "it is applying the leader's log",
+            false => {
+                "it has no leader. Make sure that a quorum of members is running, and check the \
+                 log for refused peer connections"
+            }
+        };
+        write!(
+            f,
+            "member is catching up in keyspace \"{}\" because {cause}: {waits}",
+            self.keyspace
+        )
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Pending {
+    cause: Cause,
+    /// Distinguishes a replica that left this member and came back from its predecessor.
+    generation: u64,
+    has_task: bool,
+}
+
+#[derive(Default)]
+struct State {
+    pending: BTreeMap<GroupId, Pending>,
+    generations: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Readiness {
+    state: Mutex<State>,
+    /// Lets requests skip the lock in the usual case.
+    any_pending: AtomicBool,
+    /// Notified when a replica becomes pending.
+    added: Notify,
+    /// Notified when a replica has caught up or left this member.
+    removed: Notify,
+}
+
+impl Readiness {
+    /// Registers a replica at its first `applied` index in this process, before clients can see it.
+    pub fn add(&self, group: GroupId, applied: LogIndex) {
+        let has_state = applied > LogIndex::ZERO;
+        if group != GroupId::ROOT && has_state && self.is_current(GroupId::ROOT) {
+            return;
+        }
+        let cause = if has_state { Cause::UncleanShutdown } else { Cause::NewReplica };
+        let mut state = lock(&self.state);
+        state.generations += 1;
+        let pending = Pending { cause, generation: state.generations, has_task: false };
+        state.pending.insert(group, pending);
+        self.any_pending.store(true, Ordering::Release);
+        self.added.notify_one();
+    }
+
+    /// Marks every pending replica as new. Used at the first start on a data directory, which had
+    /// no previous shutdown.
+    pub fn mark_all_new(&self) {
+        lock(&self.state).pending.values_mut().for_each(|it| it.cause = Cause::NewReplica);
+    }
+
+    /// Stops tracking a replica that has caught up or left this member.
+    pub fn remove(&self, group: GroupId) {
+        self.remove_if(group, |_| true);
+    }
+
+    fn remove_if(&self, group: GroupId, matches: impl FnOnce(&Pending) -> bool) {
+        let mut state = lock(&self.state);
+        if state.pending.get(&group).is_some_and(matches) {
+            state.pending.remove(&group);
+            self.any_pending.store(!state.pending.is_empty(), Ordering::Release);
+            self.removed.notify_waiters();
+        }
+    }
+
+    /// Returns whether both `group` and the root group have caught up.
+    pub fn is_current(&self, group: GroupId) -> bool {
+        self.blocker(group).is_none()
+    }
+
+    /// The group that keeps `group` from being served: the root group, or itself.
+    fn blocker(&self, group: GroupId) -> Option<(GroupId, Cause)> {
+        if !self.any_pending.load(Ordering::Acquire) {
+            return None;
+        }
+        let state = lock(&self.state);
+        let pending = |group| Some((group, state.pending.get(&group)?.cause));
+        pending(GroupId::ROOT).or_else(|| pending(group))
+    }
+
+    fn pending(&self) -> Vec<(GroupId, Cause)> {
+        lock(&self.state).pending.iter().map(|(group, it)| (*group, it.cause)).collect()
+    }
+
+    /// Returns the pending replicas that have no catch-up task yet, with their generations, and
+    /// marks them as having one.
+    fn take_unassigned(&self) -> Vec<(GroupId, u64)> {
+        let mut state = lock(&self.state);
+        let take = |(group, it): (&GroupId, &mut Pending)| {
+            (!std::mem::replace(&mut it.has_task, true)).then_some((*group, it.generation))
+        };
+        state.pending.iter_mut().filter_map(take).collect()
+    }
+
+    fn is_pending(&self, group: GroupId, generation: u64) -> bool {
+        lock(&self.state).pending.get(&group).is_some_and(|it| it.generation == generation)
+    }
+}
+
+impl<F: Frontend> Shared<F> {
+    fn describe(&self, group: GroupId, cause: Cause) -> CatchingUp {
+        let root = lock(&self.root).clone();
+        let listed = root.catalogue.groups.get(&group);
+        CatchingUp {
+            keyspace: listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name).to_string(),
+            cause,
+            has_leader: self.leader(group).is_some_and(|leader| !leader.is_none()),
+        }
+    }
+}
+
+/// Catches up every pending replica without waiting for a client request, because the quorum may be
+/// gone by the time a request arrives.
+pub(super) async fn run<F: Frontend>(shared: Arc<Shared<F>>) {
+    let (clock, readiness) = (&*shared.io.clock, &shared.readiness);
+    if let Some((group, cause)) = readiness.blocker(GroupId::ROOT) {
+        let reason = shared.describe(group, cause).cause.label();
+        tracing::info!(reason, "clients are not served until this member has caught up");
+    }
+    let mut report_at = None;
+    loop {
+        for (group, generation) in readiness.take_unassigned() {
+            let task = Box::pin(catch_up(shared.clone(), group, generation));
+            shared.io.tasks.spawn("catch-up", TaskKind::Shared, task);
+            report_at.get_or_insert(clock.now() + REPORT_INTERVAL);
+        }
+        biased_select! {
+            () = shared.stopping() => return,
+            () = readiness.added.notified() => {},
+            () = clock.sleep_until(report_at.unwrap_or_default()), if report_at.is_some() => {
+                report_at = report(&shared).then(|| clock.now() + REPORT_INTERVAL);
+            },
+        }
+    }
+}
+
+/// Logs the replicas that are still pending, and returns whether there are any.
+fn report<F: Frontend>(shared: &Shared<F>) -> bool {
+    let pending = shared.readiness.pending();
+    let Some(&(group, cause)) = pending.first() else { return false };
+    let name = |&(group, cause): &_| shared.describe(group, cause).keyspace;
+    let names: Vec<String> = pending.iter().take(REPORTED_NAMES_MAX).map(name).collect();
+    tracing::warn!(
+        count = pending.len(),
+        keyspaces = names.join(", "),
+        reason = %shared.describe(group, cause),
+        "keyspaces are not served until they have caught up with the rest of the cluster"
+    );
+    true
+}
+
+async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generation: u64) {
+    let clock = &*shared.io.clock;
+    let mut pause = RETRY_MIN;
+    while shared.readiness.is_pending(group, generation) {
+        let (token, answer) = shared.waiters.register(None);
+        // Checked after registering, so that a stop in between is seen here or fails the waiter.
+        if shared.is_stopping() {
+            shared.waiters.remove(token);
+            return;
+        }
+        // Not subject to the clients' queue limit: there is at most one of these for each group.
+        shared.core.send(Action::ReadInAnyPhase { group, token });
+        match answer.await.unwrap_or_else(|_| Err(Error::Stopped.into())) {
+            Ok(_) => {
+                shared.readiness.remove_if(group, |it| it.generation == generation);
+                if group == GroupId::ROOT {
+                    tracing::info!("this member has caught up and serves clients");
+                }
+            }
+            Err(error)
+                if error == Error::LeaderChanged.into() || error == Error::Timeout.into() => {}
+            Err(_) => {
+                clock.sleep_until(clock.now() + pause).await;
+                pause = (pause * 2).min(RETRY_MAX);
+            }
+        }
+    }
+}
+
+impl<F: Frontend> Shared<F> {
+    /// `is_current` for any group, without loading an evicted one.
+    pub fn is_current(&self, group: GroupId) -> bool {
+        self.readiness.is_current(group)
+    }
+
+    /// Why this keyspace is not served yet; `None` once it is current.
+    pub fn catching_up(&self, group: GroupId) -> Option<CatchingUp> {
+        let (group, cause) = self.readiness.blocker(group)?;
+        Some(self.describe(group, cause))
+    }
+
+    /// How many of this member's replicas are catching up for `cause`.
+    pub fn replicas_catching_up(&self, cause: Cause) -> usize {
+        self.readiness.pending().iter().filter(|it| it.1 == cause).count()
+    }
+
+    /// Waits a few seconds at most for this keyspace to become current.
+    pub async fn wait_current(&self, group: GroupId) -> Result<(), CatchingUp> {
+        let clock = &*self.io.clock;
+        let election = Duration::from_millis(self.election_ms.load(Ordering::Relaxed));
+        let deadline = clock.now() + WAIT + 2 * election;
+        loop {
+            // Created before the check, so that a notification in between is not missed.
+            let removed = self.readiness.removed.notified();
+            if self.is_current(group) {
+                return Ok(());
+            }
+            biased_select! {
+                () = removed => {},
+                _ = until(clock, deadline, self.stopping()) => {
+                    return self.catching_up(group).map_or(Ok(()), Err);
+                },
+            }
+        }
+    }
+}

@@ -1,0 +1,246 @@
+//! State shared between a member's background tasks and its client tasks.
+//!
+//! Each item is either a queue that one task drains, or a small value that one task publishes and
+//! many read. Locks are held only briefly. This module makes no decisions.
+
+use super::Frontend;
+use super::mailbox::Mailbox;
+use super::peers::Streams;
+use super::readiness::Readiness;
+use super::slots::Slots;
+use super::wake_queue::{AnswerSender, WakeBatch, WakeQueue, Wakeup};
+use crate::StateMachine;
+use crate::apply::Pressure;
+use crate::cluster::state::ClusterState;
+use crate::core::action::{Action, RequestResult, Token};
+use crate::extension::ErrorOf;
+use crate::io::Io;
+use crate::types::limits::PENDING_PROPOSALS_MAX;
+use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
+use crate::workers::apply::StateJob;
+use quorate_storage::types::map::Map;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use tokio::sync::{Notify, oneshot};
+
+/// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
+/// inconsistent.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Number of lock shards for the waiters, so that answering a batch rarely contends with
+/// registering new requests.
+const WAITER_SHARDS: usize = 16;
+
+/// A request's response channel, and the wake-up queue of the thread that serves the request.
+pub type Waiter<M> = (AnswerSender<M>, Option<Arc<WakeQueue<M>>>);
+
+/// The requests that are waiting for a response, by token.
+pub struct Waiters<M: StateMachine> {
+    shards: [Mutex<Map<u64, Waiter<M>>>; WAITER_SHARDS],
+    next: AtomicU64,
+    count: AtomicU64,
+}
+
+impl<M: StateMachine> Default for Waiters<M> {
+    fn default() -> Waiters<M> {
+        Waiters {
+            shards: std::array::from_fn(|_| Mutex::new(Map::default())),
+            next: AtomicU64::new(1),
+            count: AtomicU64::new(0),
+        }
+    }
+}
+
+impl<M: StateMachine> Waiters<M> {
+    fn shard(&self, token: Token) -> &Mutex<Map<u64, Waiter<M>>> {
+        &self.shards[token.0 as usize % WAITER_SHARDS]
+    }
+    /// Registers a new request, and returns its token and the receiver for its response.
+    pub fn register(
+        &self,
+        wake_queue: Option<Arc<WakeQueue<M>>>,
+    ) -> (Token, oneshot::Receiver<RequestResult<M>>) {
+        let token = Token(self.next.fetch_add(1, Ordering::Relaxed));
+        let (sender, receiver) = oneshot::channel();
+        lock(self.shard(token)).insert(token.0, (sender, wake_queue));
+        self.count.fetch_add(1, Ordering::Relaxed);
+        (token, receiver)
+    }
+    /// Adds the response to `woken` for delivery. Does nothing if the request was already answered
+    /// or cancelled.
+    pub fn answer(&self, token: Token, answer: RequestResult<M>, woken: &mut WakeBatch<M>) {
+        if let Some((sender, wake_queue)) = self.remove(token) {
+            woken.add(wake_queue.as_ref(), Wakeup::Answer(sender, answer));
+        }
+    }
+    /// Removes and returns the waiter for `token`, if it is still registered.
+    pub fn remove(&self, token: Token) -> Option<Waiter<M>> {
+        let sender = lock(self.shard(token)).remove(&token.0);
+        if sender.is_some() {
+            self.count.fetch_sub(1, Ordering::Relaxed);
+        }
+        sender
+    }
+    /// Returns the number of waiting requests.
+    pub fn waiting(&self) -> u64 {
+        self.count.load(Ordering::Relaxed)
+    }
+    /// Fails every waiting request with `error`. Called when the member stops.
+    pub fn fail_all(&self, error: &ErrorOf<M>) {
+        for shard in &self.shards {
+            let senders: Vec<AnswerSender<M>> =
+                lock(shard).drain().map(|(_, (sender, _))| sender).collect();
+            self.count.fetch_sub(senders.len() as u64, Ordering::Relaxed);
+            for sender in senders {
+                let _ = sender.send(Err(error.clone()));
+            }
+        }
+    }
+}
+
+/// The reason why a member's tasks have exited.
+#[derive(Debug)]
+pub enum ExitReason {
+    /// A graceful shutdown was requested.
+    Asked,
+    /// The cluster has removed this member.
+    Removed,
+    /// The cluster has a different data directory registered for this member's ID.
+    IncarnationRefused,
+    /// The data directory is an outdated copy: its Raft log ends at `last`, but this member had
+    /// acknowledged `acked`.
+    OlderCopy { acked: LogIndex, last: LogIndex },
+    /// A disk operation failed or a file is damaged. Such failures are never retried.
+    Storage(StorageError),
+}
+
+/// The queues, published state and waiters that a member's tasks share with its client tasks.
+pub struct Shared<F: Frontend> {
+    /// The application's own shared state.
+    pub frontend: F,
+    pub io: Io,
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    pub core: Mailbox<Action<F::Machine>>,
+    pub state: Mailbox<StateJob>,
+    pub waiters: Waiters<F::Machine>,
+    pub(super) slots: Slots<F>,
+    pub(super) readiness: Readiness,
+    pub root: Mutex<Arc<ClusterState>>,
+    pub pressure: Mutex<Pressure>,
+    /// The peer connections; set once the member listens for peers.
+    pub streams: OnceLock<Arc<Streams<F>>>,
+    /// The configured election timeout; set when the tasks start.
+    pub election_ms: AtomicU64,
+    /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
+    /// stuck.
+    pub turns: AtomicU64,
+    /// The reason why the member is stopping. The first reason wins.
+    ended: Mutex<Option<ExitReason>>,
+    stopping: AtomicBool,
+    on_stop: Notify,
+}
+
+impl<F: Frontend> Shared<F> {
+    /// Creates the shared state of a member that hosts no groups yet.
+    pub fn new(
+        io: Io,
+        cluster: ClusterId,
+        node: NodeId,
+        root: Arc<ClusterState>,
+        pressure: Pressure,
+        frontend: F,
+    ) -> Shared<F> {
+        Shared {
+            frontend,
+            io,
+            cluster,
+            node,
+            core: Mailbox::default(),
+            waiters: Waiters::default(),
+            state: Mailbox::default(),
+            slots: Slots::default(),
+            readiness: Readiness::default(),
+            root: Mutex::new(root),
+            pressure: Mutex::new(pressure),
+            streams: OnceLock::new(),
+            election_ms: AtomicU64::new(1_000),
+            turns: AtomicU64::new(0),
+            ended: Mutex::new(None),
+            stopping: AtomicBool::new(false),
+            on_stop: Notify::new(),
+        }
+    }
+
+    /// Sends a request to the core and waits for its answer, which `wake_queue` delivers if there is
+    /// one. Dropping the future cancels the request, although a proposal may still be applied.
+    pub async fn request(
+        &self,
+        wake_queue: Option<Arc<WakeQueue<F::Machine>>>,
+        action: impl FnOnce(Token) -> Action<F::Machine>,
+    ) -> RequestResult<F::Machine> {
+        let (token, answer) = self.waiters.register(wake_queue);
+        let mut guard = CancelGuard { shared: self, token, answered: false };
+        // Checked after registering: `end` fails only the waiters that it finds.
+        if self.is_stopping() {
+            return Err(Error::Stopped.into());
+        }
+        if self.core.try_send(action(token), PENDING_PROPOSALS_MAX).is_err() {
+            self.waiters.remove(token);
+            return Err(Error::TooManyRequests.into());
+        }
+        let answer = answer.await.unwrap_or_else(|_| Err(Error::Stopped.into()));
+        guard.answered = true;
+        answer
+    }
+
+    /// Stops the member: fails all waiting requests and signals every task and watch stream to
+    /// exit.
+    pub fn end(&self, why: ExitReason) {
+        lock(&self.ended).get_or_insert(why);
+        self.stopping.store(true, Ordering::Release);
+        self.on_stop.notify_waiters();
+        self.waiters.fail_all(&Error::Stopped.into());
+        // Watch streams check `is_stopping` when they are woken.
+        for slot in self.slots() {
+            F::interrupt(&slot.frontend);
+        }
+    }
+
+    /// Returns whether the member has begun to stop.
+    pub fn is_stopping(&self) -> bool {
+        self.stopping.load(Ordering::Acquire)
+    }
+    /// Resolves when the member begins to stop.
+    pub async fn stopping(&self) {
+        loop {
+            let notified = self.on_stop.notified();
+            // `notified` is created before the check, so that a stop in between is not missed.
+            if self.is_stopping() {
+                return;
+            }
+            notified.await;
+        }
+    }
+    /// Takes the reason why the member stopped. Later calls return `None`.
+    pub fn take_end(&self) -> Option<ExitReason> {
+        lock(&self.ended).take()
+    }
+}
+
+/// A guard that cancels its request if it is dropped before the response arrives.
+struct CancelGuard<'a, F: Frontend> {
+    shared: &'a Shared<F>,
+    token: Token,
+    answered: bool,
+}
+
+impl<F: Frontend> Drop for CancelGuard<'_, F> {
+    fn drop(&mut self) {
+        if !self.answered && self.shared.waiters.remove(self.token).is_some() {
+            self.shared.core.send(Action::Cancel { token: self.token });
+        }
+    }
+}

@@ -1,0 +1,316 @@
+//! The per-keyspace state that a member publishes to its client tasks.
+//!
+//! Every keyspace has a `RaftStatus` with its Raft status. A keyspace that is not evicted
+//! (`multiraft::unused`) also has a `GroupSlot` with its view, watchers and auth tokens. Holding a
+//! slot prevents eviction. A task that needs the slot of an evicted keyspace asks the apply worker
+//! to load it, and waits.
+
+use super::shared::{Shared, lock};
+use super::{Frontend, Observation, ViewOf};
+use crate::cluster::state::ClusterState;
+use crate::io::biased_select;
+use crate::types::{GroupId, LogIndex, NodeId, Phase, Term};
+use crate::workers::apply::StateJob;
+use quorate_storage::types::map::Map;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use tokio::sync::Notify;
+
+/// A group's published Raft status. It is kept while the keyspace is evicted.
+#[derive(Default)]
+pub struct RaftStatus {
+    pub term: AtomicU64,
+    /// The leader's ID, or 0 if there is no leader.
+    pub leader: AtomicU64,
+    pub commit: AtomicU64,
+    pub leader_changes: AtomicU64,
+    /// Whether this member is the group's leader and only voter. Its view then has every
+    /// acknowledged write, so linearizable reads skip the read-index round.
+    pub alone: AtomicBool,
+}
+
+impl RaftStatus {
+    /// Copies the values. The caller must hold the write lock of `Slots`, which excludes concurrent
+    /// updates.
+    fn copy(&self) -> RaftStatus {
+        let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
+        RaftStatus {
+            term: copy(&self.term),
+            leader: copy(&self.leader),
+            commit: copy(&self.commit),
+            leader_changes: copy(&self.leader_changes),
+            alone: self.alone.load(Ordering::Relaxed).into(),
+        }
+    }
+}
+
+/// One group's published state.
+pub struct GroupSlot<F: Frontend> {
+    /// The frontend's state for this group.
+    pub frontend: F::Slot,
+    pub group: GroupId,
+    pub standing: RaftStatus,
+    /// Set while clients are not served, because the keyspace is suspended, deleted or about to
+    /// leave this member.
+    is_closed: AtomicBool,
+    /// The newest applied state: what serializable reads see.
+    pub view: Mutex<ViewOf<F>>,
+    applied: AtomicU64,
+}
+
+impl<F: Frontend> GroupSlot<F> {
+    /// Returns a view of the newest applied state.
+    pub fn view(&self) -> ViewOf<F> {
+        lock(&self.view).clone()
+    }
+    /// Returns the group's leader, or `NodeId::NONE` if there is none.
+    pub fn leader(&self) -> NodeId {
+        NodeId(self.standing.leader.load(Ordering::Acquire))
+    }
+    /// Returns the group's current term.
+    pub fn term(&self) -> Term {
+        Term(self.standing.term.load(Ordering::Acquire))
+    }
+    /// Returns the published applied index.
+    pub fn applied(&self) -> LogIndex {
+        LogIndex(self.applied.load(Ordering::Acquire))
+    }
+    /// Returns whether this member has stopped serving the keyspace.
+    pub fn is_closed(&self) -> bool {
+        self.is_closed.load(Ordering::Acquire)
+    }
+    /// Sets `is_closed`. If that changes it, wakes the watch streams so that they notice.
+    fn close(&self, is_closed: bool) {
+        if self.is_closed.swap(is_closed, Ordering::AcqRel) != is_closed {
+            F::interrupt(&self.frontend);
+        }
+    }
+
+    fn follow(&self, root: &ClusterState, node: NodeId) {
+        if let Some(listed) = root.catalogue.groups.get(&self.group) {
+            F::on_settings(&self.frontend, &listed.keyspace);
+            // Close the slot before this replica stops receiving entries, so that watchers resume
+            // on the new replicas.
+            let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
+            self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
+        }
+    }
+}
+
+/// The remainder of a slot while its keyspace is evicted.
+struct Evicted<F: Frontend> {
+    applied: LogIndex,
+    standing: RaftStatus,
+    summary: F::Summary,
+    is_wanted: AtomicBool,
+    /// Notified when the keyspace has been loaded or removed.
+    loaded_or_removed: Notify,
+}
+
+enum SlotEntry<F: Frontend> {
+    Slot(Arc<GroupSlot<F>>),
+    Evicted(Arc<Evicted<F>>),
+}
+
+/// The slots of all groups on this member. Lock order: this lock, then `Shared::root` or any lock
+/// inside a slot.
+pub(super) struct Slots<F: Frontend>(RwLock<Map<GroupId, SlotEntry<F>>>);
+
+impl<F: Frontend> Default for Slots<F> {
+    fn default() -> Slots<F> {
+        Slots(RwLock::default())
+    }
+}
+
+impl<F: Frontend> Slots<F> {
+    fn read(&self) -> RwLockReadGuard<'_, Map<GroupId, SlotEntry<F>>> {
+        self.0.read().unwrap_or_else(PoisonError::into_inner)
+    }
+    fn write(&self) -> RwLockWriteGuard<'_, Map<GroupId, SlotEntry<F>>> {
+        self.0.write().unwrap_or_else(PoisonError::into_inner)
+    }
+    fn get(&self, group: GroupId) -> Option<SlotEntry<F>> {
+        Some(match self.read().get(&group)? {
+            SlotEntry::Slot(slot) => SlotEntry::Slot(slot.clone()),
+            SlotEntry::Evicted(evicted) => SlotEntry::Evicted(evicted.clone()),
+        })
+    }
+}
+
+impl<F: Frontend> Shared<F> {
+    /// Returns the group's slot, or `None` if the group is evicted or has no replica on this
+    /// member.
+    pub fn slot(&self, group: GroupId) -> Option<Arc<GroupSlot<F>>> {
+        match self.slots.get(group)? {
+            SlotEntry::Slot(slot) => Some(slot),
+            SlotEntry::Evicted(_) => None,
+        }
+    }
+
+    /// Returns the slots of all loaded groups, ordered by group.
+    pub fn slots(&self) -> Vec<Arc<GroupSlot<F>>> {
+        let slot = |held: &SlotEntry<F>| match held {
+            SlotEntry::Slot(slot) => Some(slot.clone()),
+            SlotEntry::Evicted(_) => None,
+        };
+        let mut slots: Vec<_> = self.slots.read().values().filter_map(slot).collect();
+        slots.sort_unstable_by_key(|slot| slot.group);
+        slots
+    }
+
+    /// Calls `tell` with the Raft status of each item's group, skipping groups that are not on this
+    /// member. Takes the lock only once, because one iteration may update thousands of groups.
+    pub fn update_statuses<T>(
+        &self,
+        items: impl Iterator<Item = (GroupId, T)>,
+        mut tell: impl FnMut(&RaftStatus, T),
+    ) {
+        let slots = self.slots.read();
+        for (group, item) in items {
+            match slots.get(&group) {
+                Some(SlotEntry::Slot(slot)) => tell(&slot.standing, item),
+                Some(SlotEntry::Evicted(evicted)) => tell(&evicted.standing, item),
+                None => {}
+            }
+        }
+    }
+
+    /// Returns the frontend's summary of a group, without loading an evicted group.
+    pub fn summary(&self, group: GroupId) -> Option<F::Summary> {
+        Some(match self.slots.get(group)? {
+            SlotEntry::Slot(slot) => F::summarize(&slot),
+            SlotEntry::Evicted(evicted) => evicted.summary.clone(),
+        })
+    }
+
+    /// Returns a group's leader, which is `NodeId::NONE` if none is known, without loading the group.
+    pub fn leader(&self, group: GroupId) -> Option<NodeId> {
+        Some(match self.slots.get(group)? {
+            SlotEntry::Slot(slot) => slot.leader(),
+            SlotEntry::Evicted(evicted) => NodeId(evicted.standing.leader.load(Ordering::Acquire)),
+        })
+    }
+
+    /// Returns a group's applied index, without loading the group.
+    pub fn applied(&self, group: GroupId) -> Option<LogIndex> {
+        Some(match self.slots.get(group)? {
+            SlotEntry::Slot(slot) => slot.applied(),
+            SlotEntry::Evicted(evicted) => evicted.applied,
+        })
+    }
+
+    /// Returns the group's slot, loading the keyspace if it is evicted. Returns `None` if this
+    /// member has no replica or is stopping.
+    pub async fn load(&self, group: GroupId) -> Option<Arc<GroupSlot<F>>> {
+        loop {
+            let evicted = match self.slots.get(group)? {
+                SlotEntry::Slot(slot) => return Some(slot),
+                SlotEntry::Evicted(evicted) => evicted,
+            };
+            // Created before the second lookup, so that a notification in between is not missed.
+            let loaded_or_removed = evicted.loaded_or_removed.notified();
+            if !matches!(self.slots.get(group), Some(SlotEntry::Evicted(now)) if Arc::ptr_eq(&now, &evicted))
+            {
+                continue;
+            }
+            if !evicted.is_wanted.swap(true, Ordering::AcqRel) {
+                self.state.send(StateJob::Unfold(group));
+            }
+            biased_select! {
+                () = loaded_or_removed => {},
+                () = self.stopping() => return None,
+            }
+        }
+    }
+
+    /// Evicts the group's slot unless it is in use, has live auth tokens or has outstanding
+    /// rate-limit debt. Returns whether the slot was evicted.
+    pub fn evict(&self, group: GroupId) -> bool {
+        let (now, mut slots) = (self.io.clock.now(), self.slots.write());
+        let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
+        let is_free = Arc::strong_count(slot) == 1 && F::may_evict(&slot.frontend, now);
+        if is_free {
+            let (standing, summary) = (slot.standing.copy(), F::summarize(slot));
+            let evicted = Evicted {
+                applied: slot.applied(),
+                standing,
+                summary,
+                is_wanted: false.into(),
+                loaded_or_removed: Notify::new(),
+            };
+            slots.insert(group, SlotEntry::Evicted(Arc::new(evicted)));
+            F::observe(self, Observation::Evicted);
+        }
+        is_free
+    }
+
+    /// Publishes a new view to the group's readers. The first view creates the group's slot.
+    pub fn show(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
+        let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
+        let mut shown = lock(&slot.view);
+        // Store this under the lock, so that a reader that sees a view with auth enabled also sees
+        // the flag.
+        F::on_view(&slot.frontend, &view);
+        // Drop the old view after unlocking, so that readers do not wait while its pages are freed.
+        let _old = std::mem::replace(&mut *shown, view);
+        drop(shown);
+        slot.applied.store(applied.0, Ordering::Release);
+    }
+
+    fn begin(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
+        let mut slots = self.slots.write();
+        let (standing, summary) = match slots.get(&group) {
+            Some(SlotEntry::Evicted(evicted)) => {
+                evicted.loaded_or_removed.notify_waiters();
+                (evicted.standing.copy(), Some(&evicted.summary))
+            }
+            _ => {
+                self.readiness.add(group, applied);
+                Default::default()
+            }
+        };
+        let slot = GroupSlot {
+            frontend: F::open_slot(self, group, &view, summary),
+            group,
+            standing,
+            is_closed: AtomicBool::new(false),
+            view: Mutex::new(view),
+            applied: AtomicU64::new(applied.0),
+        };
+        slot.follow(&lock(&self.root), self.node);
+        slots.insert(group, SlotEntry::Slot(Arc::new(slot)));
+    }
+
+    /// Publishes a new root state, and updates or removes the slots of the keyspaces that it
+    /// changes.
+    pub fn follow(&self, root: Arc<ClusterState>) {
+        // Remove only the slots that this change takes away. The apply worker may be ahead, and may
+        // have published a group that this root state does not place here yet.
+        let before = lock(&self.root).clone();
+        let (was, now) = (&before.catalogue, &root.catalogue);
+        let is_gone =
+            |group: &GroupId| was.is_on(*group, self.node) && !now.is_on(*group, self.node);
+        let gone: Vec<GroupId> = was.changed_since(now).filter(is_gone).collect();
+        let changed: Vec<GroupId> = now.changed_since(was).collect();
+        F::observe(self, Observation::ClusterChanged(&root));
+        let mut slots = self.slots.write();
+        for held in gone.iter().filter_map(|group| slots.remove(group)) {
+            match held {
+                SlotEntry::Evicted(evicted) => evicted.loaded_or_removed.notify_waiters(),
+                SlotEntry::Slot(slot) => {
+                    slot.applied.store(0, Ordering::Release);
+                    slot.close(true);
+                    // Empty the view, so that tasks that still hold the slot pin no pages.
+                    F::release_view(&mut lock(&slot.view));
+                }
+            }
+        }
+        gone.into_iter().for_each(|group| self.readiness.remove(group));
+        for group in changed {
+            if let Some(SlotEntry::Slot(slot)) = slots.get(&group) {
+                slot.follow(&root, self.node);
+            }
+        }
+        *lock(&self.root) = root;
+    }
+}

@@ -1,0 +1,112 @@
+//! Starts and stops the tasks and peer connections of a member.
+
+use super::clean_shutdown::Marker;
+use super::peers::Streams;
+use super::shared::{ExitReason, Shared};
+use super::tasks::Running;
+use super::{Frontend, Observation, tasks};
+use crate::boot::BootError;
+use crate::boot::engine::Engine;
+use crate::core::config::CoreConfig;
+use crate::io::{Clock, Io, until};
+use crate::multiraft::output::BOOT_INDEX;
+use crate::transport::{LocalIdentity, StartError};
+use crate::types::GroupId;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// Time allowed for the final checkpoint of a graceful shutdown. After that, the process exits
+/// without it.
+const STOP_LIMIT: Duration = Duration::from_millis(1_800);
+
+/// An error from starting a member.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error(transparent)]
+    Boot(BootError),
+    #[error(transparent)]
+    Peers(StartError),
+}
+
+/// How a member and its peers reach each other.
+#[derive(Clone, Debug)]
+pub struct PeerConfig {
+    /// The addresses on which this member listens for peers.
+    pub listen: Vec<String>,
+    /// The URLs that this member advertises to its peers.
+    pub peer_urls: Vec<String>,
+    /// Addresses to ask for the member list, while this member is joining.
+    pub ask: Vec<String>,
+    /// The version that this member reports in handshakes.
+    pub server_version: String,
+}
+
+/// Runs a member that `boot` has opened from `data_dir`: listens for peers and starts its tasks.
+pub async fn start<F: Frontend>(
+    io: &Io,
+    engine: Engine<F::Machine>,
+    frontend: F,
+    data_dir: &Path,
+    peers: PeerConfig,
+) -> Result<Running<F>, OpenError> {
+    let &CoreConfig { cluster, node, incarnation, .. } = engine.core.config();
+    let PeerConfig { listen, peer_urls, ask, server_version } = peers;
+    let applier = &engine.state.applier;
+    let shared =
+        Shared::new(io.clone(), cluster, node, applier.root(), applier.pressure(), frontend);
+    for group in applier.groups() {
+        let view = applier.view(group).expect("the applier named the group");
+        shared.show(group, engine.core.applied_index(group).unwrap_or_default(), view);
+    }
+    F::observe(&shared, Observation::ClusterChanged(&applier.root()));
+    let shared = Arc::new(shared);
+
+    let streams = Streams::new(node);
+    let local = LocalIdentity { cluster, node, incarnation, server_version, peer_urls };
+    streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
+    let _ = shared.streams.set(streams.clone());
+
+    // Do this last, so that a refused start leaves the marker in place.
+    let marker = Marker::new(data_dir, incarnation);
+    let positions = marker.take(&*io.disk).map_err(|error| {
+        streams.stop();
+        OpenError::Boot(error.into())
+    })?;
+    for position in positions.iter().filter(|position| position.matches(&engine.core)) {
+        shared.readiness.remove(position.group);
+    }
+    if engine.core.logged(GroupId::ROOT).is_some_and(|(_, last)| last <= BOOT_INDEX) {
+        shared.readiness.mark_all_new();
+    }
+    let mut running = tasks::spawn(shared, engine, streams);
+    running.marker = Some(marker);
+    Ok(running)
+}
+
+impl<F: Frontend> Running<F> {
+    /// Shuts the member down gracefully: transfers leadership, writes a final checkpoint and waits for
+    /// every task. Returns early if that takes too long.
+    pub async fn close(&self, clock: &dyn Clock) -> ExitReason {
+        self.stop();
+        let shared = &self.shared;
+        // The core gives up handing over leadership after two election timeouts.
+        let handover = 2 * Duration::from_millis(shared.election_ms.load(Ordering::Relaxed));
+        until(clock, clock.now() + handover, shared.stopping()).await;
+        let Some(ended) = until(clock, clock.now() + STOP_LIMIT, self.ended()).await else {
+            tracing::warn!("graceful shutdown timed out; acknowledged writes are safe in the WAL");
+            return self.why();
+        };
+        if let (ExitReason::Asked, Some(marker)) = (&ended, &self.marker)
+            && let Err(error) = marker.write(&*shared.io.disk, &self.final_positions())
+        {
+            tracing::warn!(
+                %error,
+                "cannot record the clean shutdown. No data is lost, but after the next start this \
+                 member must reach a quorum before it serves clients"
+            );
+        }
+        ended
+    }
+}

@@ -1,0 +1,92 @@
+//! Batched wake-ups for client threads.
+//!
+//! Waking a task from another thread costs a system call, and tasks woken that way run one at a
+//! time, each followed by a write to its socket. Tasks that are woken by their own thread run back
+//! to back, so their responses on one connection go out in a single write.
+
+use super::mailbox::Mailbox;
+use crate::StateMachine;
+use crate::core::action::RequestResult;
+use crate::io::yield_now;
+use std::sync::Arc;
+use tokio::sync::{Notify, oneshot};
+
+/// Number of responses to deliver before yielding, so that clients can process the first responses
+/// of a batch while the rest are produced. With 100 requests on one connection, this measured an
+/// eighth more puts per second than delivering all at once.
+const ANSWERS_PER_YIELD: usize = 16;
+
+/// A client thread's queue of pending wake-ups.
+pub type WakeQueue<M> = Mailbox<Wakeup<M>>;
+/// The sending half of a request's response channel.
+pub type AnswerSender<M> = oneshot::Sender<RequestResult<M>>;
+
+/// One pending wake-up of a client task.
+pub enum Wakeup<M: StateMachine> {
+    /// A watch stream has something to send.
+    Stream(Arc<Notify>),
+    Answer(AnswerSender<M>, RequestResult<M>),
+}
+
+impl<M: StateMachine> Wakeup<M> {
+    fn deliver(self) {
+        match self {
+            Wakeup::Stream(stream) => stream.notify_one(),
+            // The client may have gone away.
+            Wakeup::Answer(sender, answer) => drop(sender.send(answer)),
+        }
+    }
+}
+
+/// Runs forever, delivering the queued wake-ups on the current thread.
+pub async fn attend<M: StateMachine>(wake_queue: &WakeQueue<M>) {
+    let mut batch = Vec::new();
+    loop {
+        wake_queue.filled().await;
+        wake_queue.take(&mut batch);
+        let mut answers = 0;
+        for wakeup in batch.drain(..) {
+            answers += usize::from(matches!(wakeup, Wakeup::Answer(..)));
+            wakeup.deliver();
+            if answers == ANSWERS_PER_YIELD {
+                answers = 0;
+                yield_now().await;
+            }
+        }
+    }
+}
+
+/// A batch of wake-ups, grouped by client thread. Those without a thread's queue are delivered
+/// directly.
+#[must_use]
+pub struct WakeBatch<M: StateMachine>(Vec<ThreadWakeups<M>>);
+
+type ThreadWakeups<M> = (Option<Arc<WakeQueue<M>>>, Vec<Wakeup<M>>);
+
+impl<M: StateMachine> Default for WakeBatch<M> {
+    fn default() -> WakeBatch<M> {
+        WakeBatch(Vec::new())
+    }
+}
+
+impl<M: StateMachine> WakeBatch<M> {
+    /// Adds a wake-up for the thread that owns the given queue, or for direct delivery if there is
+    /// none.
+    pub fn add(&mut self, wake_queue: Option<&Arc<WakeQueue<M>>>, wakeup: Wakeup<M>) {
+        let which = wake_queue.map(Arc::as_ptr);
+        match self.0.iter_mut().find(|(other, _)| other.as_ref().map(Arc::as_ptr) == which) {
+            Some((_, wakeups)) => wakeups.push(wakeup),
+            None => self.0.push((wake_queue.cloned(), vec![wakeup])),
+        }
+    }
+
+    /// Sends all wake-ups in the batch and empties it.
+    pub fn wake(&mut self) {
+        for (wake_queue, wakeups) in self.0.drain(..) {
+            match wake_queue {
+                Some(wake_queue) => wake_queue.send_all(wakeups),
+                None => wakeups.into_iter().for_each(Wakeup::deliver),
+            }
+        }
+    }
+}

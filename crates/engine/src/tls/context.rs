@@ -1,0 +1,317 @@
+//! Runs TLS handshakes for a member's client ports or peer ports, and logs those that fail.
+#![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
+
+use super::TlsOptions;
+use super::certificate::{CertificateSummary, RejectReason};
+use super::files::{Files, Material};
+use super::stream::{AcceptedConnection, Peekable, Secure, Stream, with_go_wording};
+use super::verify::{Rejection, Rules, Verifier};
+use super::x509::Usage;
+use super::{ReverseDns, peer_address, suites};
+use crate::io::LogLimiter;
+use crate::io::sockets::{Origin, Socket};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{ServerName, UnixTime};
+use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
+use rustls::sign::SingleCertAndKey;
+use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
+use std::io;
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_rustls::{TlsAcceptor, TlsConnector};
+
+/// Size of the session cache, for clients that do not support session tickets.
+const SESSIONS_MAX: usize = 1024;
+/// Maximum number of bytes to drain from a rejected client before closing. Closing with unread data
+/// would reset the connection and could discard the error sent to the client.
+const LINGER_BYTES: usize = 64 << 10;
+const LINGER: Duration = Duration::from_secs(1);
+
+/// The kind of port that a connection uses.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Port {
+    /// A port for clients.
+    Clients,
+    /// A port for other members.
+    Peers,
+}
+
+/// The TLS state built from one version of the certificate files. A reload replaces it.
+#[derive(Debug)]
+pub struct ActiveConfig {
+    /// The certificates and the rules for verifying the other end.
+    pub rules: Arc<Rules>,
+    /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
+    tickets: Option<Arc<dyn ProducesTickets>>,
+    sessions: Arc<dyn StoresServerSessions>,
+}
+
+impl ActiveConfig {
+    /// Builds the state from loaded files, with new ticket keys and an empty session cache.
+    pub fn new(
+        options: &TlsOptions,
+        _provider: &Arc<CryptoProvider>,
+        material: Material,
+    ) -> Result<ActiveConfig, String> {
+        Ok(ActiveConfig {
+            rules: Arc::new(Rules::new(options, material)),
+            // If tickets are unavailable, only the session cache can avoid full handshakes.
+            tickets: ring::Ticketer::new().ok(),
+            sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
+        })
+    }
+}
+
+/// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and
+/// reloads the certificate files when they change.
+#[derive(Debug)]
+pub struct TlsContext {
+    port: Port,
+    options: TlsOptions,
+    provider: Arc<CryptoProvider>,
+    versions: Vec<&'static SupportedProtocolVersion>,
+    files: Files,
+    lines: LogLimiter,
+    reverse_dns: Option<ReverseDns>,
+}
+
+impl TlsContext {
+    /// Validates `options` and loads the certificates. An error is one line that names the file or
+    /// flag.
+    pub fn open(options: &TlsOptions, port: Port) -> Result<Arc<TlsContext>, String> {
+        TlsContext::open_with_reverse_dns(options, port, None)
+    }
+
+    /// Like `open`. `reverse_dns` lets the check of a peer's address try all of its DNS names
+    /// instead of the one that the C library returns.
+    pub fn open_with_reverse_dns(
+        options: &TlsOptions,
+        port: Port,
+        reverse_dns: Option<ReverseDns>,
+    ) -> Result<Arc<TlsContext>, String> {
+        let versions = suites::versions(options)?;
+        let provider = suites::provider(options)?;
+        if !options.allowed_cns.is_empty() && !options.allowed_hostnames.is_empty() {
+            return Err(format!(
+                "AllowedCNs and AllowedHostnames are mutually exclusive (cns={:?}, hostnames={:?})",
+                options.allowed_cns, options.allowed_hostnames
+            ));
+        }
+        if options.auto && options.client_cert_auth && options.trusted_ca_file.is_none() {
+            let prefix = if port == Port::Peers { "peer-" } else { "" };
+            return Err(format!(
+                "--{prefix}client-cert-auth cannot verify the self-signed certificates of \
+                 --{prefix}auto-tls: set --{prefix}trusted-ca-file, or remove either \
+                 --{prefix}client-cert-auth or --{prefix}auto-tls"
+            ));
+        }
+        let files = Files::open(options, &provider)?;
+        let lines = LogLimiter::default();
+        let options = options.clone();
+        Ok(Arc::new(TlsContext { port, options, provider, versions, files, lines, reverse_dns }))
+    }
+
+    /// Runs the server side of a handshake. On failure, logs the reason and returns `None`.
+    pub async fn accept(
+        &self,
+        socket: Peekable<Socket>,
+        from: Origin,
+    ) -> Option<AcceptedConnection> {
+        let active = self.files.current();
+        let verifier = Verifier::new(active.rules.clone(), "");
+        let config = match self.server_config(&active, verifier.clone()) {
+            Ok(config) => TlsAcceptor::from(Arc::new(config)),
+            Err(error) => {
+                self.reject(from, &CertificateSummary::default(), &error);
+                return None;
+            }
+        };
+        let stream = match config.accept(socket).into_fallible().await {
+            Ok(stream) => stream,
+            Err((error, socket)) => {
+                match verifier.refused() {
+                    Some(Rejection { summary, why }) => {
+                        self.reject(from, summary, &why.to_string())
+                    }
+                    // The client only probed whether the port is open.
+                    None if error.kind() == io::ErrorKind::UnexpectedEof => {}
+                    None => self.reject(
+                        from,
+                        &CertificateSummary::default(),
+                        &describe_handshake_error(error),
+                    ),
+                }
+                linger(socket).await;
+                return None;
+            }
+        };
+        let (_, session) = stream.get_ref();
+        let server_name = session.server_name().map(str::to_string);
+        let leaf = match verifier.leaf() {
+            Some(leaf) => Ok(Some(leaf.clone())),
+            // A resumed session: its chain may have expired since the first handshake.
+            None if active.rules.requires_client_certificate() => {
+                let chain = session.peer_certificates().unwrap_or_default();
+                let chain: Vec<&[u8]> = chain.iter().map(AsRef::as_ref).collect();
+                active.rules.check(&chain, Usage::Client, UnixTime::now()).map(Some)
+            }
+            None => Ok(None),
+        };
+        let summary = leaf.as_ref().ok().and_then(Option::as_deref).map(CertificateSummary::of);
+        let mut verdict = leaf.map(drop);
+        if self.port == Port::Peers
+            && !self.options.skip_client_san_verification
+            && let (Ok(()), Some(summary), Some(ip)) = (&verdict, &summary, from.ip())
+        {
+            let covered = peer_address::check(summary, ip, self.reverse_dns).await;
+            verdict = covered.map_err(|why| Box::new(Rejection { summary: summary.clone(), why }));
+        }
+        if let Err(refused) = verdict {
+            self.reject(from, &refused.summary, &refused.why.to_string());
+            linger(stream).await;
+            return None;
+        }
+        let stream = Stream::Secure(Box::new(Peekable::new(Secure::from(stream))));
+        // As in etcd, the common name identifies a user only with `--client-cert-auth`.
+        let names = self.port == Port::Clients && self.options.client_cert_auth;
+        let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
+        Some(AcceptedConnection { stream, common_name, server_name })
+    }
+
+    fn server_config(
+        &self,
+        active: &ActiveConfig,
+        verifier: Arc<Verifier>,
+    ) -> Result<ServerConfig, String> {
+        let pair = active.rules.material().server.clone();
+        let pair = pair.ok_or("tls: this port has no certificate")?;
+        let mut config = ServerConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&self.versions)
+            .map_err(|error| format!("tls: {error}"))?
+            .with_client_cert_verifier(verifier)
+            .with_cert_resolver(Arc::new(SingleCertAndKey::from(pair)));
+        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.session_storage = active.sessions.clone();
+        if let Some(tickets) = &active.tickets {
+            config.ticketer = tickets.clone();
+        }
+        Ok(config)
+    }
+
+    /// Runs the client side of a handshake. The server's certificate must be valid for `host`.
+    pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
+        let active = self.files.current();
+        // The zone of an IPv6 address is not part of any certificate.
+        let host = host.split('%').next().unwrap_or(host);
+        let verifier = Verifier::new(active.rules.clone(), host);
+        // The name is only for SNI. With an address, rustls sends none.
+        let name = ServerName::try_from(host.to_string());
+        let name = name.unwrap_or_else(|_| Ipv4Addr::UNSPECIFIED.into());
+        let builder = ClientConfig::builder_with_provider(self.provider.clone())
+            .with_protocol_versions(&self.versions)
+            .map_err(io::Error::other)?
+            .dangerous()
+            .with_custom_certificate_verifier(verifier.clone());
+        let mut config = match &active.rules.material().client {
+            Some(pair) => {
+                builder.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(pair.clone())))
+            }
+            None => builder.with_no_client_auth(),
+        };
+        if self.port == Port::Clients {
+            config.alpn_protocols = vec![b"h2".to_vec()];
+        }
+        let connected =
+            TlsConnector::from(Arc::new(config)).connect(name, Peekable::new(socket)).await;
+        let error = match connected {
+            Ok(stream) => {
+                return Ok(Stream::Secure(Box::new(Peekable::new(Secure::from(stream)))));
+            }
+            Err(error) => error,
+        };
+        let Some(Rejection { summary, why }) = verifier.refused() else {
+            return Err(with_go_wording(error));
+        };
+        let why = why.to_string();
+        if let Some(left_out) = self.lines.due(&format!("{host} {why}")) {
+            tracing::warn!(
+                "remote-host" = host,
+                subject = summary.subject,
+                serial = summary.serial,
+                issuer = summary.issuer,
+                error = why,
+                "left-out" = left_out,
+                "refused the certificate of a remote peer"
+            );
+        }
+        Err(io::Error::new(io::ErrorKind::InvalidData, why))
+    }
+
+    /// Logs a rejected connection, with rate limiting.
+    pub fn reject(&self, from: Origin, summary: &CertificateSummary, error: &str) {
+        reject(&self.lines, self.port, from, summary, error);
+    }
+}
+
+/// Logs a rejected connection. `lines` rate-limits messages that have the same IP address,
+/// certificate serial number and error.
+pub fn reject(
+    lines: &LogLimiter,
+    port: Port,
+    from: Origin,
+    summary: &CertificateSummary,
+    error: &str,
+) {
+    let ip = from.ip().map_or(String::new(), |ip| ip.to_string());
+    let Some(left_out) = lines.due(&format!("{ip} {} {error}", summary.serial)) else { return };
+    let message = match port {
+        Port::Clients => "rejected connection on client endpoint",
+        Port::Peers => "rejected connection on peer endpoint",
+    };
+    if summary.serial.is_empty() {
+        tracing::warn!("remote-addr" = %from, error, "left-out" = left_out, "{message}");
+    } else {
+        tracing::warn!(
+            "remote-addr" = %from,
+            subject = summary.subject,
+            serial = summary.serial,
+            issuer = summary.issuer,
+            "ip-addresses" = ?summary.addresses,
+            "dns-names" = ?summary.dns_names,
+            error,
+            "left-out" = left_out,
+            "{message}"
+        );
+    }
+}
+
+fn describe_handshake_error(error: io::Error) -> String {
+    let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
+    match inner {
+        Some(rustls::Error::NoCertificatesPresented) => RejectReason::NoCertificate.to_string(),
+        _ => with_go_wording(error).to_string(),
+    }
+}
+
+/// Closes a stream so that the last data sent still arrives: shuts down the write side, then drains
+/// incoming data for a moment.
+pub async fn linger<S>(mut stream: S)
+where
+    S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Unpin,
+{
+    let read = async {
+        if stream.shutdown().await.is_ok() {
+            let mut rest = [0; 1024];
+            let mut total = 0;
+            while let Ok(read @ 1..) = stream.read(&mut rest).await {
+                total += read;
+                if total > LINGER_BYTES {
+                    break;
+                }
+            }
+        }
+    };
+    let _ = tokio::time::timeout(LINGER, read).await;
+}

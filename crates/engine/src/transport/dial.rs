@@ -1,0 +1,434 @@
+//! The outbound stream to one peer: dials, runs the handshake, writes until the stream breaks, and
+//! retries with backoff.
+
+use super::frame::{Greeting, PeerFrame, decode_peer_frame};
+use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
+use super::outbox::{Outbox, encode_items};
+use super::peers::{Context, Peer, PeerEvent, RefusedBy};
+use super::wire::{FrameReader, StreamError, greeting_bytes, put_peer_frame, write};
+use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
+use crate::types::limits;
+use bytes::BytesMut;
+use quorate_raft::types::prng::Prng;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
+
+/// Timeout for connecting. A host that is powered off may never answer.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the whole handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A stream must last this long to reset the backoff.
+const STABLE_AFTER: Duration = Duration::from_secs(1);
+const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
+const BACKOFF_MIN: Duration = Duration::from_millis(50);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
+/// Minimum delay between two attempts even if the peer has just connected, because anyone can claim
+/// to be the peer.
+const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
+/// Interval between pings on an outbound stream.
+pub const PING_EVERY: Duration = Duration::from_secs(1);
+/// A bulk stream is closed after being idle for this long.
+const BULK_IDLE: Duration = Duration::from_secs(30);
+
+/// Returns how long a stream may be silent before it counts as dead. Bulk data may sit in the
+/// buffers of a slow link for a long time.
+pub fn silence_max(kind: StreamKind) -> Duration {
+    match kind {
+        StreamKind::Messages => Duration::from_secs(5),
+        StreamKind::Bulk | StreamKind::Tunnel => Duration::from_secs(30),
+    }
+}
+
+/// Exponential backoff between attempts, with jitter so that members do not retry in step.
+struct Backoff {
+    next: Duration,
+    prng: Prng,
+}
+
+impl Backoff {
+    fn reset(&mut self) {
+        self.next = BACKOFF_MIN;
+    }
+
+    /// Returns a random delay between half and all of the current step, and doubles the step.
+    fn step(&mut self) -> Duration {
+        let nanos = u64::try_from(self.next.as_nanos()).expect("back-off is seconds at most");
+        self.next = (self.next * 2).min(BACKOFF_MAX);
+        Duration::from_nanos(self.prng.between(nanos / 2, nanos))
+    }
+}
+
+pub(super) enum DialError {
+    Stream(StreamError),
+    Refused,
+}
+
+/// Logs rate-limited warnings about an unreachable peer, with the cause and the duration. It
+/// ignores the first second, in which the peer may still be starting.
+struct UnreachableWarning {
+    since: Mono,
+    throttle: LogThrottle,
+}
+
+impl UnreachableWarning {
+    fn log(&self, peer: &Peer, addr: &str, error: &StreamError, now: Mono) {
+        let down = now.since(self.since);
+        if down >= WARN_UNREACHABLE_AFTER
+            && let Some(LogPermit { left_out }) = self.throttle.record(now)
+        {
+            tracing::warn!(
+                "remote-peer-id" = %peer.id,
+                "remote-peer-addr" = addr,
+                "unreachable-for" = ?down,
+                %error,
+                "left-out" = left_out,
+                "prober detected unhealthy status"
+            );
+        }
+    }
+}
+
+pub(super) struct Stream {
+    pub reader: FrameReader,
+    pub writer: Box<dyn WriteHalf>,
+}
+
+/// Keeps one kind of stream to one peer connected. It never returns, and is aborted when the peer
+/// is removed.
+pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
+    let stream_queue = peer.stream_queue(kind);
+    let mut backoff = Backoff { next: BACKOFF_MIN, prng: Prng::new(ctx.io.entropy.u64()) };
+    let mut attempt = 0;
+    let mut warning =
+        UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
+    loop {
+        stream_queue.outbox.open();
+        if kind == StreamKind::Bulk {
+            while stream_queue.outbox.is_empty() {
+                stream_queue.outbox.wake.notified().await;
+            }
+        }
+        let addrs = peer.addrs();
+        let Some(addr) = addrs.get(attempt % addrs.len().max(1)) else {
+            stream_queue.outbox.close();
+            report_lost(&ctx, &peer, kind);
+            stream_queue.changed.notified().await;
+            continue;
+        };
+        attempt += 1;
+        let connected = biased_select! {
+            connected = connect(&ctx, &peer, kind, addr) => connected,
+            () = stream_queue.changed.notified() => {
+                backoff.reset();
+                continue;
+            },
+        };
+        match connected {
+            Ok(stream) => {
+                let since = ctx.io.clock.now();
+                let why = run_stream(&ctx, &peer, kind, stream).await;
+                tracing::info!(
+                    "remote-peer-id" = %peer.id,
+                    ?kind,
+                    error = %why,
+                    "lost TCP streaming connection with remote peer"
+                );
+                if ctx.io.clock.now().since(since) >= STABLE_AFTER {
+                    backoff.reset();
+                }
+                warning =
+                    UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
+                // Retry the address that worked first.
+                attempt -= 1;
+            }
+            Err(DialError::Refused) => {}
+            // Log only for the message stream, because the bulk stream would report the same error.
+            Err(DialError::Stream(error)) if kind == StreamKind::Messages => {
+                warning.log(&peer, addr, &error, ctx.io.clock.now());
+            }
+            Err(DialError::Stream(_)) => {}
+        }
+        peer.counters.send_failures.fetch_add(stream_queue.outbox.close(), Relaxed);
+        report_lost(&ctx, &peer, kind);
+        if kind == StreamKind::Messages {
+            (ctx.sink)(PeerEvent::Unreachable { peer: peer.id });
+        }
+        let until = ctx.io.clock.now() + backoff.step();
+        if wait(&ctx, &peer, kind, until).await {
+            backoff.reset();
+        }
+    }
+}
+
+/// Waits until `at` for the next attempt, and reports dropped messages in the meantime. Returns
+/// true if it ended early, because the address changed or the peer showed that it is alive.
+async fn wait(ctx: &Context, peer: &Peer, kind: StreamKind, at: Mono) -> bool {
+    let stream_queue = peer.stream_queue(kind);
+    let soonest = ctx.io.clock.now() + REDIAL_DELAY_MIN;
+    loop {
+        biased_select! {
+            () = stream_queue.changed.notified() => return true,
+            () = stream_queue.dial_now.notified() => {
+                ctx.io.clock.sleep_until(soonest.min(at)).await;
+                return true;
+            },
+            () = ctx.io.clock.sleep_until(at) => return false,
+            () = stream_queue.outbox.wake.notified() => {
+                report_lost(ctx, peer, kind);
+            },
+        }
+    }
+}
+
+/// Emits one event if any messages were dropped since the last call, and returns whether it did.
+fn report_lost(ctx: &Context, peer: &Peer, kind: StreamKind) -> bool {
+    let lost = peer.stream_queue(kind).outbox.take_lost();
+    if lost {
+        (ctx.sink)(match kind {
+            StreamKind::Messages => PeerEvent::Unreachable { peer: peer.id },
+            StreamKind::Bulk | StreamKind::Tunnel => PeerEvent::BulkLost { peer: peer.id },
+        });
+    }
+    lost
+}
+
+pub(super) async fn connect(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    addr: &str,
+) -> Result<Stream, DialError> {
+    let clock = &*ctx.io.clock;
+    let dialed = until(clock, clock.now() + DIAL_TIMEOUT, ctx.io.net.dial(addr.to_owned())).await;
+    let connection = match dialed {
+        None => return Err(DialError::Stream(StreamError::Silent)),
+        Some(Err(error)) => return Err(DialError::Stream(error.into())),
+        Some(Ok(connection)) => connection,
+    };
+    let mut stream =
+        Stream { reader: FrameReader::new(connection.reader), writer: connection.writer };
+    let deadline = clock.now() + HANDSHAKE_TIMEOUT;
+    match until(clock, deadline, run_handshake(ctx, peer, kind, &mut stream)).await {
+        None => Err(DialError::Stream(StreamError::Silent)),
+        Some(Err(error)) => Err(error),
+        Some(Ok(())) => Ok(stream),
+    }
+}
+
+/// Runs the dialer's side of the handshake.
+async fn run_handshake(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    stream: &mut Stream,
+) -> Result<(), DialError> {
+    let nonce = ctx.io.entropy.u64();
+    let hello = ctx.local.hello(peer.id, kind, nonce);
+    let mut answer = exchange(ctx, stream, Greeting::Hello(hello.clone())).await?;
+    if let Greeting::Again { nonce: peer_nonce } = answer {
+        let hello = ctx.local.with_proofs(&ctx.book(), Side::Dialer, peer_nonce, hello);
+        answer = exchange(ctx, stream, Greeting::Hello(hello)).await?;
+    }
+    let Greeting::Reply(reply) = answer else {
+        return Err(DialError::Stream(StreamError::Ended(
+            "unexpected reply in the peer handshake",
+        )));
+    };
+    let verdict = check_reply(&ctx.local, &ctx.book(), peer.id, nonce, &reply);
+    let is_too_old = matches!(verdict, Verdict::Refuse(Refusal::Version { .. }));
+    if verdict == Verdict::Accept || is_too_old && reply.hello.from == peer.id {
+        ctx.book().note_release(&reply.hello);
+    }
+    if verdict == Verdict::Accept {
+        // The peer replied at its own address, so pin its directory even if it refuses this member.
+        ctx.book().pin(peer.id, reply.hello.directory);
+    }
+    let (by, refusal) = match (verdict, reply.verdict) {
+        // A wiped member of a restored cluster also has another initial state, but it must learn
+        // that it was wiped or removed.
+        (
+            Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
+            Verdict::Refuse(
+                refusal @ (Refusal::IncarnationMismatch { .. } | Refusal::RemovedMember { .. }),
+            ),
+        ) => (RefusedBy::Peer, refusal),
+        (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
+        // The peer will dial this member's address, and accept it after that.
+        (Verdict::Accept, Verdict::Refuse(Refusal::NotMet { .. })) => {
+            return Err(DialError::Refused);
+        }
+        (Verdict::Accept, Verdict::Refuse(refusal)) => (RefusedBy::Peer, refusal),
+        (Verdict::Accept, Verdict::Accept) => return Ok(()),
+    };
+    let message = match refusal {
+        Refusal::ClusterIdMismatch { .. } => {
+            "request sent was ignored by remote peer due to cluster ID mismatch"
+        }
+        _ if by == RefusedBy::Us => "refused a remote peer",
+        _ => "request sent was ignored by remote peer",
+    };
+    let error = match refusal {
+        Refusal::ClusterIdMismatch { .. } => "cluster ID mismatch".to_owned(),
+        ref other => other.to_string(),
+    };
+    tracing::warn!(
+        "remote-peer-id" = %peer.id,
+        "remote-peer-cluster-id" = %reply.hello.cluster,
+        "local-member-id" = %ctx.local.node,
+        "local-member-cluster-id" = %ctx.local.cluster,
+        error,
+        "{message}"
+    );
+    (ctx.sink)(PeerEvent::Refused {
+        peer: peer.id,
+        remote_cluster: reply.hello.cluster,
+        by,
+        refusal,
+    });
+    Err(DialError::Refused)
+}
+
+async fn exchange(
+    ctx: &Context,
+    stream: &mut Stream,
+    greeting: Greeting,
+) -> Result<Greeting, DialError> {
+    let sent = stream.writer.write_all(greeting_bytes(&greeting)).await;
+    sent.map_err(|error| DialError::Stream(error.into()))?;
+    stream.reader.greeting(&*ctx.io.clock).await.map_err(DialError::Stream)
+}
+
+/// Writes queued messages and reads pongs until the stream fails. Returns the cause.
+async fn run_stream(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    mut stream: Stream,
+) -> StreamError {
+    let stream_queue = peer.stream_queue(kind);
+    if kind == StreamKind::Messages {
+        tracing::info!(
+            "local-member-id" = %ctx.local.node,
+            "remote-peer-id" = %peer.id,
+            "established TCP streaming connection with remote peer"
+        );
+        peer.up.store(true, Relaxed);
+        (ctx.sink)(PeerEvent::Up { peer: peer.id });
+    }
+    let why = biased_select! {
+        why = read_pongs(ctx, peer, kind, &mut stream.reader) => why,
+        why = write_messages(ctx, peer, kind, &mut *stream.writer) => why,
+        () = stream_queue.changed.notified() => StreamError::Ended("the peer's address has changed"),
+    };
+    if kind == StreamKind::Messages {
+        peer.up.store(false, Relaxed);
+        (ctx.sink)(PeerEvent::Down { peer: peer.id });
+    }
+    why
+}
+
+async fn read_pongs(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    reader: &mut FrameReader,
+) -> StreamError {
+    let clock = &*ctx.io.clock;
+    loop {
+        // Only pongs come back on a stream that was dialed.
+        let payload = reader.next(limits::PEER_HELLO_BYTES_MAX, clock, silence_max(kind)).await;
+        match payload.and_then(|payload| Ok(decode_peer_frame(&payload)?)) {
+            Ok(PeerFrame::Pong { at, wall_ms }) if kind == StreamKind::Messages => {
+                let rtt = clock.now().since(Mono(at));
+                // The peer read its clock about half a round trip ago.
+                let there = Duration::from_millis(wall_ms) + rtt / 2;
+                let clock_apart = there.abs_diff(Duration::from_millis(clock.wall_ms()));
+                (ctx.sink)(PeerEvent::RoundTrip { peer: peer.id, took: rtt, clock_apart });
+            }
+            Ok(PeerFrame::Pong { .. }) => {}
+            Ok(_) => {
+                return StreamError::Ended(
+                    "a peer sent an unexpected message on an outbound stream, where only ping responses are allowed",
+                );
+            }
+            Err(error) => return error,
+        }
+    }
+}
+
+async fn write_messages(
+    ctx: &Context,
+    peer: &Peer,
+    kind: StreamKind,
+    writer: &mut dyn WriteHalf,
+) -> StreamError {
+    let clock = &*ctx.io.clock;
+    let outbox: &Outbox = &peer.stream_queue(kind).outbox;
+    let (mut items, mut buf) = (Vec::new(), BytesMut::new());
+    let mut next_ping = clock.now();
+    let mut last_used = next_ping;
+    // Clear the losses from before this stream connected, so that they are not logged as an
+    // overload.
+    report_lost(ctx, peer, kind);
+    let overloaded = LogThrottle::new();
+    loop {
+        if report_lost(ctx, peer, kind)
+            && let Some(LogPermit { left_out }) = overloaded.record(clock.now())
+        {
+            tracing::warn!(
+                "remote-peer-id" = %peer.id,
+                "left-out" = left_out,
+                "dropped internal Raft message since sending buffer is full (overloaded network)"
+            );
+        }
+        outbox.take(limits::PEER_WRITE_BYTES, &mut items);
+        let now = clock.now();
+        if !items.is_empty() {
+            last_used = now;
+            let too_large = encode_items(&mut items, &mut buf);
+            if too_large > 0 {
+                tracing::error!(
+                    "remote-peer-id" = %peer.id,
+                    "dropped a peer message that exceeds the maximum frame size"
+                );
+                peer.counters.send_failures.fetch_add(too_large, Relaxed);
+            }
+        } else if kind == StreamKind::Bulk && now.since(last_used) >= BULK_IDLE {
+            return StreamError::Ended("closed an idle bulk transfer stream");
+        }
+        if now >= next_ping {
+            // Free the capacity that a burst added to the buffer.
+            buf = BytesMut::from(&buf[..]);
+            put_peer_frame(&PeerFrame::Ping(now.0), &mut buf);
+            next_ping = now + PING_EVERY;
+        }
+        if buf.is_empty() {
+            biased_select! {
+                () = outbox.wake.notified() => {},
+                () = clock.sleep_until(next_ping) => {},
+            }
+            continue;
+        }
+        let bytes = buf.split().freeze();
+        let len = bytes.len() as u64;
+        // No deadline is needed: a peer that stops reading answers no pings, so `read_pongs` times out.
+        if let Err(error) = writer.write_all(bytes).await {
+            return error.into();
+        }
+        peer.counters.sent_bytes.fetch_add(len, Relaxed);
+    }
+}
+
+/// Replies to a ping on an inbound stream.
+pub async fn pong(
+    ctx: &Context,
+    kind: StreamKind,
+    at: u64,
+    writer: &mut dyn WriteHalf,
+) -> Result<(), StreamError> {
+    let mut out = BytesMut::new();
+    let wall_ms = ctx.io.clock.wall_ms();
+    put_peer_frame(&PeerFrame::Pong { at, wall_ms }, &mut out);
+    write(writer, out.freeze(), &*ctx.io.clock, silence_max(kind)).await
+}

@@ -1,0 +1,50 @@
+//! The connections between the members of a cluster.
+//!
+//! ```text
+//!   node A                                   node B
+//!   send(B, frame) -> outbox -> dialed --Hello, twice-----> accepted
+//!                               stream <-HelloReply-------- (each side checks the other first)
+//!                                      --Raft, Node, Ping->  sink(Frame { from: A, .. })
+//!                                      <-Pong-------------
+//! ```
+//! Each node dials each peer and sends on the stream that it dialed, so two nodes share two
+//! streams, one per direction. Two more are dialed on demand for bulk data (snapshots), so that a
+//! one-megabyte chunk never delays a heartbeat. A process that is not yet a member may only request
+//! the member list (`roster`).
+//!
+//! Guarantees:
+//! - Frames of one stream and one priority arrive in order, or not at all.
+//! - Nothing is delivered from another cluster, an unexpected data directory, a removed member or
+//!   an unknown peer.
+//! - A refused peer leaves no state behind, and addresses supplied by unknown peers are never
+//!   dialed.
+//! - `send` never blocks and its queues are bounded. A full queue drops messages and reports it.
+//!
+//! Delivery is not guaranteed. The transport knows nothing of Raft except which messages must not
+//! wait behind entries.
+//!
+//! Start with `handshake` and `book` (which peers are accepted), `frame` (the encoding) and `peers`
+//! (the tasks), and then read `outbox`, `dial` and `accept`.
+
+mod accept;
+pub mod book;
+mod dial;
+pub mod frame;
+pub mod handshake;
+mod outbox;
+pub mod peers;
+pub mod rate_limit;
+pub mod roster;
+#[cfg(test)]
+mod tests;
+mod tunnel;
+mod wire;
+
+pub use book::PeerBook;
+pub use frame::PeerFrame;
+pub use handshake::{
+    DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind, Verdict, check_hello,
+};
+pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
+pub use roster::Roster;
+pub use tunnel::Tunnel;

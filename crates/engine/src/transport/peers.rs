@@ -1,0 +1,519 @@
+//! `Peers`, the handle through which the node uses all of its peer connections.
+
+use super::accept;
+use super::book::PeerBook;
+use super::dial;
+use super::frame::PeerFrame;
+use super::handshake::{DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind};
+use super::outbox::Outbox;
+use super::rate_limit::RateLimiter;
+use super::tunnel::{self, Tunnel};
+use crate::io::{Io, TaskHandle, TaskKind};
+use crate::types::{ClusterId, NodeId, limits};
+use std::collections::BTreeMap;
+use std::fmt;
+use std::io;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, mpsc, oneshot};
+
+const SECOND: Duration = Duration::from_secs(1);
+/// Maximum member list requests answered per second, in total and per host. A joining member sends
+/// only one or two.
+const ROSTER_REQUESTS_MAX: u32 = 100;
+const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
+
+/// The callback that receives the transport's events. The transport's tasks call it, so it must not
+/// block.
+pub type Sink = Arc<dyn Fn(PeerEvent) + Send + Sync>;
+
+/// An event that the transport reports to its owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerEvent {
+    /// A frame has arrived from a peer.
+    Frame {
+        /// The authenticated sender.
+        from: NodeId,
+        /// Raft messages from `from` to this member, or a node message. It is never a ping or a
+        /// pong.
+        frame: PeerFrame,
+    },
+    /// The outbound message stream to a peer is connected, and both sides have accepted each other.
+    Up {
+        /// The connected peer.
+        peer: NodeId,
+    },
+    /// The outbound message stream to a peer has ended.
+    Down {
+        /// The disconnected peer.
+        peer: NodeId,
+    },
+    /// A handshake ended in a refusal.
+    Refused {
+        /// The member that was dialed, or the ID that the dialer claimed.
+        peer: NodeId,
+        /// The cluster ID that the other side sent.
+        remote_cluster: ClusterId,
+        /// The side that refused.
+        by: RefusedBy,
+        /// The reason for the refusal.
+        refusal: Refusal,
+    },
+    /// A ping was answered. This happens about once a second while a stream is up.
+    RoundTrip {
+        /// The peer that answered.
+        peer: NodeId,
+        /// The round-trip time.
+        took: Duration,
+        /// The difference between the two wall clocks, accurate to half a round trip.
+        clock_apart: Duration,
+    },
+    /// Messages to a peer were dropped, because there is no stream or the queue is full. It is
+    /// reported once per burst.
+    Unreachable {
+        /// The intended recipient.
+        peer: NodeId,
+    },
+    /// Data passed to `send_bulk` was dropped after it had been queued.
+    BulkLost {
+        /// The intended recipient.
+        peer: NodeId,
+    },
+    /// A member to which there is no outbound stream has connected. Either it has moved from the
+    /// address in the membership, or it was never passed to `set_peer` and has proved that it has
+    /// read the cluster's log. Call `set_peer` before replying to it.
+    Met {
+        /// The member that connected.
+        peer: NodeId,
+        /// The URLs at which the member says it can be dialed.
+        peer_urls: Vec<String>,
+    },
+}
+
+/// The side that refused a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusedBy {
+    /// This member refused the peer.
+    Us,
+    /// The peer refused this member.
+    Peer,
+}
+
+/// Why the transport did not start.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// Listening on an address failed.
+    #[error("listen tcp {addr}: bind: {source}")]
+    Bind {
+        /// The address that could not be bound.
+        addr: String,
+        /// The cause. Its kind is `AddrInUse` if the address is taken.
+        source: io::Error,
+    },
+}
+
+/// Traffic counters for one peer, since `set_peer` added it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerCounters {
+    /// Bytes sent to the peer.
+    pub sent_bytes: u64,
+    /// Bytes received from the peer.
+    pub received_bytes: u64,
+    /// Messages to the peer that were dropped.
+    pub send_failures: u64,
+    /// Streams from the peer that broke or carried invalid data.
+    pub receive_failures: u64,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub sent_bytes: AtomicU64,
+    pub received_bytes: AtomicU64,
+    pub send_failures: AtomicU64,
+    pub receive_failures: AtomicU64,
+}
+
+/// State shared by all of the transport's tasks.
+pub(super) struct Context {
+    pub io: Io,
+    pub local: LocalIdentity,
+    pub book: Arc<Mutex<PeerBook>>,
+    pub sink: Sink,
+    /// Rate limit for answering member list requests.
+    pub roster_limit: RateLimiter,
+    /// Rate limit for log lines about rejected connections.
+    pub rejection_log_limit: RateLimiter,
+}
+
+impl Context {
+    pub fn book(&self) -> MutexGuard<'_, PeerBook> {
+        lock(&self.book)
+    }
+}
+
+/// The send queue and signals of one kind of stream to one peer.
+#[derive(Debug)]
+pub(super) struct StreamQueue {
+    pub outbox: Outbox,
+    /// Notified when the peer's addresses change, to end the current stream or dial attempt.
+    pub changed: Notify,
+    /// Notified when the peer is known to be alive, to cut the backoff short.
+    pub dial_now: Notify,
+}
+
+impl StreamQueue {
+    fn new(bytes_max: usize) -> StreamQueue {
+        StreamQueue {
+            outbox: Outbox::new(bytes_max),
+            changed: Notify::new(),
+            dial_now: Notify::new(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub id: NodeId,
+    addrs: Mutex<Vec<String>>,
+    messages: StreamQueue,
+    bulk: StreamQueue,
+    pub counters: Counters,
+    pub up: AtomicBool,
+    tasks: Mutex<Vec<TaskHandle>>,
+}
+
+impl Peer {
+    pub fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
+        match kind {
+            StreamKind::Messages => &self.messages,
+            StreamKind::Bulk => &self.bulk,
+            StreamKind::Tunnel => unreachable!("nothing is queued for a tunnel"),
+        }
+    }
+
+    /// Cuts the dial backoff short, because the peer is known to be alive.
+    pub fn dial_now(&self) {
+        self.messages.dial_now.notify_one();
+        self.bulk.dial_now.notify_one();
+    }
+
+    pub fn addrs(&self) -> Vec<String> {
+        lock(&self.addrs).clone()
+    }
+
+    fn stop(&self) {
+        for task in lock(&self.tasks).drain(..) {
+            task.abort();
+        }
+        self.up.store(false, Relaxed);
+        self.messages.outbox.close();
+        self.bulk.outbox.close();
+    }
+}
+
+/// The registry of inbound streams.
+#[derive(Debug, Default)]
+pub(super) struct Inbound {
+    next: u64,
+    streams: BTreeMap<u64, InboundStream>,
+    /// Set when the transport stops, so that a stream accepted at the last moment is not served.
+    closed: bool,
+}
+
+#[derive(Debug)]
+struct InboundStream {
+    cancel: Arc<Notify>,
+    /// The stream's peer, kind and data directory, once the handshake has succeeded.
+    from: Option<(NodeId, StreamKind, DirectoryMark)>,
+}
+
+impl Inbound {
+    /// Registers a new stream and returns its number, or `None` if the limit is reached or the
+    /// transport has stopped.
+    pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
+        // Tunnels count separately, because members with many threads open many, and they must not
+        // crowd out the Raft streams.
+        let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
+        let tunnels =
+            self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
+        if self.closed || self.streams.len() - tunnels >= limits::PEER_INBOUND_MAX {
+            return None;
+        }
+        self.next += 1;
+        self.streams.insert(self.next, InboundStream { cancel, from: None });
+        Some(self.next)
+    }
+
+    /// Assigns a stream to the peer that sent `hello`, and cancels that peer's older streams of the
+    /// same kind, which are dead or soon will be.
+    pub fn claim(&mut self, number: u64, hello: &Hello) {
+        let of = (hello.from, hello.kind);
+        // Do not cancel tunnels, because a peer has one for each of its threads.
+        for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
+            if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
+                stream.cancel.notify_one();
+            }
+        }
+        if let Some(stream) = self.streams.get_mut(&number) {
+            stream.from = Some((hello.from, hello.kind, hello.directory));
+        }
+    }
+
+    pub fn remove(&mut self, number: u64) {
+        self.streams.remove(&number);
+    }
+
+    /// Cancels the streams whose peer and data directory satisfy `should_cancel`.
+    fn cancel(&self, should_cancel: impl Fn(NodeId, DirectoryMark) -> bool) {
+        for stream in self.streams.values() {
+            if stream.from.is_some_and(|(id, _, directory)| should_cancel(id, directory)) {
+                stream.cancel.notify_one();
+            }
+        }
+    }
+
+    /// Cancels all streams and refuses new ones.
+    fn close(&mut self) {
+        self.closed = true;
+        for stream in self.streams.values() {
+            stream.cancel.notify_one();
+        }
+    }
+}
+
+pub(super) struct Inner {
+    pub ctx: Arc<Context>,
+    peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    inbound: Mutex<Inbound>,
+    pub opened: mpsc::Sender<Tunnel>,
+    tunnels: Mutex<Option<mpsc::Receiver<Tunnel>>>,
+    listeners: Mutex<Vec<TaskHandle>>,
+    local_addrs: Mutex<Vec<String>>,
+    stopped: AtomicBool,
+}
+
+impl Inner {
+    pub fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
+        lock(&self.peers).get(&id).cloned()
+    }
+
+    pub fn inbound(&self) -> MutexGuard<'_, Inbound> {
+        lock(&self.inbound)
+    }
+}
+
+/// Locks a mutex, ignoring poisoning. Each guarded value changes in a single step, so a panic
+/// leaves it consistent.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// The connections of one member to its peers. Clones share the same connections.
+#[derive(Clone)]
+pub struct Peers {
+    inner: Arc<Inner>,
+}
+
+impl fmt::Debug for Peers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Peers").field("local", &self.inner.ctx.local.node).finish_non_exhaustive()
+    }
+}
+
+impl Peers {
+    /// Listens on each of `listen_addrs` (`host:port`). No peer is dialed before `set_peer`. `book`
+    /// is shared with the node, which updates it as the membership changes.
+    pub async fn start(
+        io: Io,
+        local: LocalIdentity,
+        book: Arc<Mutex<PeerBook>>,
+        listen_addrs: Vec<String>,
+        sink: Sink,
+    ) -> Result<Peers, StartError> {
+        let (opened, tunnels) = mpsc::channel(limits::PEER_INBOUND_MAX);
+        let peers = Peers {
+            inner: Arc::new(Inner {
+                ctx: Arc::new(Context {
+                    io,
+                    local,
+                    book,
+                    sink,
+                    roster_limit: RateLimiter::new(
+                        SECOND,
+                        ROSTER_REQUESTS_MAX,
+                        ROSTER_REQUESTS_PER_HOST_MAX,
+                    ),
+                    rejection_log_limit: RateLimiter::new(10 * SECOND, 20, 5),
+                }),
+                peers: Mutex::default(),
+                inbound: Mutex::default(),
+                opened,
+                tunnels: Mutex::new(Some(tunnels)),
+                listeners: Mutex::default(),
+                local_addrs: Mutex::default(),
+                stopped: AtomicBool::new(false),
+            }),
+        };
+        for addr in listen_addrs {
+            if let Err(source) = peers.listen(addr.clone()).await {
+                peers.stop();
+                return Err(StartError::Bind { addr, source });
+            }
+        }
+        Ok(peers)
+    }
+
+    /// Starts a listener task. It binds inside the task, because a socket belongs to the runtime
+    /// that created it.
+    async fn listen(&self, addr: String) -> io::Result<()> {
+        let (send, receive) = oneshot::channel();
+        let inner = self.inner.clone();
+        let task = async move {
+            match inner.ctx.io.net.listen(addr).await {
+                Ok(listener) => {
+                    if send.send(Ok(listener.local_addr())).is_ok() {
+                        accept::run(inner, listener).await;
+                    }
+                }
+                // If the caller is gone, the error can be dropped.
+                Err(error) => drop(send.send(Err(error))),
+            }
+        };
+        let tasks = &self.inner.ctx.io.tasks;
+        let handle = tasks.spawn("peer-listener", TaskKind::Shared, Box::pin(task));
+        lock(&self.inner.listeners).push(handle);
+        let bound = receive
+            .await
+            .unwrap_or_else(|_| Err(io::Error::other("the peer listener stopped unexpectedly")))?;
+        lock(&self.inner.local_addrs).push(bound);
+        Ok(())
+    }
+
+    /// Returns the bound addresses, with their actual ports.
+    pub fn local_addrs(&self) -> Vec<String> {
+        lock(&self.inner.local_addrs).clone()
+    }
+
+    /// Keeps a stream connected to the peer at one of `addrs` (`host:port`). A later call replaces
+    /// the addresses, and ends the current streams unless it only appends addresses.
+    pub fn set_peer(&self, id: NodeId, addrs: Vec<String>) {
+        let mut peers = lock(&self.inner.peers);
+        if self.inner.stopped.load(Relaxed) || id == self.inner.ctx.local.node {
+            return;
+        }
+        if let Some(peer) = peers.get(&id) {
+            let mut current = lock(&peer.addrs);
+            if addrs.starts_with(&current) {
+                // The old addresses are still valid, so keep the current streams.
+                *current = addrs;
+                peer.dial_now();
+            } else {
+                *current = addrs;
+                peer.messages.changed.notify_one();
+                peer.bulk.changed.notify_one();
+            }
+            return;
+        }
+        let peer = Arc::new(Peer {
+            id,
+            addrs: Mutex::new(addrs),
+            messages: StreamQueue::new(limits::PEER_QUEUE_BYTES_MAX),
+            bulk: StreamQueue::new(limits::PEER_BULK_BYTES_MAX),
+            counters: Counters::default(),
+            up: AtomicBool::new(false),
+            tasks: Mutex::default(),
+        });
+        // Open the outboxes now, so that messages sent before the tasks first run are queued.
+        peer.messages.outbox.open();
+        peer.bulk.outbox.open();
+        let spawn = |name, kind| {
+            let task = dial::run(self.inner.ctx.clone(), peer.clone(), kind);
+            self.inner.ctx.io.tasks.spawn(name, TaskKind::Shared, Box::pin(task))
+        };
+        let tasks = vec![
+            spawn("peer-messages", StreamKind::Messages),
+            spawn("peer-bulk", StreamKind::Bulk),
+        ];
+        *lock(&peer.tasks) = tasks;
+        peers.insert(id, peer);
+    }
+
+    /// Ends all streams with the peer, in both directions. Update the `PeerBook` first, because the
+    /// peer may dial again.
+    pub fn remove_peer(&self, id: NodeId) {
+        if let Some(peer) = lock(&self.inner.peers).remove(&id) {
+            peer.stop();
+        }
+        self.inner.inbound().cancel(|of, _| of == id);
+    }
+
+    /// Ends the inbound streams whose data directory differs from the one that the `PeerBook`
+    /// expects. Call it after changing the book.
+    pub fn recheck_inbound(&self) {
+        let book = self.inner.ctx.book().clone();
+        let should_cancel = |id, found| book.expected(id).is_some_and(|expected| expected != found);
+        self.inner.inbound().cancel(should_cancel);
+    }
+
+    /// Queues a frame without blocking. Returns false if any of it was dropped, because the peer is
+    /// unknown, there is no stream, or the queue is full. For a known peer,
+    /// `PeerEvent::Unreachable` follows.
+    pub fn send(&self, to: NodeId, frame: PeerFrame) -> bool {
+        self.queue(to, StreamKind::Messages, frame)
+    }
+
+    /// Like `send`, but uses the bulk stream, so that large data does not delay other messages.
+    pub fn send_bulk(&self, to: NodeId, frame: PeerFrame) -> bool {
+        self.queue(to, StreamKind::Bulk, frame)
+    }
+
+    fn queue(&self, to: NodeId, kind: StreamKind, frame: PeerFrame) -> bool {
+        let Some(peer) = self.inner.peer(to) else { return false };
+        let dropped = peer.stream_queue(kind).outbox.push(frame);
+        if dropped > 0 {
+            peer.counters.send_failures.fetch_add(dropped, Relaxed);
+        }
+        dropped == 0
+    }
+
+    /// Opens a tunnel to a peer, or returns `None` if `id` is not a peer. The tunnel closes if the
+    /// peer cannot be reached.
+    pub fn tunnel_to(&self, id: NodeId) -> Option<Tunnel> {
+        Some(tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?))
+    }
+
+    /// Takes the receiver of inbound tunnels. Later calls return `None`.
+    pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        lock(&self.inner.tunnels).take()
+    }
+
+    /// Returns whether the outbound message stream to the peer is connected.
+    pub fn is_up(&self, id: NodeId) -> bool {
+        self.inner.peer(id).is_some_and(|peer| peer.up.load(Relaxed))
+    }
+
+    /// Returns the traffic counters of every peer.
+    pub fn counters(&self) -> BTreeMap<NodeId, PeerCounters> {
+        let peers = lock(&self.inner.peers);
+        let read = |peer: &Peer| PeerCounters {
+            sent_bytes: peer.counters.sent_bytes.load(Relaxed),
+            received_bytes: peer.counters.received_bytes.load(Relaxed),
+            send_failures: peer.counters.send_failures.load(Relaxed),
+            receive_failures: peer.counters.receive_failures.load(Relaxed),
+        };
+        peers.iter().map(|(id, peer)| (*id, read(peer))).collect()
+    }
+
+    /// Stops all listeners and streams. The ports are released once the aborted tasks have ended.
+    pub fn stop(&self) {
+        self.inner.stopped.store(true, Relaxed);
+        for listener in lock(&self.inner.listeners).drain(..) {
+            listener.abort();
+        }
+        for peer in std::mem::take(&mut *lock(&self.inner.peers)).into_values() {
+            peer.stop();
+        }
+        self.inner.inbound().close();
+    }
+}

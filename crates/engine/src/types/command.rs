@@ -1,0 +1,146 @@
+//! The commands that the engine itself replicates, and the envelope of every proposal.
+
+use super::group::{LimitId, LoadId};
+use super::placement::PlaceCommand;
+use super::version::ClusterVersion;
+use super::{GroupId, Incarnation, NodeId, Phase};
+/// Identifies one proposal. The applier returns results only for its own process's requests.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct RequestId {
+    /// A random number that the proposing process chose at startup.
+    pub origin: u64,
+    /// The request's sequence number within that process.
+    pub seq: u64,
+}
+
+/// A decoded log entry: a command and the request that proposed it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposal<C> {
+    /// The request that waits for the result.
+    pub id: RequestId,
+    /// The command.
+    pub payload: Payload<C>,
+}
+
+/// A command for either the engine or the state machine.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Payload<C> {
+    /// A change to the cluster's own state, which only the root group applies.
+    Cluster(ClusterCommand),
+    /// A command for the group's state machine.
+    Machine(C),
+}
+
+/// A command that affects the whole cluster. Membership changes are not commands: they are
+/// configuration changes of the root group (`multiraft::change`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ClusterCommand {
+    /// Publishes a member's name, client URLs and incarnation.
+    PublishMember {
+        id: NodeId,
+        name: String,
+        client_urls: Vec<String>,
+        incarnation: Incarnation,
+    },
+    /// Creates a named keyspace, whose group gets the next unused ID. Does nothing if a keyspace
+    /// with the same name and quota exists.
+    CreateGroup {
+        name: String,
+        quota_bytes: u64,
+    },
+    /// Creates a named keyspace in `Phase::Loading`, to be filled from a backup.
+    CreateToLoad {
+        name: String,
+        quota_bytes: u64,
+        load: LoadId,
+    },
+    /// Starts serving a keyspace that is in `Phase::Loading`. Does nothing in any other phase.
+    GroupLoaded {
+        group: GroupId,
+    },
+    SetLimits {
+        group: GroupId,
+        limits: Vec<(LimitId, u64)>,
+    },
+    /// Changes a keyspace's quota or phase. A field that is `None` is left unchanged.
+    ChangeGroup {
+        group: GroupId,
+        quota_bytes: Option<u64>,
+        phase: Option<Phase>,
+    },
+    /// Destroys a keyspace and all of its data, on every member.
+    DestroyGroup {
+        group: GroupId,
+        /// If set, the keyspace must still be in this phase. This protects a keyspace that was
+        /// undeleted or finished loading in the meantime.
+        only_in: Option<Phase>,
+    },
+    Place(PlaceCommand),
+    /// Records the target version of a downgrade. An empty target cancels the downgrade.
+    SetDowngrade {
+        target: String,
+    },
+    /// Raises the cluster version, unless the cluster has a member that is not among `members`.
+    SetClusterVersion {
+        version: ClusterVersion,
+        /// The members that have prepared for `version`.
+        members: Vec<NodeId>,
+    },
+}
+
+impl ClusterCommand {
+    /// Returns the oldest cluster version at which every member can apply this command.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            ClusterCommand::PublishMember { .. }
+            | ClusterCommand::CreateGroup { .. }
+            | ClusterCommand::CreateToLoad { .. }
+            | ClusterCommand::GroupLoaded { .. }
+            | ClusterCommand::SetLimits { .. }
+            | ClusterCommand::ChangeGroup { .. }
+            | ClusterCommand::DestroyGroup { .. }
+            | ClusterCommand::Place(_)
+            | ClusterCommand::SetDowngrade { .. } => ClusterVersion::V1,
+            ClusterCommand::SetClusterVersion { version, .. } => ClusterVersion::V2.max(*version),
+        }
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self {
+            ClusterCommand::PublishMember { .. } => "ClusterMemberAttrSet",
+            ClusterCommand::CreateGroup { .. } => "CreateKeyspace",
+            ClusterCommand::CreateToLoad { .. } => "CreateToLoad",
+            ClusterCommand::GroupLoaded { .. } => "KeyspaceLoaded",
+            ClusterCommand::SetLimits { .. } => "LimitKeyspace",
+            ClusterCommand::ChangeGroup { .. } => "ChangeKeyspace",
+            ClusterCommand::DestroyGroup { .. } => "DestroyKeyspace",
+            ClusterCommand::Place(_) => "PlaceKeyspace",
+            ClusterCommand::SetDowngrade { .. } => "DowngradeInfoSet",
+            ClusterCommand::SetClusterVersion { .. } => "ClusterVersionSet",
+        }
+    }
+}
+
+/// The response to an applied root command.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum ClusterReply {
+    Done,
+    /// The group of a keyspace that was created or already existed.
+    Group(GroupId),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum AlarmKind {
+    NoSpace,
+    Corrupt,
+}
+
+impl AlarmKind {
+    /// Returns the alarm's name as etcd prints it.
+    pub fn name(self) -> &'static str {
+        match self {
+            AlarmKind::NoSpace => "NOSPACE",
+            AlarmKind::Corrupt => "CORRUPT",
+        }
+    }
+}

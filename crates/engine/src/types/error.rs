@@ -1,0 +1,110 @@
+//! The reasons for which the engine refuses or fails a request.
+
+use super::version::ClusterVersion;
+
+/// Why a request failed. After a timeout or [`Error::Stopped`], a command may or may not have been
+/// applied. After any other error it was not applied.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum Error {
+    /// The quota is exceeded, or the disk is nearly full.
+    #[error("the quota is exceeded, or the disk is nearly full")]
+    NoSpace,
+    /// The command is larger than the request size limit.
+    #[error("the command is larger than the request size limit")]
+    RequestTooLarge,
+    /// Too many requests are pending; try again later.
+    #[error("too many requests are pending; try again later")]
+    TooManyRequests,
+    /// The member is shutting down, or no longer hosts the group.
+    #[error("the member is shutting down, or no longer hosts the group")]
+    Stopped,
+    /// The group has no leader.
+    #[error("the group has no leader")]
+    NoLeader,
+    /// This member is not the leader.
+    #[error("this member is not the leader")]
+    NotLeader,
+    /// The leader changed while the read was waiting.
+    #[error("the leader changed while the read was waiting")]
+    LeaderChanged,
+    /// The request timed out; it may still take effect.
+    #[error("the request timed out; it may still take effect")]
+    Timeout,
+    /// The request timed out during a leader election; it may still take effect.
+    #[error("the request timed out during a leader election; it may still take effect")]
+    TimeoutLeaderFail,
+    /// The request timed out after a lost connection; it may still take effect.
+    #[error("the request timed out after a lost connection; it may still take effect")]
+    TimeoutConnectionLost,
+    /// The leadership transfer timed out.
+    #[error("the leadership transfer timed out")]
+    TimeoutLeaderTransfer,
+    /// The target of the leadership transfer is not a voter.
+    #[error("the target of the leadership transfer is not a voter")]
+    BadLeaderTransferee,
+    /// Too few members are connected to make this change safely.
+    #[error("too few members are connected to make this change safely")]
+    Unhealthy,
+    /// The cluster has no such member.
+    #[error("the cluster has no such member")]
+    MemberNotFound,
+    /// A member with this ID already exists.
+    #[error("a member with this ID already exists")]
+    MemberIdExists,
+    /// A member with this peer URL already exists.
+    #[error("a member with this peer URL already exists")]
+    PeerUrlExists,
+    /// The peer URLs are invalid.
+    #[error("the peer URLs are invalid")]
+    BadMemberUrls,
+    /// The change would leave too few started members for a quorum.
+    #[error("the change would leave too few started members for a quorum")]
+    NotEnoughStarted,
+    /// The member is not a learner.
+    #[error("the member is not a learner")]
+    NotLearner,
+    /// The member is already a learner.
+    #[error("the member is already a learner")]
+    NotSupportedForLearner,
+    /// The learner has not caught up with the leader.
+    #[error("the learner has not caught up with the leader")]
+    LearnerNotReady,
+    /// The cluster has reached its limit of learners.
+    #[error("the cluster has reached its limit of learners")]
+    TooManyLearners,
+    /// The group does not exist.
+    #[error("the group does not exist")]
+    GroupNotFound,
+    /// A group with this name and other settings already exists.
+    #[error("a group with this name and other settings already exists")]
+    GroupExists,
+    /// The group is suspended.
+    #[error("the group is suspended")]
+    GroupSuspended,
+    /// The group is still being loaded.
+    #[error("the group is still being loaded")]
+    GroupLoading,
+    /// This member has no replica of the group.
+    #[error("this member has no replica of the group")]
+    GroupElsewhere,
+    /// The group has a replica on every member, so it cannot be placed.
+    #[error("the group has a replica on every member, so it cannot be placed")]
+    GroupEverywhere,
+    /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
+    #[error("a group name must have 1 to 63 lowercase letters, digits and inner hyphens")]
+    BadGroupName,
+    /// The replica count must be 1 to 7, and at most the number of voting members.
+    #[error("the replica count must be 1 to 7, and at most the number of voting members")]
+    BadReplicaCount,
+    /// The cluster has reached its limit of groups.
+    #[error("the cluster has reached its limit of groups")]
+    TooManyGroups,
+    /// The request needs a newer cluster version.
+    #[error("the request needs cluster version {needed}, which is held back by: {held_back_by}")]
+    ClusterVersionTooLow {
+        /// The version that the request needs.
+        needed: ClusterVersion,
+        /// The members that keep the cluster from reaching that version.
+        held_back_by: String,
+    },
+}

@@ -1,0 +1,79 @@
+//! The limits and default sizes of the engine.
+
+pub use quorate_storage::types::limits::*;
+
+/// Maximum size of a peer frame. It fits an append of `APPEND_BYTES_MAX` plus the largest entry.
+pub const FRAME_BYTES_MAX: usize = 64 << 20;
+
+/// Maximum bytes of writes waiting for a leader, a commit or a checkpoint. Further writes get "too
+/// many requests".
+pub const WAITING_WRITES_BYTES_MAX: usize = 256 << 20;
+
+/// Maximum unanswered proposals between the API and the core. Further proposals get "too many
+/// requests". (etcd allows 5,000, but counts only entries that are committed and not yet applied.)
+pub const PENDING_PROPOSALS_MAX: usize = 16_384;
+
+/// Maximum number of non-root groups in a cluster. Each costs a replica's state on every member.
+pub const GROUPS_MAX: usize = 16_384;
+
+/// Target size of one chunk of a Raft snapshot, which bounds the memory used at both ends.
+pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
+
+/// Default maximum size of a client request (etcd's `--max-request-bytes`).
+pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
+
+/// Default storage quota, the same as etcd's.
+pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
+
+/// Free disk space that puts require: two WAL segments, plus a checkpoint of the pages that deletes
+/// change. With less, only requests that free space are accepted.
+pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
+
+/// The store file is defragmented automatically once it exceeds 1.25 times the size of its contents
+/// by this many bytes.
+pub const STORE_SLACK_BYTES: u64 = 32 << 20;
+
+/// WAL bytes since the last checkpoint at which the next one is due. At twice this, proposals wait.
+pub const WAL_TAIL_BYTES: u64 = 64 << 20;
+
+/// Entries since the last checkpoint at which the next one is due. Startup replays this many in two
+/// seconds.
+pub const WAL_TAIL_ENTRIES: u64 = 400_000;
+
+/// Entries kept below the applied index for slow followers (etcd: 5,000).
+pub const TRIM_KEEP_ENTRIES: u64 = 5_000;
+
+/// Entry bytes kept below the applied index for slow followers.
+pub const TRIM_KEEP_BYTES: u64 = 64 << 20;
+
+/// Maximum bytes of messages queued for one peer: the full in-flight windows of two groups, or the
+/// traffic of many idle groups.
+pub const PEER_QUEUE_BYTES_MAX: usize = 32 << 20;
+
+/// Maximum number of messages queued for one peer, however small they are.
+pub const PEER_QUEUE_MESSAGES_MAX: usize = 16_384;
+
+/// Capacity, in items, that an empty queue keeps. Any more that a burst allocated is freed.
+pub const QUEUE_CAPACITY_KEPT: usize = 512;
+
+/// Maximum bytes of snapshot chunks and other bulk data queued for one peer.
+pub const PEER_BULK_BYTES_MAX: usize = 8 << 20;
+
+/// Target size of one write to a peer: large enough to be efficient, but small enough that a
+/// heartbeat queued during the write is sent soon.
+pub const PEER_WRITE_BYTES: usize = 1 << 20;
+
+/// Maximum size of a handshake frame, whose sender is not yet authenticated.
+pub const PEER_HELLO_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum size of the member list sent to a joining member. Real lists are far smaller.
+pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
+
+/// Maximum open inbound peer streams, including those of unknown peers.
+pub const PEER_INBOUND_MAX: usize = 1024;
+
+/// Returns the maximum size of a keyspace's overwrite buffer. Every checkpoint may have to write
+/// the whole buffer.
+pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
+    cache_bytes as u64 / 8
+}

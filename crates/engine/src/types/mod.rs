@@ -1,0 +1,21 @@
+//! The plain values that the engine's modules share. Their encodings are in [`crate::codec`].
+
+mod command;
+mod error;
+pub mod group;
+pub mod limits;
+pub mod member;
+pub mod placement;
+pub mod url;
+pub mod version;
+
+pub use command::{AlarmKind, ClusterCommand, ClusterReply, Payload, Proposal, RequestId};
+pub use error::Error;
+pub use group::{GroupInfo, Phase};
+pub use member::Member;
+pub use quorate_raft::types::{
+    ClusterId, ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, HardState,
+    Incarnation, LogIndex, Message, MessageBody, NodeId, Term,
+};
+pub use quorate_storage::types::StorageError;
+pub use url::Url;

@@ -1,0 +1,214 @@
+//! The replicated state that says which members host each keyspace. `multiraft::placement`
+//! describes how it changes.
+
+use super::group::LoadId;
+use super::{GroupId, LogIndex, NodeId, Term};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum replica count of a placed keyspace. More voters make a group slower and no safer.
+pub const REPLICAS_MAX: u64 = 7;
+
+/// A set of members.
+pub type Members = BTreeSet<NodeId>;
+
+/// The placement of a keyspace that is not replicated on every member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Placement {
+    /// The desired number of replicas.
+    pub copies: u64,
+    /// The members that the operator has pinned the replicas to. Empty means any members.
+    pub pins: Members,
+    /// The members that currently serve the keyspace's clients.
+    pub homes: Members,
+    /// The members that should become the group's voters.
+    pub target: Members,
+    /// Why `target` was chosen.
+    pub reason: Reason,
+    /// The members that have a replica: `homes`, `target`, and any others that may still be in the
+    /// group's configuration.
+    pub holders: Members,
+    /// The members that have held a replica since the group was created. Any other member starts
+    /// with an empty replica.
+    pub natives: Members,
+    /// Former holders that may still have the replica on disk, each with the index of the root
+    /// group's entry that removed its replica. These members cannot be chosen as targets.
+    pub left: BTreeMap<NodeId, LogIndex>,
+    /// How many times `target` has changed. It identifies the current move.
+    pub moves: u64,
+    /// The term of the group leader that is allowed to change the group's configuration.
+    pub mover: Term,
+    /// A committed entry of the group at which no former holder was in its configuration any more.
+    pub cleared: (LogIndex, Term),
+    /// A replica's load beyond that of an empty keyspace, based on its size and write rate
+    /// (`node::weights`).
+    pub weight: u16,
+}
+
+impl Placement {
+    /// Returns whether `member` is giving up its replica. If so, it cannot become a target again
+    /// until it has deleted the replica from its disk.
+    pub fn is_left_by(&self, member: NodeId) -> bool {
+        let stays = self.homes.contains(&member) || self.target.contains(&member);
+        self.left.contains_key(&member) || self.holders.contains(&member) && !stays
+    }
+
+    /// Returns the load that one replica puts on its member, for balancing.
+    pub fn load(&self) -> usize {
+        1 + usize::from(self.weight)
+    }
+
+    /// Returns whether a move to `target` is in progress.
+    pub fn is_moving(&self) -> bool {
+        self.homes != self.target || self.holders != self.target
+    }
+
+    /// Whether the members that are `up` form a majority in every configuration that the group may be in.
+    pub fn has_quorum(&self, up: &Members) -> bool {
+        [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
+    }
+
+    /// Returns whether the keyspace prevents the removal of these members. Without a quorum it
+    /// could never drop their replicas, and there may be no member that can take its last replica.
+    pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
+        !self.holders.is_disjoint(removed)
+            && (!self.has_quorum(up) || self.homes.is_subset(removed))
+    }
+}
+
+/// Why a keyspace's current target was chosen.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Reason {
+    /// The keyspace still has its initial placement.
+    #[default]
+    Created,
+    /// A member was unreachable for too long.
+    Lost,
+    /// A member is being removed from the cluster.
+    Departs,
+    /// A member was drained.
+    Drained,
+    /// The number of replicas differed from the desired count.
+    Copies,
+    /// The operator pinned the replicas to other members.
+    Pinned,
+    /// The move spreads the replicas over more zones.
+    Zones,
+    /// The move balances the load between members.
+    Balance,
+}
+
+impl Reason {
+    /// Returns a description for operators.
+    pub fn description(self) -> &'static str {
+        match self {
+            Reason::Created => "initial placement",
+            Reason::Lost => "a member was lost",
+            Reason::Departs => "a member was removed",
+            Reason::Drained => "a member was drained",
+            Reason::Copies => "to match the replica count",
+            Reason::Pinned => "pinned",
+            Reason::Zones => "to spread across zones",
+            Reason::Balance => "to balance the members",
+        }
+    }
+}
+
+/// The attributes of a member that affect placement.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Site {
+    /// The member's failure domain. If empty, the member counts as a zone of its own.
+    pub zone: String,
+    /// Whether the member should hold no placed replicas and lead no non-root group.
+    pub is_drained: bool,
+    /// Whether the member has reported that it is full. A full member gets no new replicas.
+    pub is_full: bool,
+}
+
+/// The root group's placement commands. A stale or repeated command changes nothing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PlaceCommand {
+    /// Creates a placed keyspace, like `ClusterCommand::CreateGroup` or `CreateToLoad`.
+    Create {
+        /// The keyspace's name.
+        name: String,
+        /// The keyspace's storage quota, or 0 for none.
+        quota_bytes: u64,
+        /// Set if the keyspace will be restored from a backup.
+        load: Option<LoadId>,
+        /// The number of replicas.
+        copies: u64,
+        /// Members that the proposer cannot reach, which get no replica.
+        away: Members,
+    },
+    /// Sets the replica count and pinned members that the operator wants.
+    Want {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The desired number of replicas.
+        copies: u64,
+        /// Exactly `copies` members to hold the replicas, or empty for any.
+        pins: Members,
+    },
+    /// Updates a member's `Site`. A field that is `None` is left unchanged.
+    Mark {
+        /// The member to update.
+        member: NodeId,
+        /// The new `Site::zone`.
+        zone: Option<String>,
+        /// The new `Site::is_drained`.
+        is_drained: Option<bool>,
+        /// The new `Site::is_full`.
+        is_full: Option<bool>,
+    },
+    /// Starts a move to a new target.
+    Move {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The expected `Placement::moves`. The command is ignored if it differs.
+        moves: u64,
+        /// The members that should become the group's voters.
+        target: Members,
+        /// Why the move is made.
+        reason: Reason,
+    },
+    /// Reports the progress of a move. The group's leader proposes it.
+    Report {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The `Placement::moves` of the move being reported.
+        moves: u64,
+        /// The reporting leader's term.
+        term: Term,
+        /// The reporting leader's applied index.
+        index: LogIndex,
+        /// How far the move has come.
+        stage: Stage,
+    },
+    /// Reports that a former holder has deleted its replica from disk.
+    Forgotten {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The former holder.
+        member: NodeId,
+        /// The root group's entry that removed the replica, from `Placement::left`.
+        at: LogIndex,
+    },
+    /// Updates `Placement::weight`. The group's leader proposes it.
+    Weigh {
+        /// The keyspace's group.
+        group: GroupId,
+        /// The new weight.
+        weight: u16,
+    },
+}
+
+/// The progress of a move, as reported by the group's leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Stage {
+    /// The leader has taken charge of the move.
+    Taken,
+    /// The members of the target are the group's voters.
+    Arrived,
+    /// The members of the target are the only members of the group's configuration.
+    Cleared,
+}

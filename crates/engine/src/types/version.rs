@@ -1,0 +1,46 @@
+//! The version numbers that this build reports to users and to etcd's clients.
+
+/// The Quorate release.
+pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
+
+/// Determines which log commands, peer messages and disk formats a cluster may use. The members
+/// agree on it through the root group's log (`node::upgrade`). It is unrelated to
+/// `CLUSTER_VERSION`, which is reported to etcd's clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ClusterVersion(pub u32);
+
+impl ClusterVersion {
+    /// Release 0.1, which does not know about cluster versions.
+    pub const V1: ClusterVersion = ClusterVersion(1);
+    /// Release 0.2, which adds the cluster version itself and store format 5.
+    pub const V2: ClusterVersion = ClusterVersion(2);
+    /// The newest version that this build supports.
+    pub const LATEST: ClusterVersion = ClusterVersion::V2;
+
+    /// The store format that a member writes once it has prepared for this version.
+    pub fn store_format(self) -> u32 {
+        match self {
+            ClusterVersion::V1 => 4,
+            ClusterVersion::V2 => 5,
+            _ => panic!("cluster version {self} has no store format"),
+        }
+    }
+
+    /// The version that a binary must support to open a store of this format.
+    pub fn of_store_format(format: u32) -> ClusterVersion {
+        let mut versions = (1..=ClusterVersion::LATEST.0).rev().map(ClusterVersion);
+        versions.find(|version| version.store_format() <= format).unwrap_or(ClusterVersion::V1)
+    }
+}
+
+impl Default for ClusterVersion {
+    fn default() -> ClusterVersion {
+        ClusterVersion::V1
+    }
+}
+
+impl std::fmt::Display for ClusterVersion {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.fmt(f)
+    }
+}

@@ -1,0 +1,551 @@
+//! The apply worker. It applies entries in log order, and interleaves compaction, defragmentation
+//! and the start of checkpoints.
+//!
+//! If checkpoints cannot keep up, the worker stops applying. Raft then stops delivering entries and
+//! the leader refuses writes, so memory stays bounded. Compaction and defragmentation run in small
+//! steps. After each step, the jobs that were queued at that time run before the next step.
+//!
+//! Groups are scheduled round-robin: after `StateBounds::turn_entries` consecutive entries, a group
+//! moves behind the other waiting groups.
+
+use super::file_age::{CopyWindow, FileAge};
+use super::store::StoreJob;
+use crate::StateMachine;
+use crate::apply::snapshots::InstallReady;
+use crate::apply::space::{CheckpointAttempt, SpacePolicy, StoreSpace};
+use crate::apply::{AppliedBatch, Applier, Pressure};
+use crate::core::action::Action;
+use crate::core::effect::{Effect, LogEvent, answer};
+use crate::extension::{ApplyHooks, JobOf};
+use crate::multiraft::output::ApplyJob;
+use crate::types::version::ClusterVersion;
+use crate::types::{GroupId, LogIndex, NodeId, StorageError};
+use quorate_storage::btree::CheckpointDone;
+use std::any::Any;
+use std::collections::{BTreeMap, VecDeque};
+
+/// Delay before retrying a checkpoint that could not reserve disk space.
+const RETRY_MS: u64 = 500;
+/// Limits `StateBounds::compact_entries` while the disk is short of space: each entry may change
+/// two leaves.
+const SHORT_COMPACT_ENTRIES: usize = 64;
+
+/// A job for the apply worker.
+#[derive(Debug)]
+pub enum StateJob {
+    Apply(ApplyJob),
+    /// Replaces the group's state with a fetched Raft snapshot.
+    Install(Box<InstallReady>),
+    /// Pins a Raft snapshot of the group for a follower.
+    Pin {
+        group: GroupId,
+        to: NodeId,
+    },
+    /// Loads an evicted keyspace for a waiting client.
+    Unfold(GroupId),
+    /// Reports that the running checkpoint is durable.
+    Saved(Box<CheckpointDone>),
+    /// Returns the store file's free pages to the file system, then notifies the core.
+    Defragment,
+    /// A job of the state machine's extension, from `Core::run_on_apply_worker`.
+    Extension(Box<dyn Any + Send + Sync>),
+    SpacePolicy(SpacePolicy),
+    /// Raises the store format, and notifies the core once that is durable.
+    PrepareVersion(ClusterVersion),
+    /// Checkpoints all applied entries, then exits.
+    Stop,
+    /// Exits without a checkpoint, because the store worker has failed.
+    Abandon,
+}
+
+impl StateJob {
+    /// Returns the group whose state the job changes. Loading an evicted group is ordered like a
+    /// change.
+    fn changes(&self) -> Option<GroupId> {
+        match self {
+            StateJob::Apply(job) => Some(job.group),
+            StateJob::Install(ready) => Some(ready.group),
+            StateJob::Unfold(group) => Some(*group),
+            _ => None,
+        }
+    }
+}
+
+/// The next step of the apply worker.
+#[derive(Debug)]
+pub enum StateStep<'a> {
+    Job(&'a StateJob),
+    /// Begin a checkpoint.
+    Save,
+    /// Remove a batch of versions that a compaction has made obsolete.
+    Compact(GroupId),
+    Defragment,
+    /// Do housekeeping after a period without activity.
+    Idle,
+}
+
+/// Timing and batch sizes of the apply worker.
+#[derive(Clone, Copy, Debug)]
+pub struct StateBounds {
+    /// Number of applied entries that triggers a checkpoint, provided that it is cheap
+    /// (`--snapshot-count`).
+    pub save_entries: u64,
+    /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
+    pub save_gap_ms: u64,
+    /// Maximum age of the store file under light load; under heavy load it is five times this. A
+    /// member that has been idle for this long also checkpoints the changes made by compactions.
+    pub idle_ms: u64,
+    /// Number of history entries that one compaction step examines.
+    pub compact_entries: usize,
+    /// Maximum number of consecutive entries applied for one group while another group is waiting.
+    pub turn_entries: usize,
+}
+
+impl Default for StateBounds {
+    fn default() -> StateBounds {
+        StateBounds {
+            save_entries: 10_000,
+            save_gap_ms: 1_000,
+            idle_ms: 1_000,
+            compact_entries: 512,
+            turn_entries: 64,
+        }
+    }
+}
+
+/// Statistics of a compaction that has removed all of its obsolete versions.
+#[derive(Clone, Copy, Debug)]
+pub struct Compacted {
+    pub group: GroupId,
+    /// The point up to which data was removed (`Compaction::target`).
+    pub target: i64,
+    pub removed: u64,
+    pub took_ms: u64,
+    pub pressure: Pressure,
+}
+
+/// The apply worker: the applier, its queues and the checkpoint schedule.
+#[derive(Debug)]
+pub struct ApplyWorker<M: StateMachine> {
+    pub applier: Applier<M>,
+    pub bounds: StateBounds,
+    /// Jobs that change a group's state, in order.
+    changes: VecDeque<StateJob>,
+    /// The group whose entries were applied last, and how many were applied consecutively.
+    turn: (GroupId, usize),
+    /// Control jobs, which run first and are not subject to back-pressure.
+    others: VecDeque<StateJob>,
+    /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
+    changes_first: usize,
+    /// For each running compaction: its revision, the number of versions removed so far, and its
+    /// start time.
+    compactions: BTreeMap<GroupId, (i64, u64, u64)>,
+    checkpoint_ended_ms: Option<u64>,
+    age: FileAge,
+    copies: CopyWindow,
+    /// No checkpoint is attempted before this time.
+    retry_ms: u64,
+    reported_space: StoreSpace,
+    reported_version: ClusterVersion,
+    defragment_began_ms: Option<u64>,
+    /// When the last step ran.
+    busy_ms: u64,
+    reported_pressure: Pressure,
+    /// The job that the last step applied, if any.
+    newest: Option<ApplyJob>,
+    is_stopping: bool,
+    is_abandoned: bool,
+}
+
+impl<M: StateMachine> ApplyWorker<M> {
+    /// Creates a worker for `applier` with empty queues and default bounds.
+    pub fn new(applier: Applier<M>) -> ApplyWorker<M> {
+        ApplyWorker {
+            reported_version: applier.prepared_version(),
+            applier,
+            bounds: StateBounds::default(),
+            changes: VecDeque::new(),
+            turn: (GroupId::ROOT, 0),
+            others: VecDeque::new(),
+            changes_first: 0,
+            compactions: BTreeMap::new(),
+            checkpoint_ended_ms: None,
+            age: FileAge::default(),
+            copies: CopyWindow::default(),
+            retry_ms: 0,
+            reported_space: StoreSpace::default(),
+            defragment_began_ms: None,
+            busy_ms: 0,
+            reported_pressure: Pressure::default(),
+            newest: None,
+            is_stopping: false,
+            is_abandoned: false,
+        }
+    }
+
+    /// Queues a job.
+    pub fn add(&mut self, job: StateJob) {
+        match job {
+            _ if job.changes().is_some() => self.changes.push_back(job),
+            job => self.others.push_back(job),
+        }
+    }
+
+    /// Returns the number of queued jobs.
+    pub fn waiting(&self) -> usize {
+        self.changes.len() + self.others.len()
+    }
+
+    /// Returns whether the worker can exit: it was asked to stop, and its final checkpoint is done
+    /// or impossible.
+    pub fn is_over(&self) -> bool {
+        let is_saved = self.waiting() == 0
+            && (!self.applier.is_checkpoint_due() || self.applier.is_held_back())
+            && !self.applier.is_checkpoint_running();
+        self.is_abandoned || self.is_stopping && is_saved
+    }
+
+    /// Returns the job that the last step applied, if any.
+    pub fn newest(&self) -> Option<&ApplyJob> {
+        self.newest.as_ref()
+    }
+
+    /// Returns whether something is waiting for the checkpoint to finish, or soon will be.
+    pub fn is_save_urgent(&self) -> bool {
+        self.is_stopping || self.age.is_unpaced() || self.applier.is_checkpoint_urgent()
+    }
+
+    /// When the oldest entry that the store file lacks was applied. `None` if the file has them
+    /// all.
+    pub fn behind_since_ms(&self) -> Option<u64> {
+        self.age.behind_since_ms()
+    }
+
+    /// When `step` must be called even if no job arrives.
+    pub fn wake_at_ms(&self) -> u64 {
+        let base_ms = self.bounds.idle_ms;
+        let begin_at_ms = match self.applier.is_held_back() {
+            true => Some(self.retry_ms),
+            false => self.age.begin_at_ms(base_ms),
+        };
+        let begin_at_ms = begin_at_ms.filter(|_| !self.applier.is_checkpoint_running());
+        let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms)];
+        timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
+    }
+
+    /// When the worker counts as idle if no job arrives.
+    pub fn idle_at_ms(&self) -> u64 {
+        self.busy_ms + self.bounds.idle_ms
+    }
+
+    /// Returns the step that `step` would run at `now_ms`, or `None` if there is nothing to do.
+    pub fn next(&self, now_ms: u64) -> Option<StateStep<'_>> {
+        if let Some(job) = self.others.front() {
+            return Some(StateStep::Job(job));
+        }
+        if self.should_checkpoint(now_ms) || self.applier.is_empty_checkpoint_due() {
+            return Some(StateStep::Save);
+        }
+        let change = self.changes.front().filter(|_| !self.applier.is_overfull());
+        if let Some(change) = change.filter(|_| self.changes_first > 0) {
+            return Some(StateStep::Job(change));
+        }
+        if !self.is_stopping {
+            if let Some(group) = self.applier.compacting().next() {
+                return Some(StateStep::Compact(group));
+            }
+            if self.applier.has_defragment_step() {
+                return Some(StateStep::Defragment);
+            }
+        }
+        if let Some(change) = change {
+            return Some(StateStep::Job(change));
+        }
+        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(StateStep::Idle)
+    }
+
+    fn should_checkpoint(&self, now_ms: u64) -> bool {
+        let is_due = self.applier.is_checkpoint_due() || self.is_entry_count_due(now_ms);
+        now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms))
+    }
+
+    fn is_too_old(&self, now_ms: u64) -> bool {
+        self.age.begin_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at)
+            && !self.applier.is_checkpoint_running()
+    }
+
+    fn is_entry_count_due(&self, now_ms: u64) -> bool {
+        let StateBounds { save_entries, save_gap_ms, .. } = self.bounds;
+        let may = self.checkpoint_ended_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
+        may && self.applier.unsaved_entries() >= save_entries
+            && !self.applier.is_checkpoint_running()
+            && self.applier.is_checkpoint_cheap()
+    }
+
+    /// Runs the next step and returns its effects. The state is consistent between steps.
+    pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
+        let mut effects = Vec::new();
+        self.newest = None;
+        let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
+        if is_late || self.is_save_urgent() {
+            self.age.end_pacing(now_ms);
+        }
+        match self.next(now_ms) {
+            None => return Ok(effects),
+            Some(StateStep::Job(job)) if job.changes().is_some() => {
+                // Only defragmentation is asserted here. Whether a compaction step is due depends
+                // on memory that other threads also use.
+                let is_its_turn = self.changes_first > 0 || self.is_stopping;
+                let waits = !is_its_turn && self.applier.has_defragment_step();
+                assert!(!waits, "upkeep gets its turn, however busy the writers are");
+                self.changes_first = self.changes_first.saturating_sub(1);
+                let job = self.changes.pop_front().expect("`next` has just returned this step");
+                let unsaved = self.applier.unsaved_entries();
+                self.job(job, now_ms, &mut effects)?;
+                self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
+            }
+            Some(StateStep::Job(_)) => {
+                let job = self.others.pop_front().expect("`next` has just returned this step");
+                self.job(job, now_ms, &mut effects)?;
+            }
+            Some(StateStep::Save) => self.start_checkpoint(now_ms, &mut effects)?,
+            Some(StateStep::Compact(group)) => {
+                self.changes_first = self.changes.len();
+                self.compact(group, now_ms, &mut effects)?;
+            }
+            Some(StateStep::Defragment) => {
+                self.changes_first = self.changes.len();
+                self.defragment(now_ms, &mut effects)?;
+            }
+            Some(StateStep::Idle) => {
+                self.changes.shrink_to_fit();
+                self.applier.request_checkpoint();
+                // This is normally checked at the end of a checkpoint, but after a start there may
+                // be none.
+                self.applier.defragment_if_worth_it();
+                self.applier.refill_reserve_file()?;
+                self.expire_copy_window(now_ms);
+                self.applier.measure_disk();
+                self.report_pressure(&mut effects);
+            }
+        }
+        // Entries that were queued behind the stop must be checkpointed too, or the store would
+        // lack writes that clients have seen.
+        if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
+            self.applier.request_checkpoint();
+        }
+        // Publish the views of new keyspaces first, so that a client that created one finds it when
+        // the response arrives, and its watchers miss no events.
+        let begun = self.applier.take_opened().into_iter();
+        effects
+            .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
+        let space = self.applier.space();
+        if std::mem::replace(&mut self.reported_space, space) != space {
+            effects.insert(0, Effect::Core(Action::StoreSpace(space)));
+        }
+        self.busy_ms = now_ms;
+        Ok(effects)
+    }
+
+    fn expire_copy_window(&mut self, now_ms: u64) {
+        let file_bytes = self.applier.store().sizes().file_bytes;
+        self.copies.expire(now_ms, file_bytes, self.applier.copy_window_bytes());
+    }
+
+    fn start_checkpoint(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        self.expire_copy_window(now_ms);
+        let attempt = match self.should_checkpoint(now_ms) {
+            true => self.applier.try_begin_checkpoint()?,
+            false => CheckpointAttempt::Releasing(self.applier.begin_empty_checkpoint()),
+        };
+        match attempt {
+            CheckpointAttempt::Begun(job) => {
+                self.age.checkpoint_began(now_ms);
+                effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))));
+            }
+            CheckpointAttempt::Releasing(job) => {
+                effects.push(Effect::Store(StoreJob::Checkpoint(Box::new(job))))
+            }
+            CheckpointAttempt::HeldBack => self.retry_ms = now_ms + RETRY_MS,
+        }
+        self.report_pressure(effects);
+        Ok(())
+    }
+
+    fn job(
+        &mut self,
+        job: StateJob,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        match job {
+            StateJob::Apply(mut job) => {
+                let is_own = |other: &StateJob| other.changes() == Some(job.group);
+                let had = if self.turn.0 == job.group { self.turn.1 } else { 0 };
+                let left = self.bounds.turn_entries.saturating_sub(had).max(1);
+                let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
+                let now = if ends_turn { &job.entries[..left] } else { &job.entries };
+                self.turn = (job.group, had.saturating_add(now.len()));
+                // `None`: the group was destroyed while the job waited.
+                if let Some(batch) = self.applier.apply(job.group, now)? {
+                    let done = job.entries.partition_point(|entry| entry.index <= batch.index);
+                    let entries = job.entries.split_off(done);
+                    if !entries.is_empty() {
+                        let rest = ApplyJob { group: job.group, entries };
+                        self.changes.push_front(StateJob::Apply(rest));
+                    }
+                    if ends_turn {
+                        // This cannot reorder the group's jobs behind a job that recreates the
+                        // group, because no such job is queued while the group exists.
+                        let (mut own, others) = self.changes.drain(..).partition(is_own);
+                        self.changes = others;
+                        self.changes.append(&mut own);
+                    }
+                    self.publish(batch, effects);
+                }
+                self.newest = Some(job);
+            }
+            StateJob::Install(ready) => {
+                let (group, meta) = (ready.group, ready.meta.clone());
+                match self.applier.install(*ready)? {
+                    Some(batch) => {
+                        effects.push(Effect::Report(LogEvent::Installed { group, meta }));
+                        self.publish(batch, effects);
+                    }
+                    None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
+                }
+            }
+            StateJob::Pin { group, to } => match self.applier.pin(group)? {
+                Some(pin) => {
+                    let meta = pin.meta.clone();
+                    let event = LogEvent::Offered { group, to, meta: meta.clone() };
+                    effects.push(Effect::Report(event));
+                    // Register the snapshot with the store worker before the follower can learn of
+                    // it.
+                    effects.push(Effect::Store(StoreJob::Offer(pin)));
+                    effects.push(Effect::Core(Action::SnapshotReady { group, to, meta }));
+                }
+                None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
+            },
+            StateJob::Unfold(group) => self.applier.load(group)?,
+            StateJob::Saved(done) => {
+                let outcome = self.applier.finish_checkpoint(&done)?;
+                self.checkpoint_ended_ms = Some(now_ms);
+                self.age.checkpoint_ended(now_ms);
+                self.applier.refill_reserve_file()?;
+                self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
+                effects.push(Effect::Report(LogEvent::Saved(outcome.written)));
+                let groups: Vec<GroupId> = self.applier.groups().collect();
+                groups.into_iter().for_each(|group| self.publish_view(group, effects));
+                for (group, meta) in outcome.durable {
+                    effects.push(Effect::Core(Action::SnapshotDurable { group, meta }));
+                }
+                self.report_pressure(effects);
+                effects.push(Effect::Core(Action::CheckpointDone { held: outcome.held }));
+                let version = self.applier.prepared_version();
+                if std::mem::replace(&mut self.reported_version, version) != version {
+                    effects.push(Effect::Core(Action::VersionPrepared { version }));
+                }
+            }
+            StateJob::Defragment => {
+                self.retry_ms = 0;
+                if self.applier.defragment() {
+                    self.defragment_began_ms = Some(now_ms);
+                    let store = self.applier.store();
+                    let (path, sizes) = (store.path().to_path_buf(), store.sizes());
+                    effects.push(Effect::Report(LogEvent::Defragments { path, sizes }));
+                }
+            }
+            StateJob::Extension(job) => effects.push(M::Extension::run_job(
+                &mut self.applier,
+                *job.downcast().expect("the core has the same state machine"),
+            )?),
+            StateJob::SpacePolicy(policy) => {
+                self.applier.set_space_policy(policy);
+                self.applier.refill_reserve_file()?;
+            }
+            StateJob::PrepareVersion(version) => self.applier.prepare_version(version),
+            StateJob::Stop => {
+                self.retry_ms = 0;
+                self.is_stopping = true;
+                self.applier.request_checkpoint();
+            }
+            StateJob::Abandon => self.is_abandoned = true,
+        }
+        Ok(())
+    }
+
+    fn publish(&mut self, batch: AppliedBatch<M>, effects: &mut Vec<Effect<M>>) {
+        self.reported_pressure = batch.pressure;
+        effects.push(Effect::Publish(Box::new(batch)));
+    }
+
+    /// Publishes the group's newest view, so that the previous view stops pinning freed pages.
+    fn publish_view(&self, group: GroupId, effects: &mut Vec<Effect<M>>) {
+        if let Some(view) = self.applier.view(group) {
+            let applied = self.applier.state_hash(group).map_or(LogIndex::ZERO, |state| state.0);
+            effects.push(Effect::View { group, applied, view });
+        }
+    }
+
+    /// Reports the store's space usage if it has changed since it was last reported.
+    fn report_pressure(&mut self, effects: &mut Vec<Effect<M>>) {
+        let pressure = self.applier.pressure();
+        if std::mem::replace(&mut self.reported_pressure, pressure) != pressure {
+            effects.push(Effect::Pressure(pressure));
+            effects.push(Effect::Core(Action::Space { pressure }));
+        }
+    }
+
+    fn compact(
+        &mut self,
+        group: GroupId,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        let before = self.applier.compaction(group);
+        let entries = match self.applier.is_short_of_space() {
+            true => self.bounds.compact_entries.min(SHORT_COMPACT_ENTRIES),
+            false => self.bounds.compact_entries,
+        };
+        let (more, mut answered) = self.applier.compact_step(group, entries)?;
+        self.publish_view(group, effects);
+        self.report_pressure(effects);
+        if before.is_pending() {
+            let (target, held) = (before.target, before.records);
+            let so_far = self.compactions.entry(group).or_insert((target, 0, now_ms));
+            so_far.0 = target;
+            so_far.1 += held - self.applier.compaction(group).records;
+            if !more && let Some((target, removed, began_ms)) = self.compactions.remove(&group) {
+                let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
+                let done = Compacted { group, target, removed, took_ms, pressure };
+                effects.push(Effect::Report(LogEvent::Compacted(done)));
+            }
+        }
+        if !answered.is_empty() {
+            answer(&mut answered, effects);
+            effects.push(Effect::Core(Action::Compacted { answered }));
+        }
+        Ok(())
+    }
+
+    fn defragment(
+        &mut self,
+        now_ms: u64,
+        effects: &mut Vec<Effect<M>>,
+    ) -> Result<(), StorageError> {
+        let Some(done) = self.applier.defragment_step()? else { return Ok(()) };
+        let took_ms = self.defragment_began_ms.take().map_or(0, |began| now_ms - began);
+        let path = self.applier.store().path().to_path_buf();
+        effects.push(Effect::Report(LogEvent::Defragmented { path, done, took_ms }));
+        self.report_pressure(effects);
+        if done.asked {
+            effects.push(Effect::Core(Action::Defragmented));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,190 @@
+//! Bounds the age of the store file, so that a copy of it is a recent backup.
+//!
+//! The age is the time since the oldest entry that the file lacks was applied. Its limit includes
+//! the time that the checkpoint takes:
+//!
+//! ```text
+//!  oldest entry applied        checkpoint begins     pacing ends                  deadline
+//!  |---------------------------|------- paced -------|-- expected work -- margin --|
+//! ```
+//!
+//! The limit is the base (one second) for up to `ENTRIES_PER_BASE` entries and grows with their
+//! number to five times that. Under heavy load a later checkpoint writes each changed page once for
+//! more changes.
+
+use quorate_storage::btree::PageHold;
+use std::collections::VecDeque;
+
+/// Number of entries covered by the base limit: 1,000 writes a second, plus a quarter for uneven
+/// arrival.
+const ENTRIES_PER_BASE: u64 = 1_250;
+const BASES_MAX: u64 = 5;
+/// A paced checkpoint takes this many times as long as an unpaced one (see `shell`).
+const PACED_SLOWDOWN: u64 = 4;
+
+/// Applied entries that are not in the file yet.
+#[derive(Clone, Copy, Debug)]
+struct Backlog {
+    since_ms: u64,
+    entries: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Running {
+    /// `None` if the checkpoint includes no new entries.
+    backlog: Option<Backlog>,
+    began_ms: u64,
+    unpaced_ms: Option<u64>,
+}
+
+/// Schedules checkpoints by age. `base_ms` is the limit under light load.
+#[derive(Debug, Default)]
+pub(super) struct FileAge {
+    /// Entries applied since the newest checkpoint began.
+    waiting: Option<Backlog>,
+    running: Option<Running>,
+    /// How long the last checkpoint would have taken without pacing.
+    work_ms: u64,
+}
+
+impl FileAge {
+    /// Records that `entries` more entries were applied at `now_ms`.
+    pub fn applied(&mut self, now_ms: u64, entries: u64) {
+        if entries > 0 {
+            self.waiting.get_or_insert(Backlog { since_ms: now_ms, entries: 0 }).entries += entries;
+        }
+    }
+
+    /// Records the start of a checkpoint that covers all entries applied so far.
+    pub fn checkpoint_began(&mut self, now_ms: u64) {
+        let backlog = self.waiting.take();
+        self.running = Some(Running { backlog, began_ms: now_ms, unpaced_ms: None });
+    }
+
+    /// Records that the running checkpoint is not paced from now on.
+    pub fn end_pacing(&mut self, now_ms: u64) {
+        if let Some(running) = &mut self.running {
+            running.unpaced_ms.get_or_insert(now_ms);
+        }
+    }
+
+    /// Records the end of the running checkpoint, and estimates its unpaced duration.
+    pub fn checkpoint_ended(&mut self, now_ms: u64) {
+        let Some(Running { began_ms, unpaced_ms, .. }) = self.running.take() else { return };
+        let unpaced_ms = unpaced_ms.unwrap_or(now_ms);
+        let paced = unpaced_ms.saturating_sub(began_ms);
+        self.work_ms = paced / PACED_SLOWDOWN + now_ms.saturating_sub(unpaced_ms);
+    }
+
+    /// When the oldest entry that the file lacks was applied.
+    pub fn behind_since_ms(&self) -> Option<u64> {
+        let running = self.running.and_then(|running| running.backlog);
+        running.or(self.waiting).map(|backlog| backlog.since_ms)
+    }
+
+    /// When the next checkpoint must begin. `None` while one runs or no entry waits for one.
+    pub fn begin_at_ms(&self, base_ms: u64) -> Option<u64> {
+        let waiting = self.waiting.filter(|_| self.running.is_none())?;
+        Some(self.unpaced_at_ms(waiting, base_ms).saturating_sub(base_ms / 4))
+    }
+
+    /// When the running checkpoint must go at full speed. `None` if it does already, or has no
+    /// deadline.
+    pub fn end_pacing_at_ms(&self, base_ms: u64) -> Option<u64> {
+        let running = self.running.filter(|running| running.unpaced_ms.is_none())?;
+        let own = running.backlog.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
+        // The next checkpoint cannot begin before this one ends.
+        let next = self.waiting.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
+        own.into_iter().chain(next.map(|at| at.saturating_sub(self.work_ms))).min()
+    }
+
+    /// Returns whether a checkpoint is running at full speed.
+    pub fn is_unpaced(&self) -> bool {
+        self.running.is_some_and(|running| running.unpaced_ms.is_some())
+    }
+
+    fn unpaced_at_ms(&self, backlog: Backlog, base_ms: u64) -> u64 {
+        let limit_ms = (base_ms.saturating_mul(backlog.entries) / ENTRIES_PER_BASE)
+            .clamp(base_ms, base_ms.saturating_mul(BASES_MAX));
+        let needed_ms = self.work_ms + self.work_ms / 2 + base_ms / 4;
+        backlog.since_ms.saturating_add(limit_ms).saturating_sub(needed_ms)
+    }
+}
+
+/// Time allowed for copying the store file, in addition to the time to read it at
+/// `COPY_BYTES_PER_MS`.
+const COPY_MS: u64 = 5_000;
+const COPY_BYTES_PER_MS: u64 = 50_000;
+
+/// Keeps the pages of recent checkpoints from being reused. A program that copies the file reads
+/// the meta pages first, so its copy is complete if the pages of that checkpoint stay unchanged
+/// until it ends.
+#[derive(Debug, Default)]
+pub(super) struct CopyWindow {
+    /// Oldest first.
+    holds: VecDeque<Held>,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+struct Held {
+    _pages: PageHold,
+    /// When the checkpoint became durable. `bytes` is how much it wrote, which is about as much as
+    /// it freed.
+    at_ms: u64,
+    bytes: u64,
+}
+
+impl CopyWindow {
+    /// Adds the hold of the checkpoint that has just become durable.
+    pub fn add(&mut self, now_ms: u64, pages: PageHold, written_bytes: u64) {
+        self.holds.push_back(Held { _pages: pages, at_ms: now_ms, bytes: written_bytes });
+        self.bytes += written_bytes;
+    }
+
+    /// Releases the checkpoints that were superseded long enough ago, and the oldest ones beyond
+    /// `bytes_max`.
+    pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
+        let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
+        while let Some(oldest) = self.holds.front() {
+            let is_old = self.holds.get(1).is_some_and(|next| now_ms >= next.at_ms + window_ms);
+            if !is_old && self.bytes - oldest.bytes < bytes_max {
+                break;
+            }
+            self.bytes -= oldest.bytes;
+            self.holds.pop_front();
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn begins_at(entries: u64) -> Option<u64> {
+        let mut age = FileAge::default();
+        age.applied(10_000, entries);
+        age.begin_at_ms(1_000)
+    }
+
+    #[test]
+    fn the_limit_grows_with_the_load() {
+        assert_eq!(begins_at(0), None);
+        assert_eq!([1, 1_250].map(begins_at), [Some(10_500); 2]);
+        assert_eq!(begins_at(2_500), Some(11_500));
+        assert_eq!(begins_at(1_000_000), Some(14_500));
+    }
+
+    #[test]
+    fn a_slow_checkpoint_makes_the_next_one_begin_earlier() {
+        let mut age = FileAge::default();
+        age.applied(0, 1);
+        age.checkpoint_began(500);
+        assert_eq!(age.end_pacing_at_ms(1_000), Some(750));
+        age.applied(600, 1);
+        age.end_pacing(740);
+        assert_eq!((age.behind_since_ms(), age.begin_at_ms(1_000)), (Some(0), None));
+        age.checkpoint_ended(780);
+        assert_eq!((age.behind_since_ms(), age.begin_at_ms(1_000)), (Some(600), Some(950)));
+    }
+}

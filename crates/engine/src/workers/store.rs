@@ -1,0 +1,157 @@
+//! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
+//! snapshots to followers, and installing fetched ones.
+
+use super::apply::StateJob;
+use crate::StateMachine;
+use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, Pin, SnapshotServer};
+use crate::core::action::Action;
+use crate::core::effect::Effect;
+use crate::multiraft::wire::SnapshotFetch;
+use crate::types::{NodeId, StorageError};
+use quorate_storage::btree::{CheckpointJob, Step};
+use std::collections::VecDeque;
+
+/// A job for the store worker.
+#[derive(Debug)]
+pub enum StoreJob {
+    /// Writes a checkpoint, and reports its completion with `StateJob::Saved`.
+    Checkpoint(Box<CheckpointJob>),
+    /// Makes a pinned Raft snapshot available for followers to fetch.
+    Offer(Pin),
+    Serve {
+        to: NodeId,
+        fetch: SnapshotFetch,
+    },
+    Install(InstallStep),
+    /// Stops the worker. Sent once the apply worker has exited.
+    Stop,
+}
+
+/// The next step of the store worker.
+#[derive(Debug)]
+pub enum StoreStep<'a> {
+    Job(&'a StoreJob),
+    Checkpoint,
+}
+
+/// The store worker: its queue of snapshot jobs and the running checkpoint.
+#[derive(Debug)]
+pub struct StoreWorker {
+    pub server: SnapshotServer,
+    installer: Installer,
+    jobs: VecDeque<StoreJob>,
+    checkpoint: Option<Box<CheckpointJob>>,
+    /// Jobs and checkpoint steps alternate, so that neither delays the other for long.
+    is_checkpoints_turn: bool,
+    is_over: bool,
+}
+
+impl StoreWorker {
+    /// Creates a worker with an empty queue.
+    pub fn new(server: SnapshotServer, installer: Installer) -> StoreWorker {
+        let (jobs, checkpoint) = (VecDeque::new(), None);
+        StoreWorker {
+            server,
+            installer,
+            jobs,
+            checkpoint,
+            is_checkpoints_turn: false,
+            is_over: false,
+        }
+    }
+
+    /// Queues a job. Panics if it is a checkpoint and another one is still running.
+    pub fn add(&mut self, job: StoreJob) {
+        match job {
+            StoreJob::Checkpoint(job) => {
+                assert!(self.checkpoint.is_none(), "one checkpoint runs at a time");
+                self.checkpoint = Some(job);
+            }
+            job => self.jobs.push_back(job),
+        }
+    }
+
+    /// Returns whether the worker has processed `StoreJob::Stop`.
+    pub fn is_over(&self) -> bool {
+        self.is_over
+    }
+    /// Returns the number of queued jobs, not counting the running checkpoint.
+    pub fn waiting(&self) -> usize {
+        self.jobs.len()
+    }
+    /// Returns whether a checkpoint is running.
+    pub fn is_saving(&self) -> bool {
+        self.checkpoint.is_some()
+    }
+    /// Returns whether a step of a snapshot installation is queued.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_installing(&self) -> bool {
+        self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
+    }
+
+    /// Turns pacing of the running checkpoint on or off. Returns whether its next step syncs a
+    /// chunk.
+    pub fn set_gentle(&mut self, is_paced: bool) -> bool {
+        self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_paced))
+    }
+
+    /// Returns the step that `step` would run, or `None` if there is nothing to do.
+    pub fn next(&self) -> Option<StoreStep<'_>> {
+        match self.jobs.front() {
+            Some(job) if self.checkpoint.is_none() || !self.is_checkpoints_turn => {
+                Some(StoreStep::Job(job))
+            }
+            _ => self.checkpoint.is_some().then_some(StoreStep::Checkpoint),
+        }
+    }
+
+    /// Runs one job or one bounded step of the checkpoint, and returns its effects.
+    pub fn step<M: StateMachine>(&mut self) -> Result<Vec<Effect<M>>, StorageError> {
+        let is_checkpoint = matches!(self.next(), Some(StoreStep::Checkpoint));
+        self.is_checkpoints_turn = !is_checkpoint;
+        let effect = if is_checkpoint {
+            let job = self.checkpoint.as_mut().expect("`next` has just returned this step");
+            match job.step()? {
+                Step::More => None,
+                Step::Done(done) => {
+                    self.checkpoint = None;
+                    Some(Effect::State(StateJob::Saved(Box::new(done))))
+                }
+            }
+        } else {
+            match self.jobs.pop_front() {
+                None | Some(StoreJob::Checkpoint(_)) => None,
+                Some(StoreJob::Stop) => {
+                    self.is_over = true;
+                    None
+                }
+                Some(StoreJob::Offer(pin)) => {
+                    self.server.offer(pin);
+                    None
+                }
+                Some(StoreJob::Serve { to, fetch }) => {
+                    Some(Effect::SendChunk { to, message: self.server.serve(&fetch)? })
+                }
+                Some(StoreJob::Install(step)) => self.install(step)?,
+            }
+        };
+        Ok(effect.into_iter().collect())
+    }
+
+    fn install<M: StateMachine>(
+        &mut self,
+        step: InstallStep,
+    ) -> Result<Option<Effect<M>>, StorageError> {
+        if let InstallStep::Chunk(chunk) = &step
+            && self.installer.reserve(chunk)? > 0
+        {
+            let (group, index) = (chunk.group, chunk.meta_index);
+            return Ok(Some(Effect::Core(Action::SnapshotTooLarge { group, index })));
+        }
+        Ok(match self.installer.step(step)? {
+            InstallOutcome::Nothing => None,
+            InstallOutcome::Taken(taken) => Some(Effect::Core(Action::ChunkInstalled(taken))),
+            InstallOutcome::Ready(ready) => Some(Effect::State(StateJob::Install(ready))),
+        })
+    }
+}

@@ -1,0 +1,160 @@
+//! Passes committed entries to the state machine: in order, exactly once, and with flow control.
+//!
+//! ```text
+//!   applied <= handed_out <= commit
+//! ```
+//!
+//! The bytes between `applied` and `handed_out` are limited, so that a slow state machine does not
+//! build up an unbounded queue. Entries that are no longer in memory are first read back from the
+//! WAL.
+
+use crate::log::{Found, Log};
+use crate::progress::Window;
+use crate::types::{Entry, LogIndex};
+use crate::{Bounds, Effect, Effects, ReadFor};
+
+#[derive(Debug)]
+pub struct Apply {
+    applied: LogIndex,
+    handed_out: LogIndex,
+    /// The entries after `applied`, up to `handed_out`.
+    out: Window,
+    reading: bool,
+}
+
+impl Apply {
+    pub fn new(applied: LogIndex) -> Apply {
+        Apply { applied, handed_out: applied, out: Window::default(), reading: false }
+    }
+
+    pub fn applied(&self) -> LogIndex {
+        self.applied
+    }
+
+    /// Emits as many committed entries as `Bounds::apply_bytes_max` allows.
+    pub fn pump(&mut self, log: &Log, commit: LogIndex, bounds: &Bounds, fx: &mut Effects) {
+        while !self.reading && self.handed_out < commit && self.out.bytes < bounds.apply_bytes_max {
+            let bytes_left = bounds.apply_bytes_max - self.out.bytes;
+            let from = self.handed_out.next();
+            match log.find(from, commit, bytes_left, usize::MAX) {
+                Found::Entries(entries) => self.hand_out(entries, fx),
+                Found::Older { to } => {
+                    self.reading = true;
+                    let purpose = ReadFor::Apply;
+                    fx.push(Effect::ReadEntries { purpose, from, to, bytes_max: bytes_left });
+                }
+            }
+        }
+    }
+
+    fn hand_out(&mut self, entries: Vec<Entry>, fx: &mut Effects) {
+        let last = entries.last().expect("never empty").index;
+        self.out.add(last, entries.iter().map(Entry::cost).sum());
+        self.handed_out = last;
+        fx.push(Effect::Apply(entries));
+    }
+
+    /// Emits entries that were read back from the WAL. Committed entries never change, so the
+    /// result is useless only if the read failed or a snapshot has superseded it. The next `pump`
+    /// then reads again.
+    pub fn entries_read(
+        &mut self,
+        from: LogIndex,
+        entries: Vec<Entry>,
+        log: &Log,
+        commit: LogIndex,
+        fx: &mut Effects,
+    ) {
+        self.reading = false;
+        let wanted = from == self.handed_out.next()
+            && entries.last().is_some_and(|entry| entry.index <= commit)
+            && log.contains_entries(from, &entries);
+        if wanted {
+            self.hand_out(entries, fx);
+        }
+    }
+
+    /// Records that the state machine has applied everything up to `index`. Returns false if that
+    /// was already known.
+    pub fn advance(&mut self, index: LogIndex) -> bool {
+        assert!(
+            index <= self.handed_out,
+            "applied {index}, but only {} was handed out",
+            self.handed_out
+        );
+        if index <= self.applied {
+            return false;
+        }
+        self.applied = index;
+        self.out.free(index);
+        true
+    }
+
+    /// Resets the state after a snapshot at `index` has replaced the state machine.
+    pub fn restart(&mut self, index: LogIndex) {
+        assert!(index > self.applied, "a snapshot after what is applied");
+        *self = Apply::new(index);
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.out.len() == 0 && !self.reading
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::tests::log_of;
+    use super::*;
+    use crate::types::Term;
+
+    fn log(count: usize) -> Log {
+        let mut log = log_of(&vec![1; count]);
+        assert!(log.persist(Term(1), log.last()));
+        log
+    }
+
+    fn handed_out(fx: &mut Effects) -> Vec<u64> {
+        let out = fx.drain().filter_map(|effect| match effect {
+            Effect::Apply(entries) => Some(entries),
+            _ => None,
+        });
+        out.flatten().map(|entry| entry.index.0).collect()
+    }
+
+    #[test]
+    fn bytes_in_flight_are_bounded() {
+        let (log, mut fx) = (log(10), Effects::new());
+        let bounds = Bounds { apply_bytes_max: 250, ..Bounds::default() };
+        let mut apply = Apply::new(LogIndex(0));
+        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        assert_eq!(
+            handed_out(&mut fx),
+            [1, 2, 3],
+            "the third goes over the bound, and is the last"
+        );
+        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        assert!(handed_out(&mut fx).is_empty());
+        assert!(apply.advance(LogIndex(2)) && !apply.advance(LogIndex(1)));
+        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        assert_eq!(handed_out(&mut fx), [4, 5], "never beyond the commit index");
+    }
+
+    #[test]
+    fn old_entries_are_read_back_once() {
+        let (mut log, mut fx) = (log(4), Effects::new());
+        log.release_memory();
+        let mut apply = Apply::new(LogIndex(1));
+        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        assert_eq!(fx.len(), 1, "one read at a time");
+        fx.drain();
+        // The reply does not match the request, so the next `pump` repeats the read.
+        apply.entries_read(LogIndex(1), Vec::new(), &log, LogIndex(4), &mut fx);
+        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        let purpose = ReadFor::Apply;
+        let (from, to) = (LogIndex(2), LogIndex(4));
+        let bytes_max = Bounds::default().apply_bytes_max;
+        let requested = Effect::ReadEntries { purpose, from, to, bytes_max };
+        assert_eq!(fx.drain().collect::<Vec<_>>(), [requested]);
+    }
+}

@@ -1,0 +1,300 @@
+//! The follower role: it accepts entries from the leader, forwards proposals and reads to the
+//! leader, and detects when the leader has gone silent.
+//!
+//! While a snapshot is being installed, the log is frozen. Appends get no reply (the leader keeps
+//! probing), and heartbeats do not advance the commit index.
+
+use crate::common::Common;
+use crate::log::LogSlice;
+use crate::read_index::Forwarded;
+use crate::types::message::{RejectHint, SnapshotMeta};
+use crate::types::{Entry, LogIndex, MessageBody, NodeId, Term};
+use crate::{Dropped, Effect, Effects, Note};
+use bytes::Bytes;
+
+#[derive(Debug, Default)]
+pub struct Follower {
+    /// Local read-index requests that were forwarded to the leader and await its reply.
+    pub forwarded: Forwarded,
+}
+
+impl Follower {
+    /// Advances the timers by one tick. Returns true if the replica should campaign.
+    pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
+        let timeout_ticks = 2 * common.config.election_ticks;
+        self.forwarded.tick(timeout_ticks, |context| fx.push(Effect::ReadDropped { context }));
+        common.election_elapsed = common.election_elapsed.saturating_add(1);
+        if common.election_elapsed < common.election_timeout {
+            return false;
+        }
+        let Some(why) = common.campaign_obstacle() else { return true };
+        // A replica that may not campaign still forgets the silent leader, so that it stops
+        // forwarding requests there.
+        if common.is_voter(common.id()) {
+            fx.push(Effect::Note(Note::NoCampaign { why }));
+        }
+        common.reset_election_timer();
+        common.leader = NodeId::NONE;
+        self.forwarded.give_up_all(|context| fx.push(Effect::ReadDropped { context }));
+        false
+    }
+
+    pub fn propose(&self, common: &Common, data: Vec<Bytes>, fx: &mut Effects) {
+        if common.leader.is_none() {
+            fx.push(Effect::ProposalsDropped { data, reason: Dropped::NoLeader });
+        } else {
+            common.send_in_term(common.leader, Term::ZERO, MessageBody::Propose { data }, fx);
+        }
+    }
+
+    pub fn read_index(&mut self, common: &Common, context: u64, fx: &mut Effects) {
+        let has_capacity = self.forwarded.len() < common.config.bounds.reads_pending_max;
+        if common.leader.is_none() || !has_capacity {
+            fx.push(Effect::ReadDropped { context });
+        } else {
+            self.forwarded.add(context);
+            common.send(common.leader, MessageBody::ReadIndex { context }, fx);
+        }
+    }
+
+    pub fn on_read_index_reply(&mut self, context: u64, index: LogIndex, fx: &mut Effects) {
+        if self.forwarded.answer(context) {
+            fx.push(Effect::ReadReady { context, index });
+        }
+    }
+}
+
+/// Handles an append of the entries after `prev`. The acknowledgement promises that the entries are
+/// durable, so it waits for the disk.
+pub fn on_append(
+    common: &mut Common,
+    leader: NodeId,
+    prev: (LogIndex, Term),
+    commit: LogIndex,
+    entries: Vec<Entry>,
+    fx: &mut Effects,
+) {
+    let slice = match LogSlice::valid(common.term(), prev, entries) {
+        Ok(slice) => slice,
+        Err(why) => return fx.push(common.bad_message(leader, "Append", why)),
+    };
+    if common.installing.is_some() {
+        return;
+    }
+    let (prev, prev_term) = slice.prev();
+    if prev < common.commit() {
+        // The append is stale, or the leader does not know our progress. The leader has every
+        // committed entry, so we can acknowledge up to our commit index.
+        return accept(common, leader, common.commit(), fx);
+    }
+    if !common.log.matches(prev, prev_term) {
+        fx.push(Effect::Note(Note::AppendRefused { leader, prev }));
+        let (index, term) = common.log.find_conflict_by_term(prev, prev_term);
+        let reject = Some(RejectHint { index, term });
+        return common.send(leader, MessageBody::AppendReply { index: prev, reject }, fx);
+    }
+    let last = slice.last();
+    let (new, truncated) = common.log.merge(slice, common.commit());
+    if let Some((from, last)) = truncated {
+        fx.push(Effect::Note(Note::Truncated { from, last }));
+    }
+    common.append(new, fx);
+    // Past `last`, our log may differ from the leader's.
+    common.commit_to(commit.min(last));
+    accept(common, leader, last, fx);
+}
+
+fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
+    common.send_once_persisted(leader, MessageBody::AppendReply { index, reject: None }, fx);
+}
+
+pub fn on_heartbeat(
+    common: &mut Common,
+    leader: NodeId,
+    commit: LogIndex,
+    context: u64,
+    fx: &mut Effects,
+) {
+    if common.installing.is_none() {
+        let last = common.log.last();
+        if commit > last {
+            // The leader never sends a commit index beyond what we acknowledged as durable, so our
+            // disk has lost entries. Even a heartbeat reply would be unsafe now.
+            common.is_older_copy = true;
+            fx.push(Effect::Note(Note::OlderCopy { acked: commit, last }));
+            return send_forgotten(common, fx);
+        }
+        common.commit_to(commit);
+    }
+    common.send(leader, MessageBody::HeartbeatReply { context }, fx);
+}
+
+/// Reports to the leader that our disk has lost acknowledged entries, so that it excludes this
+/// replica from quorums.
+pub fn send_forgotten(common: &Common, fx: &mut Effects) {
+    common.send(common.leader, MessageBody::Forgotten { last: common.log.last() }, fx);
+}
+
+/// Handles the leader's offer of a snapshot, which it makes when the entries that we lack are
+/// trimmed.
+pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: &mut Effects) {
+    let index = meta.index;
+    let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
+    if common.installing.is_some() {
+        // The offer is repeated or comes from a new leader. We reply when the current installation
+        // ends.
+        return fx.push(ignored("another is being installed"));
+    }
+    if index <= common.commit() {
+        fx.push(ignored("not news"));
+        return accept(common, leader, common.commit(), fx);
+    }
+    if common.log.matches(index, meta.term) {
+        // The log already has the snapshot's last entry, so only the commit index must advance.
+        fx.push(Effect::Note(Note::FastForward { index }));
+        common.commit_to(index);
+        return accept(common, leader, index, fx);
+    }
+    if !meta.conf.members().contains(&common.id()) {
+        fx.push(ignored("this member is not in the snapshot's member list"));
+        return common.send(leader, MessageBody::SnapshotRefused { index }, fx);
+    }
+    common.installing = Some((leader, meta.clone()));
+    fx.push(Effect::InstallSnapshot { from: leader, meta });
+}
+
+/// Restarts the log after the snapshot that the host has installed, and acknowledges its index.
+pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut Effects) {
+    let (from, requested) = common.installing.take().expect("no snapshot was asked for");
+    assert_eq!(requested, meta, "another snapshot was asked for");
+    let SnapshotMeta { index, term, conf } = meta;
+    common.log.restart(index, term);
+    common.apply.restart(index);
+    assert!(common.commit_to(index), "a snapshot after the commit index");
+    fx.push(Effect::LogStart { index, term });
+    common.conf = conf;
+    fx.push(Effect::Conf(common.conf.clone()));
+    fx.push(Effect::Note(Note::SnapshotInstalled { index, term }));
+    // Acknowledge to the current leader, or to the snapshot's sender if no leader is known.
+    let leader = if common.leader.is_none() { from } else { common.leader };
+    if leader != common.id() {
+        accept(common, leader, index, fx);
+    }
+}
+
+pub fn on_snapshot_refused(common: &mut Common, index: LogIndex, fx: &mut Effects) {
+    let Some((from, _)) = common.installing.take_if(|(_, meta)| meta.index == index) else {
+        return;
+    };
+    fx.push(Effect::Note(Note::SnapshotIgnored { from, index, why: "it could not be installed" }));
+    let leader = if common.leader.is_none() { from } else { common.leader };
+    if leader != common.id() {
+        common.send(leader, MessageBody::SnapshotRefused { index }, fx);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::log::tests::entry;
+    use super::super::{Boot, Config};
+    use super::*;
+    use crate::types::{ConfState, GroupId, HardState};
+
+    /// Returns a follower in term 3 whose entries have the given terms, and an empty list of
+    /// effects.
+    fn follower(terms: &[u64]) -> (Common, Effects) {
+        let config = Config::new(NodeId(1), GroupId(1), 1, |_| Bytes::new());
+        let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
+        let hard = HardState { term: Term(3), ..HardState::default() };
+        let mut common = Common::new(config, Boot { hard, conf, ..Boot::default() });
+        common.leader = NodeId(2);
+        common.log.append(terms.iter().zip(1..).map(|(t, i)| entry(i, *t)).collect());
+        (common, Effects::new())
+    }
+
+    fn append(common: &mut Common, prev: (u64, u64), commit: u64, entries: Vec<Entry>) -> Effects {
+        let mut fx = Effects::new();
+        let prev = (LogIndex(prev.0), Term(prev.1));
+        on_append(common, NodeId(2), prev, LogIndex(commit), entries, &mut fx);
+        fx
+    }
+
+    fn answers(fx: &Effects) -> Vec<(u64, bool)> {
+        let answer = |effect: &Effect| match effect {
+            Effect::Send(m) | Effect::SendOncePersisted(m) => match m.body {
+                MessageBody::AppendReply { index, reject } => Some((index.0, reject.is_none())),
+                _ => None,
+            },
+            _ => None,
+        };
+        fx.iter().filter_map(answer).collect()
+    }
+
+    #[test]
+    fn only_what_the_append_covers_is_committed() {
+        let (mut common, _) = follower(&[1, 1, 2, 2]);
+        // The leader has committed index 4, but its entries 3 and 4 differ from ours.
+        let fx = append(&mut common, (1, 1), 4, vec![entry(2, 1)]);
+        assert_eq!(common.commit(), LogIndex(2));
+        assert_eq!(answers(&fx), [(2, true)]);
+        assert_eq!(common.log.last(), LogIndex(4), "what the append does not contradict stays");
+    }
+
+    #[test]
+    fn an_old_append_takes_nothing_back() {
+        let (mut common, _) = follower(&[1, 1, 1]);
+        common.commit_to(LogIndex(2));
+        assert_eq!(answers(&append(&mut common, (0, 0), 0, vec![entry(1, 1)])), [(2, true)]);
+        assert_eq!(answers(&append(&mut common, (2, 1), 0, vec![])), [(2, true)]);
+        assert_eq!((common.commit(), common.log.last()), (LogIndex(2), LogIndex(3)));
+    }
+
+    #[test]
+    fn an_answer_promises_persistence_and_a_refusal_does_not_wait() {
+        let (mut common, _) = follower(&[1]);
+        let fx = append(&mut common, (1, 1), 0, vec![entry(2, 3)]);
+        assert!(fx.iter().any(|e| matches!(e, Effect::SendOncePersisted(_))));
+        let fx = append(&mut common, (9, 3), 0, vec![]);
+        assert!(fx.iter().any(|e| matches!(e, Effect::Send(_))));
+        assert_eq!(answers(&fx), [(9, false)]);
+    }
+
+    #[test]
+    fn a_commit_index_past_the_log_marks_the_disk_as_an_older_copy() {
+        let (mut common, mut fx) = follower(&[1, 1]);
+        on_heartbeat(&mut common, NodeId(2), LogIndex(1), 7, &mut fx);
+        assert_eq!((common.commit(), common.is_older_copy), (LogIndex(1), false));
+        fx = Effects::new();
+        on_heartbeat(&mut common, NodeId(2), LogIndex(3), 7, &mut fx);
+        assert_eq!((common.commit(), common.is_older_copy), (LogIndex(1), true));
+        let expected = Note::OlderCopy { acked: LogIndex(3), last: LogIndex(2) };
+        assert_eq!(fx.iter().next(), Some(&Effect::Note(expected)));
+        let is_forgotten =
+            |effect: &Effect| matches!(effect, Effect::Send(m) if m.body.name() == "Forgotten");
+        assert!(fx.iter().skip(1).all(is_forgotten), "{fx:?}");
+    }
+
+    #[test]
+    fn a_snapshot_is_taken_only_when_it_is_needed() {
+        let conf = ConfState::of_voters(vec![NodeId(1), NodeId(2)]);
+        let meta = |index, term| SnapshotMeta {
+            index: LogIndex(index),
+            term: Term(term),
+            conf: conf.clone(),
+        };
+        let (mut common, mut fx) = follower(&[1, 1, 1]);
+        common.commit_to(LogIndex(1));
+        on_snapshot(&mut common, NodeId(2), meta(1, 1), &mut fx);
+        on_snapshot(&mut common, NodeId(2), meta(2, 1), &mut fx);
+        assert_eq!(common.commit(), LogIndex(2), "the log had it");
+        let without_us = ConfState::of_voters(vec![NodeId(2)]);
+        let theirs = SnapshotMeta { conf: without_us, ..meta(3, 2) };
+        on_snapshot(&mut common, NodeId(2), theirs, &mut fx);
+        assert!(common.installing.is_none());
+        on_snapshot(&mut common, NodeId(2), meta(3, 2), &mut fx);
+        assert!(common.installing.is_some());
+        assert_eq!(answers(&append(&mut common, (3, 1), 3, vec![])), [], "the log stands still");
+        on_snapshot_installed(&mut common, meta(3, 2), &mut fx);
+        assert_eq!((common.log.start(), common.commit()), ((LogIndex(3), Term(2)), LogIndex(3)));
+    }
+}

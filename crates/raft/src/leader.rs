@@ -1,0 +1,451 @@
+//! The leader role: it appends entries, advances the commit index, confirms reads and transfers
+//! leadership. Sending entries to the followers is in `replication`.
+//!
+//! The leader's own disk counts as one voter. New entries are sent to the followers at once, and
+//! count locally only after `Input::Persisted`. Functions that can end the leadership return a
+//! `Leadership`, and `replica` then steps down.
+
+use crate::common::Common;
+use crate::progress::{Mode, Progress, Window};
+use crate::read_index::{Read, ReadQueue};
+use crate::types::{ConfChange, Entry, EntryKind, LogIndex, MessageBody, NodeId};
+use crate::{Dropped, Effect, Effects, Note, PeerState, PeerStatus, conf_change, quorum};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Whether a leader stays in its role or must step down, and why.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[must_use]
+pub enum Leadership {
+    Continues,
+    Ended(&'static str),
+}
+
+#[derive(Debug)]
+struct Transfer {
+    to: NodeId,
+    elapsed: u32,
+    timeout_now_sent: bool,
+}
+
+#[derive(Debug)]
+pub struct Leader {
+    /// The replication progress of every other member, learners included.
+    pub(super) peers: BTreeMap<NodeId, Progress>,
+    /// Index of the empty entry that began this term. Once it is committed, so are all earlier
+    /// entries, and the commit index covers everything that earlier leaders acknowledged (paper
+    /// 5.4.2). Only then are reads safe.
+    pub(super) first: LogIndex,
+    /// Index of the newest entry that is, or may be, a configuration change. No further change is
+    /// accepted until this entry is applied.
+    pending_conf: LogIndex,
+    pub(super) reads: ReadQueue,
+    transfer: Option<Transfer>,
+    /// The entries appended in this term that are not yet committed.
+    uncommitted: Window,
+    heartbeat_elapsed: u32,
+}
+
+/// When to send a message to a follower although there are no entries to send.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Empty {
+    Never,
+    /// Only if the message gives the follower a newer commit index.
+    ForCommit,
+    Always,
+}
+
+impl Leader {
+    fn of(common: &Common, progress: impl Fn() -> Progress) -> Leader {
+        let last = common.log.last();
+        let me = common.id();
+        let others = common.conf.members().into_iter().filter(|id| *id != me);
+        Leader {
+            peers: others.map(|id| (id, progress())).collect(),
+            first: last.next(),
+            // Any existing entry may be a configuration change proposed by an earlier leader.
+            pending_conf: last,
+            reads: ReadQueue::default(),
+            transfer: None,
+            uncommitted: Window::default(),
+            heartbeat_elapsed: 0,
+        }
+    }
+
+    /// Starts leading the current term by appending an empty entry and sending it to the followers.
+    pub fn new(common: &mut Common, fx: &mut Effects) -> Leader {
+        let mut leader = Leader::of(common, || Progress::new(common.log.last(), false));
+        let (term, index) = (common.term(), leader.first);
+        let entry = Entry { term, index, kind: EntryKind::Empty, data: Bytes::new() };
+        leader.append(common, vec![entry], fx);
+        leader
+    }
+
+    fn append(&mut self, common: &mut Common, entries: Vec<Entry>, fx: &mut Effects) {
+        let bytes: usize = entries.iter().map(Entry::cost).sum();
+        common.append(entries, fx);
+        self.uncommitted.add(common.log.last(), bytes);
+        self.replicate_to_all(common, Empty::Never, fx);
+        // This append doubles as a heartbeat if it is the only one in flight to every follower.
+        // Behind earlier appends it might be stuck in a queue.
+        if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
+            self.heartbeat_elapsed = 0;
+        }
+    }
+
+    /// Returns true if every follower has been sent all entries, and no read is waiting for
+    /// heartbeat replies.
+    fn is_streaming(&self, common: &Common) -> bool {
+        let has_all =
+            |peer: &Progress| peer.mode == Mode::Replicate && peer.next > common.log.last();
+        self.reads.is_empty() && self.peers.values().all(has_all)
+    }
+
+    pub fn propose(&mut self, common: &mut Common, data: Vec<Bytes>, fx: &mut Effects) {
+        if self.transfer.is_some() {
+            let reason = Dropped::Transferring;
+            return fx.push(Effect::ProposalsDropped { data, reason });
+        }
+        let (term, first) = (common.term(), common.log.last().next());
+        let mut entries: Vec<Entry> = data
+            .into_iter()
+            .zip((first.0..).map(LogIndex))
+            .map(|(data, index)| Entry { term, index, kind: EntryKind::Command, data })
+            .collect();
+        let bytes_max = common.config.bounds.uncommitted_bytes_max;
+        let mut bytes = self.uncommitted.bytes;
+        let fitting = entries.iter().take_while(|entry| {
+            // Accept a proposal of any size if nothing else is uncommitted.
+            let alone = bytes == 0;
+            bytes = bytes.saturating_add(entry.cost());
+            alone || bytes <= bytes_max
+        });
+        let rest = entries.split_off(fitting.count());
+        if !entries.is_empty() {
+            self.append(common, entries, fx);
+        }
+        if !rest.is_empty() {
+            let data = rest.into_iter().map(|entry| entry.data).collect();
+            fx.push(Effect::ProposalsDropped { data, reason: Dropped::TooMany });
+        }
+    }
+
+    pub fn propose_conf_change(
+        &mut self,
+        common: &mut Common,
+        change: ConfChange,
+        fx: &mut Effects,
+    ) {
+        let reason = if self.transfer.is_some() {
+            Dropped::Transferring
+        } else if self.pending_conf > common.apply.applied() {
+            Dropped::ConfPending
+        } else if conf_change::changed(&common.conf, &change).is_err() {
+            Dropped::ConfInvalid
+        } else {
+            return self.append_conf_change(common, &change, fx);
+        };
+        fx.push(Effect::ConfChangeDropped { change, reason });
+    }
+
+    fn append_conf_change(&mut self, common: &mut Common, change: &ConfChange, fx: &mut Effects) {
+        let data = (common.config.encode_conf_change)(change);
+        let (term, index) = (common.term(), common.log.last().next());
+        self.pending_conf = index;
+        self.append(common, vec![Entry { term, index, kind: EntryKind::ConfChange, data }], fx);
+    }
+
+    /// Proposes leaving a joint configuration that has `auto_leave` set. This is called when
+    /// entries are applied, and also on every tick, because a leadership transfer may have blocked
+    /// the first attempt.
+    pub fn leave_joint_if_due(&mut self, common: &mut Common, fx: &mut Effects) {
+        let due = common.conf.auto_leave && self.pending_conf <= common.apply.applied();
+        if due && self.transfer.is_none() {
+            fx.push(Effect::Note(Note::AutoLeave));
+            self.append_conf_change(common, &ConfChange::default(), fx);
+        }
+    }
+
+    /// Adjusts the leader to a configuration that has just taken effect.
+    pub fn on_conf(&mut self, common: &mut Common, fx: &mut Effects) -> Leadership {
+        let members = common.conf.members();
+        self.peers.retain(|id, _| members.binary_search(id).is_ok());
+        for id in members {
+            if id != common.id() && !self.peers.contains_key(&id) {
+                // A new member starts as active, because it may have no time to reply before the
+                // next quorum check.
+                self.peers.insert(id, Progress::new(common.log.last(), true));
+            }
+        }
+        if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
+            self.abort_transfer(fx);
+        }
+        // The new quorum may already have more entries, and new members need a first probe.
+        self.maybe_commit(common, fx);
+        self.replicate_to_all(common, Empty::ForCommit, fx);
+        if !common.is_voter(common.id()) {
+            return Leadership::Ended("no longer a voter");
+        }
+        self.serve_reads(common, fx);
+        Leadership::Continues
+    }
+
+    pub fn tick(&mut self, common: &mut Common, fx: &mut Effects) -> Leadership {
+        common.election_elapsed += 1;
+        self.heartbeat_elapsed += 1;
+        if let Some(transfer) = &mut self.transfer {
+            transfer.elapsed += 1;
+            if transfer.elapsed >= common.config.election_ticks {
+                // The transfer has timed out. Whether or not the target has won by now, accept
+                // proposals again.
+                self.abort_transfer(fx);
+            }
+        }
+        if common.election_elapsed >= common.config.election_ticks {
+            common.election_elapsed = 0;
+            if common.config.check_quorum && !self.is_quorum_active(common) {
+                return Leadership::Ended("no quorum responded within an election timeout");
+            }
+            self.maintain_snapshots(common, fx);
+            for peer in self.peers.values_mut() {
+                peer.active = false;
+            }
+            // Send a heartbeat now, because an inactive peer is not chosen for a leadership
+            // transfer.
+            self.heartbeat_elapsed = common.config.heartbeat_ticks;
+        }
+        if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
+            self.heartbeat(common, fx);
+        }
+        self.leave_joint_if_due(common, fx);
+        Leadership::Continues
+    }
+
+    fn is_quorum_active(&self, common: &Common) -> bool {
+        let me = common.id();
+        quorum::holds(&common.conf, |id| {
+            id == me || self.peers.get(&id).is_some_and(|peer| peer.active)
+        })
+    }
+
+    /// Sends every peer a heartbeat with the commit index and the context of the pending read
+    /// round.
+    fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
+        self.heartbeat_elapsed = 0;
+        // The heartbeats of the round in flight may have been lost, so queued reads should not wait
+        // for it. Replies to a new round confirm both rounds.
+        if self.reads.has_waiting() && self.has_committed_in_term(common) {
+            self.reads.begin_round(common.commit());
+        }
+        let context = self.reads.heartbeat_context();
+        for (&id, peer) in &self.peers {
+            // Cap the commit index at the match index, past which the follower's log may differ
+            // from ours.
+            let commit = common.commit().min(peer.matched);
+            common.send(id, MessageBody::Heartbeat { commit, context }, fx);
+        }
+    }
+
+    /// Resumes leading after quiescence. All peers count as active, because they had no heartbeats
+    /// to reply to.
+    pub fn wake(&mut self, common: &mut Common, fx: &mut Effects) {
+        common.election_elapsed = 0;
+        for peer in self.peers.values_mut() {
+            peer.active = true;
+        }
+        self.heartbeat(common, fx);
+    }
+
+    /// Commits the highest index that a quorum has persisted, if its entry is from the current
+    /// term. An entry from an earlier term can be overwritten even when a majority has it (paper
+    /// 5.4.2, figure 8). Returns true if the commit index advanced.
+    fn maybe_commit(&mut self, common: &mut Common, fx: &mut Effects) -> bool {
+        let (me, own) = (common.id(), common.log.persisted());
+        let reached = LogIndex(quorum::reached(&common.conf, |id| match self.peers.get(&id) {
+            Some(peer) => peer.quorum_acks().0.0,
+            None if id == me => own.0,
+            None => 0,
+        }));
+        if reached <= common.commit() || common.log.term(reached) != Some(common.term()) {
+            return false;
+        }
+        common.commit_to(reached);
+        self.uncommitted.free(reached);
+        self.serve_reads(common, fx);
+        true
+    }
+
+    /// Tries to advance the commit index after a follower's or our own match index has moved, and
+    /// notifies the followers if it did.
+    pub(super) fn on_match(&mut self, common: &mut Common, fx: &mut Effects) {
+        if self.maybe_commit(common, fx) {
+            self.replicate_to_all(common, Empty::ForCommit, fx);
+        }
+    }
+
+    /// Returns true once an entry of this term is committed. The commit index then covers every
+    /// write that was ever acknowledged.
+    fn has_committed_in_term(&self, common: &Common) -> bool {
+        common.commit() >= self.first
+    }
+
+    pub fn read_index(&mut self, common: &mut Common, read: Read, fx: &mut Effects) {
+        if self.reads.len() < common.config.bounds.reads_pending_max {
+            self.reads.add(read);
+            self.serve_reads(common, fx);
+        } else if read.from == common.id() {
+            fx.push(Effect::ReadDropped { context: read.context });
+        } else {
+            fx.push(Effect::Note(Note::Unserved { from: read.from, name: "ReadIndex" }));
+        }
+    }
+
+    /// Answers a read from a follower in the current term immediately, if that follower and the
+    /// leader form a quorum. Returns false if the read needs a heartbeat round. The `read_index`
+    /// module explains why this is safe.
+    pub fn answer_follower(
+        &self,
+        common: &Common,
+        from: NodeId,
+        context: u64,
+        fx: &mut Effects,
+    ) -> bool {
+        let follows = self.peers.get(&from).is_some_and(|peer| !peer.is_suspect);
+        let is_known = |id| id == common.id() || id == from && follows;
+        let answers = self.has_committed_in_term(common) && quorum::holds(&common.conf, is_known);
+        if answers {
+            let index = common.commit();
+            common.send(from, MessageBody::ReadIndexReply { context, index }, fx);
+        }
+        answers
+    }
+
+    /// Answers the read rounds that a quorum has confirmed, and starts the next round if reads are
+    /// queued.
+    pub(super) fn serve_reads(&mut self, common: &Common, fx: &mut Effects) {
+        let me = common.id();
+        while !self.reads.is_empty() {
+            if !self.reads.is_round_in_flight() {
+                if !self.has_committed_in_term(common) {
+                    return;
+                }
+                self.reads.begin_round(common.commit());
+                if common.conf.voters != [me] || common.conf.is_joint() {
+                    return self.heartbeat(common, fx);
+                }
+            }
+            let confirmed = quorum::reached(&common.conf, |id| match self.peers.get(&id) {
+                Some(peer) => peer.quorum_acks().1,
+                None if id == me => u64::MAX,
+                None => 0,
+            });
+            self.reads.confirm(confirmed, |read, index| {
+                let context = read.context;
+                if read.from == me {
+                    fx.push(Effect::ReadReady { context, index });
+                } else {
+                    common.send(read.from, MessageBody::ReadIndexReply { context, index }, fx);
+                }
+            });
+            if self.reads.is_round_in_flight() {
+                return;
+            }
+        }
+    }
+
+    pub fn transfer(&mut self, common: &Common, to: NodeId, fx: &mut Effects) {
+        let why = if to == common.id() {
+            "it leads already"
+        } else if !common.is_voter(to) {
+            "not a voter"
+        } else if self.transfer.as_ref().is_some_and(|transfer| transfer.to == to) {
+            "under way already"
+        } else {
+            self.abort_transfer(fx);
+            fx.push(Effect::Note(Note::TransferStarted { to }));
+            self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
+            self.send_timeout_now_if_ready(common, to, fx);
+            if let Some(peer) = self.peers.get_mut(&to) {
+                Leader::replicate(peer, to, common, Empty::Never, fx);
+            }
+            return;
+        };
+        fx.push(Effect::Note(Note::TransferRefused { to, why }));
+    }
+
+    /// Sends `TimeoutNow` to the transfer's target once it has the whole log, so that it campaigns
+    /// immediately.
+    pub(super) fn send_timeout_now_if_ready(
+        &mut self,
+        common: &Common,
+        to: NodeId,
+        fx: &mut Effects,
+    ) {
+        let Some(transfer) = self.transfer.as_mut().filter(|t| t.to == to && !t.timeout_now_sent)
+        else {
+            return;
+        };
+        if self.peers.get(&to).is_some_and(|peer| peer.matched == common.log.last()) {
+            transfer.timeout_now_sent = true;
+            common.send(to, MessageBody::TimeoutNow, fx);
+        }
+    }
+
+    fn abort_transfer(&mut self, fx: &mut Effects) {
+        if let Some(Transfer { to, .. }) = self.transfer.take() {
+            fx.push(Effect::Note(Note::TransferAborted { to }));
+        }
+    }
+
+    pub fn transferee(&self) -> NodeId {
+        self.transfer.as_ref().map_or(NodeId::NONE, |transfer| transfer.to)
+    }
+
+    /// Returns true if every follower for which `is_present` holds has the whole log, and no read,
+    /// transfer or commit is pending.
+    pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
+        let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
+            true => peer.is_caught_up(common.log.last()),
+            // Only a tick releases the snapshot that is pinned for an unreachable follower.
+            false => peer.state() != PeerState::Snapshot,
+        };
+        self.reads.is_empty()
+            && self.transfer.is_none()
+            && !common.conf.auto_leave
+            && common.commit() == common.log.last()
+            && common.log.persisted() == common.log.last()
+            && self.peers.iter().all(is_served)
+    }
+
+    /// Returns the state to keep when a leader that is quiet toward all peers is evicted (see
+    /// `EvictedReplica::leader_state`), or `None` if some peer's progress would be lost.
+    pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
+        let is_plain =
+            |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();
+        self.peers.values().all(is_plain).then(|| (self.first, self.reads.newest()))
+    }
+
+    pub fn from_evicted_state(common: &Common, (first, newest_round): (LogIndex, u64)) -> Leader {
+        let last = common.log.last();
+        let caught_up = || Progress {
+            matched: last,
+            mode: Mode::Replicate,
+            sent_commit: last,
+            ..Progress::new(last, true)
+        };
+        Leader { first, reads: ReadQueue::after(newest_round), ..Leader::of(common, caught_up) }
+    }
+
+    pub fn status(&self, common: &Common) -> Vec<PeerStatus> {
+        let status = |(&id, peer): (&NodeId, &Progress)| PeerStatus {
+            id,
+            learner: !common.is_voter(id),
+            state: peer.state(),
+            matched: peer.matched,
+            next: peer.next,
+            inflight: peer.window.len(),
+            active: peer.active,
+        };
+        self.peers.iter().map(status).collect()
+    }
+}

@@ -1,0 +1,880 @@
+//! One Raft replica: the state shared by all roles (`Common`), the state of the current role, and
+//! the dispatch of inputs.
+//!
+//! A step has three parts. First, if the input is a message, its term is compared with the
+//! replica's. Then the role's handler runs. Finally `finish` emits newly committed entries, saves a
+//! changed commit index, and reports a change of leader or role.
+
+use crate::candidate::{self, Candidate};
+use crate::common::Common;
+use crate::follower::{self, Follower};
+use crate::leader::{Leader, Leadership};
+use crate::quorum::Tally;
+use crate::read_index::Read;
+use crate::types::{
+    ConfChange, ConfState, HardState, LogIndex, Message, MessageBody, NodeId, Term,
+};
+use crate::validate;
+use crate::validate::Ahead;
+use crate::{
+    Boot, Config, Dropped, Effect, Effects, Input, Note, ReadFor, Role, Status, conf_change,
+};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// One node's replica of a Raft group. It performs no I/O: the host passes an `Input` to `step` and
+/// carries out the resulting `Effects`.
+#[derive(Debug)]
+pub struct Replica {
+    common: Common,
+    state: State,
+    /// The leader, role and term last reported in `Effect::SoftState`.
+    reported_soft_state: (NodeId, Role, Term),
+}
+
+#[derive(Debug)]
+enum State {
+    Follower(Follower),
+    PreCandidate(Candidate),
+    Candidate(Candidate),
+    Leader(Box<Leader>),
+}
+
+/// The compact form of a quiet replica that is evicted from memory, without its `Config`. The whole
+/// log is committed and applied, and if the replica is the leader, every member has all entries.
+#[derive(Debug)]
+pub struct EvictedReplica {
+    hard: HardState,
+    start: (LogIndex, Term),
+    terms: Box<[(LogIndex, Term)]>,
+    voters: Arc<[NodeId]>,
+    leader: NodeId,
+    election_timeout: u32,
+    /// Seed for the election timeouts that follow `election_timeout`.
+    seed: u32,
+    /// For a leader, the index of its term's first entry and the context of its newest read round.
+    leader_state: (LogIndex, u64),
+}
+
+impl State {
+    fn role(&self) -> Role {
+        match self {
+            State::Follower(_) => Role::Follower,
+            State::PreCandidate(_) => Role::PreCandidate,
+            State::Candidate(_) => Role::Candidate,
+            State::Leader(_) => Role::Leader,
+        }
+    }
+}
+
+/// The reason for starting a campaign, which decides whether it begins with a pre-vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Campaign {
+    /// An ordinary campaign, with a pre-vote if that is configured.
+    Usual,
+    /// The real election after a successful pre-vote.
+    AfterPreVote,
+    /// A leadership transfer. It skips the pre-vote, and peers vote even though they have recently
+    /// heard from the leader.
+    Forced,
+}
+
+/// Returns a reply that only informs a peer of our term, and acknowledges no entries.
+fn term_only_reply() -> MessageBody {
+    MessageBody::AppendReply { index: LogIndex::ZERO, reject: None }
+}
+
+impl Replica {
+    /// Creates a follower with no known leader. The first step, whatever its input, emits the
+    /// entries that `boot` shows to be committed but not applied.
+    pub fn new(config: Config, boot: Boot) -> Replica {
+        let common = Common::new(config, boot);
+        let reported_soft_state = (NodeId::NONE, Role::Follower, common.term());
+        Replica { common, state: State::Follower(Follower::default()), reported_soft_state }
+    }
+
+    /// Processes one input and adds the resulting effects to `fx`. Never blocks.
+    pub fn step(&mut self, input: Input, fx: &mut Effects) {
+        if self.common.is_older_copy
+            && matches!(input, Input::Tick | Input::Message(_) | Input::Campaign)
+        {
+            // Keep reporting the lost log to the leader, in case an earlier report did not arrive.
+            return match input {
+                Input::Message(message) if message.from == self.common.leader => {
+                    follower::send_forgotten(&self.common, fx);
+                }
+                _ => {}
+            };
+        }
+        match input {
+            Input::Tick => self.tick(fx),
+            Input::Message(message) => self.on_message(message, fx),
+            Input::Propose { data } => self.propose(data, fx),
+            Input::ProposeConfChange(change) => self.propose_conf_change(change, fx),
+            Input::ReadIndex { context } => self.read_index(context, fx),
+            Input::Transfer(to) => self.transfer(to, fx),
+            Input::Campaign => self.campaign_soon(fx),
+            Input::Hurry { ticks } => self.hurry(ticks, fx),
+            Input::Persisted { term, index } => self.on_persisted(term, index, fx),
+            Input::SnapshotInstalled { meta } => {
+                follower::on_snapshot_installed(&mut self.common, meta, fx);
+            }
+            Input::SnapshotRefused { index } => {
+                follower::on_snapshot_refused(&mut self.common, index, fx);
+            }
+            Input::EntriesRead { purpose: ReadFor::Apply, from, entries } => {
+                let commit = self.common.commit();
+                let Common { apply, log, .. } = &mut self.common;
+                apply.entries_read(from, entries, log, commit, fx);
+            }
+            Input::EntriesRead { purpose: ReadFor::Follower(id), from, entries } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_entries_read(&self.common, id, from, entries, fx);
+                }
+            }
+            Input::SnapshotReady { to, meta } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_snapshot_ready(&self.common, to, meta, fx);
+                }
+            }
+            Input::SnapshotFailed { to } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_snapshot_failed(to, fx);
+                }
+            }
+            Input::Applied { index } => self.on_applied(index, fx),
+            Input::ConfApplied { index, change } => self.on_conf_applied(index, change, fx),
+            Input::Unreachable(id) => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_unreachable(id, fx);
+                }
+            }
+            Input::Trim { index } => self.trim(index, fx),
+            Input::Rest => self.common.log.shrink(),
+            Input::Wake { silent_ticks } => self.wake(silent_ticks, fx),
+        }
+        self.finish(fx);
+    }
+
+    fn finish(&mut self, fx: &mut Effects) {
+        let common = &mut self.common;
+        if common.installing.is_none() {
+            let commit = common.commit();
+            common.apply.pump(&common.log, commit, &common.config.bounds, fx);
+        }
+        common.save(fx);
+        let now = (common.leader, self.state.role(), common.term());
+        if now != self.reported_soft_state {
+            self.reported_soft_state = now;
+            let (leader, role, term) = now;
+            fx.push(Effect::SoftState { leader, role, term });
+        }
+        self.check();
+    }
+
+    /// Asserts the invariants that hold after every step.
+    fn check(&self) {
+        let common = &self.common;
+        assert!(common.apply.applied() <= common.commit(), "applied what is not committed");
+        assert!(common.commit() <= common.log.last(), "committed what is not in the log");
+        assert!(common.log.start().0 <= common.apply.applied(), "trimmed what is not applied");
+        assert!(common.log.last_term() <= common.term(), "an entry from the future");
+        assert_eq!(
+            self.state.role() == Role::Leader,
+            common.leader == common.id(),
+            "a replica knows whether it leads"
+        );
+        if let State::Candidate(_) | State::Leader(_) = self.state {
+            assert_eq!(common.vote(), common.id(), "campaigning without one's own vote");
+        }
+    }
+
+    fn tick(&mut self, fx: &mut Effects) {
+        self.common.leap_wait = self.common.leap_wait.saturating_sub(1);
+        match &mut self.state {
+            State::Leader(leader) => {
+                if let Leadership::Ended(why) = leader.tick(&mut self.common, fx) {
+                    self.step_down(why, fx);
+                }
+            }
+            State::Follower(follower) => {
+                if follower.tick(&mut self.common, fx) {
+                    self.common.reset_election_timer();
+                    self.campaign(Campaign::Usual, fx);
+                }
+            }
+            State::PreCandidate(_) | State::Candidate(_) => {
+                self.common.election_elapsed += 1;
+                if self.common.election_elapsed >= self.common.election_timeout {
+                    self.common.reset_election_timer();
+                    self.campaign(Campaign::Usual, fx);
+                }
+            }
+        }
+    }
+
+    // ---- Messages and their terms ----
+
+    fn on_message(&mut self, message: Message, fx: &mut Effects) {
+        let me = self.common.id();
+        let (from, name) = (message.from, message.body.name());
+        let misdirected = message.group != self.common.config.group || message.to != me;
+        let to_itself = from == me && !matches!(message.body, MessageBody::VoteReply { .. });
+        let verdict = match validate::check(&message) {
+            _ if misdirected => Err("not addressed to this replica"),
+            _ if to_itself => Err("from ourselves"),
+            verdict => verdict,
+        };
+        if let Err(why) = verdict {
+            return fx.push(self.common.bad_message(from, name, why));
+        }
+        let Message { term, body, .. } = message;
+        match body {
+            // Forwarded client requests and commit notifications are handled in any term.
+            MessageBody::Propose { data } => return self.on_forwarded_proposal(from, data, fx),
+            MessageBody::ReadIndex { context } => {
+                return self.on_forwarded_read(from, term, context, fx);
+            }
+            MessageBody::Committed { index, term } => return self.learn_commit(index, term),
+            _ => {}
+        }
+        if term < self.common.term() {
+            return self.on_stale_term(from, &body, fx);
+        }
+        if term > self.common.term() {
+            match validate::ahead(self.common.term(), term) {
+                Ahead::Step => {}
+                // A leap that is dropped during `leap_wait` is accepted later, when the peer
+                // retries.
+                Ahead::Leap if self.common.leap_wait == 0 => {}
+                _ => return fx.push(Effect::Note(Note::TermLeap { from, term })),
+            }
+            if !self.on_newer_term(from, term, &body, fx) {
+                return;
+            }
+        }
+        self.on_current_term(from, term, body, fx);
+    }
+
+    /// Advances the commit index to an entry that a peer knows to be committed, if our log has that
+    /// entry. A leader ignores this, since it determines the commit index itself.
+    fn learn_commit(&mut self, index: LogIndex, term: Term) {
+        let leads = matches!(self.state, State::Leader(_));
+        if !leads && self.common.installing.is_none() && self.common.log.matches(index, term) {
+            self.common.commit_to(index);
+        }
+    }
+
+    /// Handles a message from an older term. Most are merely delayed, but a leader or candidate may
+    /// have missed the new term and might never learn of it unless we reply. The replies promise
+    /// nothing, so they do not wait for the disk.
+    fn on_stale_term(&mut self, from: NodeId, body: &MessageBody, fx: &mut Effects) {
+        let common = &self.common;
+        match body {
+            MessageBody::Append { .. }
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::Snapshot { .. }
+                if common.config.check_quorum || common.config.pre_vote =>
+            {
+                common.send(from, term_only_reply(), fx);
+            }
+            MessageBody::PreVote { last_index, .. } => {
+                common.send(from, MessageBody::PreVoteReply { granted: false }, fx);
+                candidate::send_commit(common, from, *last_index, fx);
+            }
+            // Paper, figure 2: once the candidate learns our term, it campaigns in a higher one. If
+            // we stayed silent, and do not yet know that it is a voter, both terms could keep
+            // growing side by side indefinitely. The reply is not a rejected vote, because the
+            // candidate may yet ask in our term.
+            MessageBody::Vote { last_index, .. } => {
+                common.send(from, term_only_reply(), fx);
+                candidate::send_commit(common, from, *last_index, fx);
+            }
+            _ => {}
+        }
+    }
+
+    /// Handles a message from a newer term, usually by becoming a follower in that term. Returns
+    /// false if the message must be ignored.
+    fn on_newer_term(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        body: &MessageBody,
+        fx: &mut Effects,
+    ) -> bool {
+        let leader = match body {
+            MessageBody::PreVote { .. } | MessageBody::Vote { forced: false, .. }
+                if self.common.is_leader_alive() =>
+            {
+                fx.push(Effect::Note(Note::VoteIgnored { from, term }));
+                return false;
+            }
+            // Pre-vote requests and grants carry a term that no node has entered yet.
+            MessageBody::PreVote { .. } | MessageBody::PreVoteReply { granted: true } => {
+                return true;
+            }
+            MessageBody::Append { .. }
+            | MessageBody::Heartbeat { .. }
+            | MessageBody::Snapshot { .. }
+            | MessageBody::TimeoutNow => from,
+            _ => NodeId::NONE,
+        };
+        fx.push(Effect::Note(Note::NewerTerm { from, term }));
+        if validate::ahead(self.common.term(), term) == Ahead::Leap {
+            self.common.leap_wait = self.common.config.election_ticks;
+        }
+        self.become_follower(term, leader, fx);
+        true
+    }
+
+    /// Handles a message from the current term, or a pre-vote request or grant for a newer term.
+    fn on_current_term(&mut self, from: NodeId, term: Term, body: MessageBody, fx: &mut Effects) {
+        match body {
+            MessageBody::PreVote { last_index, last_term } => {
+                candidate::on_pre_vote(&self.common, from, term, (last_index, last_term), fx);
+            }
+            MessageBody::PreVoteReply { granted } => {
+                self.on_pre_vote_reply(from, term, granted, fx);
+            }
+            MessageBody::Vote { last_index, last_term, .. } => {
+                candidate::on_vote(&mut self.common, from, (last_index, last_term), fx);
+            }
+            MessageBody::VoteReply { granted } => self.on_vote_reply(from, granted, fx),
+            MessageBody::Append { prev_index, prev_term, commit, entries } => {
+                if self.accept_leader(from, "Append", fx) {
+                    let prev = (prev_index, prev_term);
+                    follower::on_append(&mut self.common, from, prev, commit, entries, fx);
+                }
+            }
+            MessageBody::Heartbeat { commit, context } => {
+                if self.accept_leader(from, "Heartbeat", fx) {
+                    follower::on_heartbeat(&mut self.common, from, commit, context, fx);
+                }
+            }
+            MessageBody::Snapshot { meta } => {
+                if self.accept_leader(from, "Snapshot", fx) {
+                    follower::on_snapshot(&mut self.common, from, meta, fx);
+                }
+            }
+            MessageBody::TimeoutNow => {
+                if self.accept_leader(from, "TimeoutNow", fx) {
+                    fx.push(Effect::Note(Note::ToldToLead { by: from }));
+                    self.campaign(Campaign::Forced, fx);
+                }
+            }
+            MessageBody::AppendReply { index, reject } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_append_reply(&mut self.common, from, index, reject, fx);
+                }
+            }
+            MessageBody::HeartbeatReply { context } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_heartbeat_reply(&mut self.common, from, context, fx);
+                }
+            }
+            MessageBody::Forgotten { last } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_forgotten(from, last, fx);
+                }
+            }
+            MessageBody::SnapshotRefused { .. } => {
+                if let State::Leader(leader) = &mut self.state {
+                    leader.on_snapshot_failed(from, fx);
+                }
+            }
+            MessageBody::ReadIndexReply { context, index } => {
+                if let State::Follower(follower) = &mut self.state {
+                    follower.on_read_index_reply(context, index, fx);
+                }
+            }
+            MessageBody::Propose { .. }
+            | MessageBody::ReadIndex { .. }
+            | MessageBody::Committed { .. } => {
+                unreachable!("handled before the term check")
+            }
+        }
+    }
+
+    /// Accepts `from` as the leader of the current term and restarts the election timer. Returns
+    /// false if the term already has a different leader.
+    fn accept_leader(&mut self, from: NodeId, name: &'static str, fx: &mut Effects) -> bool {
+        let common = &mut self.common;
+        if common.leader == from {
+            common.election_elapsed = 0;
+            common.campaign_wanted = false;
+            true
+        } else if common.leader.is_none() {
+            let term = common.term();
+            self.become_follower(term, from, fx);
+            true
+        } else {
+            fx.push(common.bad_message(from, name, "a second leader of one term"));
+            false
+        }
+    }
+
+    // ---- Elections ----
+
+    fn become_follower(&mut self, term: Term, leader: NodeId, fx: &mut Effects) {
+        // Only a message from a leader or a granted vote resets the election timer, not a newer
+        // term alone (paper 5.2). Otherwise candidates that cannot win would delay one that can,
+        // with each new term.
+        let leads = matches!(self.state, State::Leader(_));
+        let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
+        if term > self.common.term() {
+            self.common.set_term(term, fx);
+        }
+        assert_ne!(leader, self.common.id(), "following oneself");
+        self.switch_role(State::Follower(Follower::default()), leader, fx);
+        if !keeps_timer {
+            self.common.reset_election_timer();
+        }
+    }
+
+    /// Switches to the role `next` under `leader`, and drops the old role's pending reads.
+    fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
+        let me = self.common.id();
+        self.common.leader = leader;
+        self.common.campaign_wanted = false;
+        match std::mem::replace(&mut self.state, next) {
+            State::Leader(old) => {
+                for read in old.reads.into_unanswered() {
+                    if read.from == me {
+                        fx.push(Effect::ReadDropped { context: read.context });
+                    }
+                }
+            }
+            State::Follower(mut old) => {
+                old.forwarded.give_up_all(|context| fx.push(Effect::ReadDropped { context }));
+            }
+            State::PreCandidate(_) | State::Candidate(_) => {}
+        }
+    }
+
+    fn step_down(&mut self, why: &'static str, fx: &mut Effects) {
+        let term = self.common.term();
+        fx.push(Effect::Note(Note::SteppedDown { term, why }));
+        self.become_follower(term, NodeId::NONE, fx);
+    }
+
+    /// Campaigns now, or as soon as the entries that block a campaign are applied, which is the
+    /// usual case at startup. A message from a leader cancels the pending campaign.
+    fn campaign_soon(&mut self, fx: &mut Effects) {
+        self.campaign(Campaign::Usual, fx);
+        let common = &mut self.common;
+        let waits = common.is_voter(common.id()) && common.installing.is_none();
+        common.campaign_wanted = waits && self.state.role() == Role::Follower;
+    }
+
+    fn hurry(&mut self, ticks: u32, fx: &mut Effects) {
+        let common = &mut self.common;
+        // A candidate would only restart its election in yet another term.
+        let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
+        if !waits || !common.leader.is_none() || !common.config.pre_vote {
+        } else if ticks == 0 {
+            self.campaign_soon(fx);
+        } else {
+            let soon = common.election_elapsed.saturating_add(ticks);
+            common.election_timeout = common.election_timeout.min(soon);
+        }
+    }
+
+    fn campaign(&mut self, how: Campaign, fx: &mut Effects) {
+        if let State::Leader(_) = self.state {
+            return;
+        }
+        if let Some(why) = self.common.campaign_obstacle() {
+            return fx.push(Effect::Note(Note::NoCampaign { why }));
+        }
+        if how == Campaign::Usual && self.common.config.pre_vote {
+            self.start_pre_vote(fx);
+        } else {
+            self.start_election(how == Campaign::Forced, fx);
+        }
+    }
+
+    fn start_pre_vote(&mut self, fx: &mut Effects) {
+        fx.push(Effect::Note(Note::Campaign { term: self.common.term().next(), pre: true }));
+        let mut candidate = Candidate::default();
+        let tally = candidate.record(&self.common, self.common.id(), true);
+        self.switch_role(State::PreCandidate(candidate), NodeId::NONE, fx);
+        self.common.reset_election_timer();
+        candidate::request_pre_votes(&self.common, fx);
+        if tally == Tally::Won {
+            self.campaign(Campaign::AfterPreVote, fx);
+        }
+    }
+
+    fn start_election(&mut self, forced: bool, fx: &mut Effects) {
+        let term = self.common.term().next();
+        fx.push(Effect::Note(Note::Campaign { term, pre: false }));
+        self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
+        self.common.set_term(term, fx);
+        self.common.vote_for(self.common.id(), fx);
+        self.common.reset_election_timer();
+        candidate::request_votes(&self.common, forced, fx);
+    }
+
+    fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool, fx: &mut Effects) {
+        let own = self.common.term();
+        let State::PreCandidate(candidate) = &mut self.state else { return };
+        // A grant carries the term that we asked about, and a rejection carries our current term.
+        if granted != (term == own.next()) {
+            return;
+        }
+        match candidate.record(&self.common, from, granted) {
+            Tally::Won => self.campaign(Campaign::AfterPreVote, fx),
+            Tally::Lost => {
+                fx.push(Effect::Note(Note::CampaignLost { term: own.next(), pre: true }));
+                self.become_follower(own, NodeId::NONE, fx);
+            }
+            Tally::Pending => {}
+        }
+    }
+
+    fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
+        let term = self.common.term();
+        let State::Candidate(candidate) = &mut self.state else { return };
+        match candidate.record(&self.common, from, granted) {
+            Tally::Won => self.become_leader(fx),
+            Tally::Lost => {
+                fx.push(Effect::Note(Note::CampaignLost { term, pre: false }));
+                self.become_follower(term, NodeId::NONE, fx);
+            }
+            Tally::Pending => {}
+        }
+    }
+
+    fn become_leader(&mut self, fx: &mut Effects) {
+        let common = &mut self.common;
+        assert!(common.installing.is_none(), "a leader has its own state");
+        fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
+        common.reset_election_timer();
+        common.leader = common.id();
+        let leader = Leader::new(common, fx);
+        self.state = State::Leader(Box::new(leader));
+    }
+
+    // ---- Requests from the host ----
+
+    fn propose(&mut self, data: Vec<Bytes>, fx: &mut Effects) {
+        match &mut self.state {
+            State::Leader(leader) => leader.propose(&mut self.common, data, fx),
+            State::Follower(follower) => follower.propose(&self.common, data, fx),
+            State::PreCandidate(_) | State::Candidate(_) => {
+                fx.push(Effect::ProposalsDropped { data, reason: Dropped::NoLeader });
+            }
+        }
+    }
+
+    /// Handles proposals forwarded by a follower. If this node is no longer the leader, it forwards
+    /// them to its own leader. Each such hop needs a newer term, so proposals cannot circulate
+    /// forever.
+    fn on_forwarded_proposal(&mut self, from: NodeId, data: Vec<Bytes>, fx: &mut Effects) {
+        let served = match &mut self.state {
+            State::Leader(leader) => {
+                let mut mine = Effects::new();
+                leader.propose(&mut self.common, data, &mut mine);
+                // No local client waits for these proposals. Pass on only those dropped for
+                // overload, which the host can retry once the load has passed.
+                let mut refused = false;
+                for effect in mine.drain() {
+                    match effect {
+                        Effect::ProposalsDropped { reason, .. } if reason != Dropped::TooMany => {
+                            refused = true;
+                        }
+                        effect => fx.push(effect),
+                    }
+                }
+                !refused
+            }
+            State::Follower(follower)
+                if !self.common.leader.is_none() && self.common.leader != from =>
+            {
+                follower.propose(&self.common, data, fx);
+                true
+            }
+            _ => false,
+        };
+        if !served {
+            fx.push(Effect::Note(Note::Unserved { from, name: "Propose" }));
+        }
+    }
+
+    fn propose_conf_change(&mut self, change: ConfChange, fx: &mut Effects) {
+        let reason = match &mut self.state {
+            State::Leader(leader) => {
+                return leader.propose_conf_change(&mut self.common, change, fx);
+            }
+            _ if self.common.leader.is_none() => Dropped::NoLeader,
+            _ => Dropped::NotLeader,
+        };
+        fx.push(Effect::ConfChangeDropped { change, reason });
+    }
+
+    fn read_index(&mut self, context: u64, fx: &mut Effects) {
+        match &mut self.state {
+            State::Leader(leader) => {
+                let read = Read { from: self.common.id(), context };
+                leader.read_index(&mut self.common, read, fx);
+            }
+            State::Follower(follower) => follower.read_index(&self.common, context, fx),
+            State::PreCandidate(_) | State::Candidate(_) => {
+                fx.push(Effect::ReadDropped { context });
+            }
+        }
+    }
+
+    fn on_forwarded_read(&mut self, from: NodeId, term: Term, context: u64, fx: &mut Effects) {
+        match &mut self.state {
+            State::Leader(leader) => {
+                let follows = term == self.common.term();
+                if !follows || !leader.answer_follower(&self.common, from, context, fx) {
+                    leader.read_index(&mut self.common, Read { from, context }, fx);
+                }
+            }
+            _ => fx.push(Effect::Note(Note::Unserved { from, name: "ReadIndex" })),
+        }
+    }
+
+    fn transfer(&mut self, to: NodeId, fx: &mut Effects) {
+        match &mut self.state {
+            State::Leader(leader) => leader.transfer(&self.common, to, fx),
+            _ => fx.push(Effect::Note(Note::TransferRefused { to, why: "not the leader" })),
+        }
+    }
+
+    fn wake(&mut self, silent_ticks: u32, fx: &mut Effects) {
+        match &mut self.state {
+            State::Leader(leader) => leader.wake(&mut self.common, fx),
+            _ => self.common.election_elapsed = silent_ticks,
+        }
+    }
+
+    // ---- Completions reported by the host ----
+
+    fn on_persisted(&mut self, term: Term, index: LogIndex, fx: &mut Effects) {
+        if self.common.log.persist(term, index)
+            && let State::Leader(leader) = &mut self.state
+        {
+            leader.on_match(&mut self.common, fx);
+        }
+    }
+
+    fn on_applied(&mut self, index: LogIndex, fx: &mut Effects) {
+        assert!(
+            self.common.log.first_conf_change().is_none_or(|first| index < first),
+            "entry {index} is applied, but an earlier configuration change got no ConfApplied"
+        );
+        self.advance_applied(index, fx);
+    }
+
+    fn advance_applied(&mut self, index: LogIndex, fx: &mut Effects) {
+        if !self.common.apply.advance(index) {
+            return;
+        }
+        if let State::Leader(leader) = &mut self.state {
+            leader.leave_joint_if_due(&mut self.common, fx);
+        } else if self.common.campaign_wanted && self.common.campaign_obstacle().is_none() {
+            self.campaign(Campaign::Usual, fx);
+        }
+    }
+
+    fn on_conf_applied(&mut self, index: LogIndex, change: Option<ConfChange>, fx: &mut Effects) {
+        if index <= self.common.apply.applied() {
+            // A snapshot has superseded this entry, and brought its own configuration.
+            return;
+        }
+        self.common.log.conf_change_decided(index);
+        match change.map(|change| conf_change::changed(&self.common.conf, &change)) {
+            Some(Ok(conf)) => {
+                self.common.conf = conf;
+                fx.push(Effect::Conf(self.common.conf.clone()));
+                if let State::Leader(leader) = &mut self.state
+                    && let Leadership::Ended(why) = leader.on_conf(&mut self.common, fx)
+                {
+                    self.step_down(why, fx);
+                }
+            }
+            None | Some(Err(_)) => fx.push(Effect::Note(Note::ConfRefused { index })),
+        }
+        self.advance_applied(index, fx);
+    }
+
+    fn trim(&mut self, index: LogIndex, fx: &mut Effects) {
+        let common = &mut self.common;
+        let mut bound = common.apply.applied().min(common.log.persisted());
+        if let State::Leader(leader) = &self.state {
+            bound = bound.min(leader.trim_bound());
+        }
+        if common.installing.is_none() && common.log.trim(index.min(bound)) {
+            let (index, term) = common.log.start();
+            fx.push(Effect::Trim { index, term });
+        }
+    }
+
+    // ---- Accessors for the host ----
+
+    /// Returns true if this replica is the leader and the only voter.
+    pub fn leads_alone(&self) -> bool {
+        let conf = &self.common.conf;
+        self.role() == Role::Leader && conf.voters == [self.common.id()] && !conf.is_joint()
+    }
+
+    /// Returns the replica's current state, including the followers' progress if it is the leader.
+    pub fn status(&self) -> Status {
+        let common = &self.common;
+        let (transferee, progress) = match &self.state {
+            State::Leader(leader) => (leader.transferee(), leader.status(common)),
+            _ => (NodeId::NONE, Vec::new()),
+        };
+        Status {
+            id: common.id(),
+            term: common.term(),
+            vote: common.vote(),
+            role: self.state.role(),
+            leader: common.leader,
+            commit: common.commit(),
+            applied: common.apply.applied(),
+            start: common.log.start().0,
+            last: common.log.last(),
+            last_term: common.log.last_term(),
+            persisted: common.log.persisted(),
+            conf: common.conf.clone(),
+            transferee,
+            progress,
+        }
+    }
+
+    /// Returns the ID of this replica's node.
+    pub fn id(&self) -> NodeId {
+        self.common.id()
+    }
+    /// Returns the current term.
+    pub fn term(&self) -> Term {
+        self.common.term()
+    }
+    /// Returns the current role.
+    pub fn role(&self) -> Role {
+        self.state.role()
+    }
+    /// Returns the current leader, or `NodeId::NONE` if unknown.
+    pub fn leader(&self) -> NodeId {
+        self.common.leader
+    }
+    /// Returns the index of the first entry of this leader's term, or `None` if this replica is not
+    /// the leader. Earlier entries were appended in earlier terms.
+    pub fn leads_from(&self) -> Option<LogIndex> {
+        match &self.state {
+            State::Leader(leader) => Some(leader.first),
+            _ => None,
+        }
+    }
+    /// Returns true if this replica is a leader that is transferring leadership, and so rejects
+    /// proposals.
+    pub fn is_transferring_leadership(&self) -> bool {
+        matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
+    }
+    /// Returns the index of the last entry known to be committed.
+    pub fn commit(&self) -> LogIndex {
+        self.common.commit()
+    }
+    /// Returns the index of the last entry that the state machine has applied.
+    pub fn applied(&self) -> LogIndex {
+        self.common.apply.applied()
+    }
+    /// Returns the index of the last entry in the log.
+    pub fn last(&self) -> LogIndex {
+        self.common.log.last()
+    }
+    /// Returns the index and term of the last trimmed entry.
+    pub fn log_start(&self) -> (LogIndex, Term) {
+        self.common.log.start()
+    }
+    /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
+    /// the index is outside the log.
+    pub fn log_term(&self, index: LogIndex) -> Option<Term> {
+        self.common.log.term(index)
+    }
+
+    /// Returns the ticks since this follower last heard from its leader, or `None` if no leader is
+    /// known.
+    pub fn leader_silent_ticks(&self) -> Option<u32> {
+        (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
+    }
+
+    /// Returns true if no work is in progress, either locally or toward the members for which
+    /// `is_present` holds. The host may then stop ticking the replica, and must send `Input::Wake`
+    /// before the next tick.
+    pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
+        let common = &self.common;
+        let idle = common.apply.is_idle()
+            && common.apply.applied() == common.commit()
+            && common.commit() == common.log.last()
+            && common.installing.is_none()
+            && common.leap_wait == 0;
+        idle && match &self.state {
+            State::Leader(leader) => leader.is_quiet(common, is_present),
+            State::Follower(follower) => !common.leader.is_none() && follower.forwarded.len() == 0,
+            State::PreCandidate(_) | State::Candidate(_) => false,
+        }
+    }
+
+    /// Returns the compact form of this replica for eviction, or `None` if the replica has state
+    /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
+    ///
+    /// `voters` is the voter list of the previously evicted replica, which is shared if it is equal
+    /// and replaced otherwise.
+    pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
+        let common = &self.common;
+        let is_plain = self.is_quiet(|_| true)
+            && common.log.persisted() == common.log.last()
+            && common.conf.has_only_voters()
+            && !common.campaign_wanted
+            && !common.is_older_copy;
+        let leader_state = match &self.state {
+            _ if !is_plain => return None,
+            State::Leader(leader) => leader.evicted_state()?,
+            _ => Default::default(),
+        };
+        Some(EvictedReplica {
+            hard: self.hard_state(),
+            start: common.log.start(),
+            terms: common.log.runs().collect(),
+            voters: common.conf.shared_voters(voters),
+            leader: common.leader,
+            election_timeout: common.election_timeout,
+            seed: common.config.seed as u32,
+            leader_state,
+        })
+    }
+
+    /// Rebuilds an evicted replica from its compact form. `config.seed` is ignored.
+    pub fn load(config: Config, folded: &EvictedReplica) -> Replica {
+        let &EvictedReplica { hard, start, leader, election_timeout, seed, leader_state, .. } =
+            folded;
+        let (conf, terms) = (ConfState::of_voters(folded.voters.to_vec()), folded.terms.to_vec());
+        let (applied, last) = (hard.commit, hard.commit);
+        let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };
+        // Mix the term into the seed, so that a replica that is evicted repeatedly still draws
+        // different timeouts in each term.
+        let mut common =
+            Common::new(Config { seed: hard.term.0 << 32 | u64::from(seed), ..config }, boot);
+        (common.leader, common.election_timeout) = (leader, election_timeout);
+        let state = match leader == common.id() {
+            true => State::Leader(Box::new(Leader::from_evicted_state(&common, leader_state))),
+            false => State::Follower(Follower::default()),
+        };
+        Replica { reported_soft_state: (leader, state.role(), hard.term), common, state }
+    }
+
+    /// Returns the current term, vote and commit index, which may not be durable yet.
+    pub fn hard_state(&self) -> HardState {
+        HardState {
+            term: self.common.term(),
+            vote: self.common.vote(),
+            commit: self.common.commit(),
+        }
+    }
+}

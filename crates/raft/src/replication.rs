@@ -1,0 +1,284 @@
+//! Log replication on the leader: `replicate` sends what a follower's progress allows, and there is
+//! one handler for each kind of reply.
+
+use crate::common::Common;
+use crate::leader::{Empty, Leader};
+use crate::log::Found;
+use crate::progress::{Mode, Progress};
+use crate::types::message::{RejectHint, SnapshotMeta};
+use crate::types::{Entry, LogIndex, MessageBody, NodeId};
+use crate::{Effect, Effects, Note, ReadFor};
+
+impl Leader {
+    pub(super) fn replicate_to_all(&mut self, common: &Common, empty: Empty, fx: &mut Effects) {
+        for (&id, peer) in &mut self.peers {
+            Leader::replicate(peer, id, common, empty, fx);
+        }
+    }
+
+    /// Sends `peer` all the entries that its mode and window allow. If the entries are not in
+    /// memory, requests them from the WAL, or requests a snapshot if they are trimmed.
+    pub(super) fn replicate(
+        peer: &mut Progress,
+        id: NodeId,
+        common: &Common,
+        mut empty: Empty,
+        fx: &mut Effects,
+    ) {
+        loop {
+            if peer.is_paused() || peer.reading.is_some() {
+                return;
+            }
+            if peer.next <= common.log.start().0 {
+                // Do not pin a snapshot for a member that is not responding.
+                if peer.active {
+                    fx.push(Effect::Note(Note::SnapshotNeeded { peer: id, next: peer.next }));
+                    peer.wait_for_snapshot();
+                    fx.push(Effect::MakeSnapshot { to: id });
+                }
+                return;
+            }
+            let bounds = &common.config.bounds;
+            let (from, to) = (peer.next, common.log.last());
+            let full = peer.mode == Mode::Replicate && peer.window.is_full(bounds);
+            let entries = if full || from > to {
+                Vec::new()
+            } else {
+                match common.log.find(from, to, bounds.append_bytes_max, bounds.append_entries_max)
+                {
+                    Found::Entries(entries) => entries,
+                    Found::Older { to } => {
+                        peer.reading = Some(from);
+                        let purpose = ReadFor::Follower(id);
+                        let bytes_max = bounds.append_bytes_max;
+                        return fx.push(Effect::ReadEntries { purpose, from, to, bytes_max });
+                    }
+                }
+            };
+            let was_empty = entries.is_empty();
+            let usable_commit = common.commit().min(from.prev());
+            let has_newer_commit = empty == Empty::ForCommit && usable_commit > peer.sent_commit;
+            if was_empty && has_newer_commit && peer.mode == Mode::Replicate {
+                // Send only the commit index. An empty append would cause a useless reply.
+                peer.sent_commit = usable_commit;
+                common.send_commit(id, usable_commit, fx);
+            } else if !was_empty || has_newer_commit || empty == Empty::Always {
+                Leader::send_append(peer, id, common, entries, fx);
+            }
+            if was_empty {
+                return;
+            }
+            empty = Empty::Never;
+        }
+    }
+
+    /// Sends one append message with `entries`, which start at `peer.next`.
+    fn send_append(
+        peer: &mut Progress,
+        id: NodeId,
+        common: &Common,
+        entries: Vec<Entry>,
+        fx: &mut Effects,
+    ) {
+        let prev_index = peer.next.prev();
+        let prev_term = common.log.term(prev_index).expect("the entry before the next is known");
+        let commit = common.commit();
+        let last = entries.last().map(|entry| entry.index);
+        peer.sent_commit = peer.sent_commit.max(commit.min(last.unwrap_or(prev_index)));
+        peer.sent_append(last, entries.iter().map(Entry::cost).sum());
+        common.send(id, MessageBody::Append { prev_index, prev_term, commit, entries }, fx);
+    }
+
+    pub fn on_append_reply(
+        &mut self,
+        common: &mut Common,
+        from: NodeId,
+        index: LogIndex,
+        reject: Option<RejectHint>,
+        fx: &mut Effects,
+    ) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        if index > common.log.last() {
+            let why = "the reply refers to a log index beyond the end of the leader's log";
+            return fx.push(common.bad_message(from, "AppendReply", why));
+        }
+        peer.active = true;
+        match reject {
+            None => self.on_accepted(common, from, index, fx),
+            Some(hint) => {
+                let (agree, _) = common.log.find_conflict_by_term(hint.index, hint.term);
+                let acked = peer.matched;
+                if !peer.refuse(index, agree) {
+                    return;
+                }
+                if index > acked {
+                    fx.push(Effect::Note(Note::Probing { peer: from, next: peer.next }));
+                    return Leader::replicate(peer, from, common, Empty::Always, fx);
+                }
+                peer.mark_suspect();
+            }
+        }
+    }
+
+    /// Handles a follower's report that its disk was restored from an older copy. The follower's
+    /// host will stop it. Until then, this leader excludes it from quorums.
+    pub fn on_forgotten(&mut self, from: NodeId, last: LogIndex, fx: &mut Effects) {
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        if !peer.has_lost_log {
+            peer.has_lost_log = true;
+            peer.mark_suspect();
+            fx.push(Effect::Note(Note::LogLost { peer: from, acked: peer.matched, last }));
+        }
+    }
+
+    /// Handles an acknowledgement, possibly a duplicate, that `from` has persisted our log up to
+    /// `index`.
+    fn on_accepted(
+        &mut self,
+        common: &mut Common,
+        from: NodeId,
+        index: LogIndex,
+        fx: &mut Effects,
+    ) {
+        let peer = self.peers.get_mut(&from).expect("looked up by the caller");
+        let advanced = peer.accept(index);
+        let streams = match &peer.mode {
+            Mode::Replicate => false,
+            // The probe found the matching entry, even if the match index did not advance.
+            Mode::Probe { .. } => peer.matched == index,
+            // The follower can continue from our log, whether or not it used the snapshot.
+            Mode::Snapshot(_) => advanced && peer.matched >= common.log.start().0,
+        };
+        if streams {
+            peer.replicate();
+            fx.push(Effect::Note(Note::Replicating { peer: from, next: peer.next }));
+        }
+        if advanced {
+            self.on_match(common, fx);
+        }
+        if let Some(peer) = self.peers.get_mut(&from) {
+            Leader::replicate(peer, from, common, Empty::ForCommit, fx);
+        }
+        self.send_timeout_now_if_ready(common, from, fx);
+    }
+
+    pub fn on_heartbeat_reply(
+        &mut self,
+        common: &mut Common,
+        from: NodeId,
+        context: u64,
+        fx: &mut Effects,
+    ) {
+        let newest = self.reads.newest();
+        let Some(peer) = self.peers.get_mut(&from) else { return };
+        peer.active = true;
+        if context > newest {
+            return fx.push(common.bad_message(
+                from,
+                "HeartbeatReply",
+                "a context never asked for",
+            ));
+        }
+        if let Mode::Probe { paused } = &mut peer.mode {
+            *paused = false;
+        }
+        // The follower may be missing entries. If there is nothing to send, or the window is full,
+        // an empty append still detects whether earlier appends were lost.
+        if peer.matched < common.log.last() || peer.mode != Mode::Replicate {
+            Leader::replicate(peer, from, common, Empty::Always, fx);
+        }
+        if context > peer.context {
+            peer.context = context;
+            self.serve_reads(common, fx);
+        }
+    }
+
+    /// Sends follower `id` the entries that were read from the WAL for it.
+    pub fn on_entries_read(
+        &mut self,
+        common: &Common,
+        id: NodeId,
+        from: LogIndex,
+        entries: Vec<Entry>,
+        fx: &mut Effects,
+    ) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        if peer.reading.take_if(|requested| *requested == from).is_none() {
+            return;
+        }
+        if entries.is_empty() {
+            // The entries were trimmed meanwhile or are unreadable. The next heartbeat reply
+            // retries.
+            return;
+        }
+        // The follower's progress may have changed while the read was in flight.
+        if peer.next == from && !peer.is_paused() && common.log.contains_entries(from, &entries) {
+            Leader::send_append(peer, id, common, entries, fx);
+        }
+        Leader::replicate(peer, id, common, Empty::Never, fx);
+    }
+
+    pub fn on_snapshot_ready(
+        &mut self,
+        common: &Common,
+        to: NodeId,
+        meta: SnapshotMeta,
+        fx: &mut Effects,
+    ) {
+        assert!(meta.index <= common.commit(), "a snapshot of what is not committed");
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        if let Mode::Snapshot(_) = peer.mode {
+            peer.sent_snapshot(meta.clone());
+            common.send(to, MessageBody::Snapshot { meta }, fx);
+        }
+    }
+
+    pub fn on_snapshot_failed(&mut self, to: NodeId, fx: &mut Effects) {
+        let Some(peer) = self.peers.get_mut(&to) else { return };
+        if let Mode::Snapshot(_) = peer.mode {
+            peer.snapshot_failed();
+            fx.push(Effect::Note(Note::Probing { peer: to, next: peer.next }));
+        }
+    }
+
+    /// Maintains pending snapshots, once per election timeout.
+    ///
+    /// The offer is repeated to an active follower, because it or its reply may have been lost. A
+    /// follower that is already installing ignores it. For a silent follower the snapshot is
+    /// released, and the follower is probed when it returns.
+    pub(super) fn maintain_snapshots(&mut self, common: &Common, fx: &mut Effects) {
+        for (&id, peer) in &mut self.peers {
+            match &peer.mode {
+                Mode::Snapshot(Some(meta)) if peer.active => {
+                    common.send(id, MessageBody::Snapshot { meta: meta.clone() }, fx);
+                }
+                Mode::Snapshot(_) if !peer.active => {
+                    peer.snapshot_failed();
+                    fx.push(Effect::Note(Note::Probing { peer: id, next: peer.next }));
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the highest index up to which the log may be trimmed. A follower that is installing
+    /// a snapshot continues from the snapshot's index, and would need another snapshot if the
+    /// following entries were gone.
+    pub fn trim_bound(&self) -> LogIndex {
+        let points = self.peers.values().filter_map(|peer| match &peer.mode {
+            Mode::Snapshot(Some(meta)) => Some(meta.index),
+            _ => None,
+        });
+        points.min().unwrap_or(LogIndex(u64::MAX))
+    }
+
+    /// Falls back to probing `id` after a message to it was lost, since later appends may be lost
+    /// too.
+    pub fn on_unreachable(&mut self, id: NodeId, fx: &mut Effects) {
+        let Some(peer) = self.peers.get_mut(&id) else { return };
+        if peer.mode == Mode::Replicate {
+            peer.probe(peer.matched.next());
+            fx.push(Effect::Note(Note::Probing { peer: id, next: peer.next }));
+        }
+    }
+}

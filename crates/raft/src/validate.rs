@@ -1,0 +1,145 @@
+//! Validation of incoming messages. A message that passes can be stepped without a panic, whatever
+//! its sender.
+//!
+//! Peers are trusted to follow the protocol (Byzantine faults are out of scope), but they may have
+//! bugs, and a checksum may miss corruption. This module checks only that a message is well formed:
+//! counters cannot overflow, a term is present where required, and lists are sorted. Each handler
+//! checks the message's content against the replica's state.
+
+use crate::conf_change;
+use crate::types::{Message, MessageBody, Term};
+
+/// Maximum index or term in a message. Normal operation never reaches it, and larger values could
+/// overflow in additions. It is above 2^62 because clusters that accepted a huge term under an
+/// earlier release have terms near 2^62 on disk, and must keep working.
+const COUNTER_MAX: u64 = 1 << 63;
+/// Maximum distance by which a message's term may be ahead of ours. An isolated node that campaigns
+/// twenty times a second without pre-vote needs seven years to get this far.
+const TERM_AHEAD_MAX: u64 = 1 << 32;
+/// A term at least this far ahead of ours is a leap. Leaps are rate-limited.
+const TERM_LEAP: u64 = 1 << 10;
+
+/// Checks that a message is well formed. The error is the reason for dropping it.
+pub fn check(message: &Message) -> Result<(), &'static str> {
+    let Message { from, term, body, .. } = message;
+    if from.is_none() {
+        return Err("no sender");
+    }
+    let counters = match body {
+        MessageBody::PreVote { last_index, last_term }
+        | MessageBody::Vote { last_index, last_term, .. } => [last_index.0, last_term.0],
+        MessageBody::Append { prev_index, commit, .. } => [prev_index.0, commit.0],
+        MessageBody::AppendReply { index, reject } => {
+            [index.0, reject.map_or(0, |hint| hint.index.0.max(hint.term.0))]
+        }
+        MessageBody::Heartbeat { commit, .. } => [commit.0, 0],
+        MessageBody::Snapshot { meta } => [meta.index.0, meta.term.0],
+        MessageBody::Committed { index, term } => [index.0, term.0],
+        MessageBody::SnapshotRefused { index }
+        | MessageBody::ReadIndexReply { index, .. }
+        | MessageBody::Forgotten { last: index } => [index.0, 0],
+        MessageBody::PreVoteReply { .. }
+        | MessageBody::VoteReply { .. }
+        | MessageBody::HeartbeatReply { .. }
+        | MessageBody::TimeoutNow
+        | MessageBody::Propose { .. }
+        | MessageBody::ReadIndex { .. } => [0, 0],
+    };
+    if counters.into_iter().chain([term.0]).any(|counter| counter > COUNTER_MAX) {
+        return Err("a counter out of range");
+    }
+    match body {
+        MessageBody::Propose { .. }
+        | MessageBody::ReadIndex { .. }
+        | MessageBody::Committed { .. } => return Ok(()),
+        _ if term.0 == 0 => return Err("no term"),
+        _ => {}
+    }
+    match body {
+        MessageBody::PreVote { last_term, .. } | MessageBody::Vote { last_term, .. }
+            if last_term >= term =>
+        {
+            Err("the vote request is invalid: the term of the candidate's last log entry must be \
+             lower than the election's term")
+        }
+        MessageBody::Snapshot { meta } => {
+            if meta.index.0 == 0 || meta.term.0 == 0 || meta.term > *term {
+                return Err("a snapshot of no possible entry");
+            }
+            if meta.conf.voters.is_empty() {
+                return Err("a snapshot without voters");
+            }
+            conf_change::check(&meta.conf)
+        }
+        _ => Ok(()),
+    }
+}
+
+/// How plausible a term that is ahead of ours is.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Ahead {
+    /// An ordinary increase, which is always accepted.
+    Step,
+    /// An increase that implies many missed elections. It is accepted at most once per election
+    /// timeout.
+    Leap,
+    /// An increase that elections cannot have produced. It is never accepted.
+    Never,
+}
+
+/// Classifies `term` by how far it is ahead of `own`.
+///
+/// Terms never decrease, so a faulty peer could exhaust them and must be slowed down. With these
+/// limits, 2^62 terms last 34 years against a peer that makes the largest leap in every one-second
+/// election timeout, and longer against one that makes a million small steps per second. A replica
+/// that has not seen a term yet has nothing to compare with, and accepts any term.
+pub fn ahead(own: Term, term: Term) -> Ahead {
+    match term.0.saturating_sub(own.0) {
+        _ if own == Term::ZERO => Ahead::Step,
+        0..TERM_LEAP => Ahead::Step,
+        TERM_LEAP..=TERM_AHEAD_MAX => Ahead::Leap,
+        _ => Ahead::Never,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::types::message::SnapshotMeta;
+    use crate::types::{ConfState, GroupId, LogIndex, NodeId, Term};
+
+    fn verdict(term: u64, body: MessageBody) -> Result<(), &'static str> {
+        let (group, from, to) = (GroupId(1), NodeId(1), NodeId(2));
+        check(&Message { group, from, to, term: Term(term), body })
+    }
+
+    #[test]
+    fn what_is_dropped() {
+        let heartbeat = |commit| MessageBody::Heartbeat { commit: LogIndex(commit), context: 0 };
+        assert!(verdict(1, heartbeat(5)).is_ok());
+        assert!(verdict(0, heartbeat(5)).is_err(), "no term");
+        assert!(verdict(u64::MAX, heartbeat(5)).is_err(), "the next term would overflow");
+        assert!(verdict(1, heartbeat(u64::MAX)).is_err(), "the next index would overflow");
+        assert!(verdict(0, MessageBody::ReadIndex { context: u64::MAX }).is_ok());
+        let vote = |last_term| MessageBody::Vote {
+            last_index: LogIndex(1),
+            last_term: Term(last_term),
+            forced: false,
+        };
+        assert!(verdict(3, vote(2)).is_ok());
+        assert!(verdict(3, vote(3)).is_err());
+        let snapshot = |voters: &[u64]| MessageBody::Snapshot {
+            meta: SnapshotMeta {
+                index: LogIndex(1),
+                term: Term(1),
+                conf: ConfState {
+                    voters: voters.iter().copied().map(NodeId).collect(),
+                    ..ConfState::default()
+                },
+            },
+        };
+        assert!(verdict(1, snapshot(&[1, 2])).is_ok());
+        assert!(verdict(1, snapshot(&[])).is_err());
+        assert!(verdict(1, snapshot(&[2, 1])).is_err());
+    }
+}

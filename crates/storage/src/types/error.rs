@@ -1,0 +1,97 @@
+//! The error of a failed disk or a damaged file.
+
+use super::{GroupId, LogIndex};
+use std::path::PathBuf;
+
+/// A disk failure or a damaged file. A member that encounters one stops.
+#[derive(Debug, thiserror::Error)]
+pub enum StorageError {
+    /// A file system operation failed.
+    #[error("{op} {path}: {source}")]
+    Io {
+        /// The name of the operation, such as `write`.
+        op: &'static str,
+        /// The file or directory.
+        path: PathBuf,
+        /// The operating system's error.
+        source: std::io::Error,
+    },
+    /// A file's contents are damaged.
+    #[error("{path} is damaged at offset {offset}: expected {expected}, found {found}")]
+    Corrupt {
+        /// The damaged file.
+        path: PathBuf,
+        /// The byte offset of the damage in the file.
+        offset: u64,
+        /// What should be at `offset`.
+        expected: String,
+        /// What is there instead.
+        found: String,
+    },
+    /// The file belongs to another cluster, member or format.
+    #[error("{path} has the wrong {what}: expected {expected}, found {found}")]
+    Mismatch {
+        /// The file that does not match.
+        path: PathBuf,
+        /// The property that differs.
+        what: &'static str,
+        /// The value that this member requires.
+        expected: String,
+        /// The value in the file.
+        found: String,
+    },
+    /// Another process holds the data directory.
+    #[error("{path} is in use by another process")]
+    Locked {
+        /// The locked file.
+        path: PathBuf,
+    },
+    /// An earlier error made this handle unusable. A failed write or sync is never retried.
+    #[error(
+        "{path} cannot be used after an earlier I/O error; check the disk and restart the member"
+    )]
+    Poisoned {
+        /// The file that the handle refers to.
+        path: PathBuf,
+    },
+    /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
+    #[error(
+        "cannot apply committed log entry {index} of group {group}: {cause}. The entry was \
+         probably written by a newer release: start this member with the release that the other \
+         members run"
+    )]
+    UnknownEntry {
+        /// The group whose log contains the entry.
+        group: GroupId,
+        /// The entry's index.
+        index: LogIndex,
+        /// Why the entry cannot be applied.
+        cause: String,
+    },
+}
+
+impl StorageError {
+    /// Creates an `Io` error for the operation `op` on `path`.
+    pub fn io(op: &'static str, path: impl Into<PathBuf>, source: std::io::Error) -> StorageError {
+        StorageError::Io { op, path: path.into(), source }
+    }
+    /// Creates a `Corrupt` error for the byte at `offset` in `path`.
+    pub fn corrupt(
+        path: impl Into<PathBuf>,
+        offset: u64,
+        expected: impl Into<String>,
+        found: impl Into<String>,
+    ) -> StorageError {
+        StorageError::Corrupt {
+            path: path.into(),
+            offset,
+            expected: expected.into(),
+            found: found.into(),
+        }
+    }
+    /// Returns whether the disk was full. The caller may then free some space and continue.
+    pub fn is_no_space(&self) -> bool {
+        matches!(self, StorageError::Io { source, .. }
+            if source.kind() == std::io::ErrorKind::StorageFull)
+    }
+}

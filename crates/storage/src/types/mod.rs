@@ -1,0 +1,10 @@
+//! The storage error, deterministic hash maps, and the Raft types that the WAL stores.
+
+mod error;
+pub mod limits;
+pub mod map;
+
+pub use error::StorageError;
+pub use quorate_raft::types::{
+    ClusterId, ConfState, Entry, EntryKind, GroupId, HardState, Incarnation, LogIndex, NodeId, Term,
+};

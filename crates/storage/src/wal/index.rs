@@ -1,0 +1,476 @@
+//! The in-memory index of where each group's entries are in the WAL. It takes 16 bytes per entry,
+//! and trimming frees them.
+//!
+//! The same code runs when a batch is written and when it is replayed, so invalid changes return an
+//! error instead of asserting. The writer treats such an error as a caller's bug and panics, and
+//! recovery treats it as corruption.
+
+use super::record::ENTRY_OVERHEAD_MAX;
+use super::segment::GroupBounds;
+use crate::types::{Entry, EntryKind, GroupId, HardState, LogIndex, Term};
+use quorate_raft::types::variants::Numbered;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The location and checksum of one entry's data, so that a read needs nothing else from the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Slot {
+    /// The low 32 bits of the segment's sequence number. `Live::sequence` restores the rest.
+    segment: u32,
+    offset: u32,
+    /// Length in the low 30 bits, kind in the high two.
+    bytes_and_kind: u32,
+    pub crc: u32,
+}
+
+const BYTES_MASK: u32 = (1 << 30) - 1;
+
+impl Slot {
+    pub fn new(sequence: u64, offset: u64, bytes: usize, kind: EntryKind, crc: u32) -> Slot {
+        let offset = u32::try_from(offset).expect("a segment is shorter than 4 GiB");
+        let bytes = u32::try_from(bytes).expect("an entry is shorter than 1 GiB");
+        assert!(bytes <= BYTES_MASK, "an entry of {bytes} bytes");
+        let kind = u32::from(kind.number());
+        Slot { segment: sequence as u32, offset, bytes_and_kind: bytes | kind << 30, crc }
+    }
+
+    pub fn offset(self) -> u64 {
+        u64::from(self.offset)
+    }
+
+    pub fn bytes(self) -> usize {
+        (self.bytes_and_kind & BYTES_MASK) as usize
+    }
+
+    pub fn end(self) -> u64 {
+        self.offset() + self.bytes() as u64
+    }
+
+    pub fn kind(self) -> EntryKind {
+        let kind = (self.bytes_and_kind >> 30) as u8;
+        EntryKind::of_number(kind).expect("a slot was made for a kind")
+    }
+
+    /// Returns the entry's `Entry::cost`.
+    pub fn cost(self) -> usize {
+        let empty = Entry {
+            term: Term::ZERO,
+            index: LogIndex::ZERO,
+            kind: EntryKind::Empty,
+            data: bytes::Bytes::new(),
+        };
+        empty.cost() + self.bytes()
+    }
+
+    /// Returns the maximum bytes needed to copy the entry forward.
+    fn disk_bytes(self) -> u64 {
+        (self.bytes() + ENTRY_OVERHEAD_MAX) as u64
+    }
+}
+
+/// Counts the live entries of each segment.
+#[derive(Debug)]
+pub(super) struct Live {
+    /// Sequence number of the segment that `counts[0]` describes.
+    oldest: u64,
+    counts: VecDeque<LiveCount>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct LiveCount {
+    pub entries: u64,
+    /// Maximum bytes needed to copy these entries forward. It is an upper bound, so that copying
+    /// always frees more than it writes.
+    pub bytes: u64,
+}
+
+impl Live {
+    /// Returns zero counts for the segments `oldest..=newest`.
+    pub fn new(oldest: u64, newest: u64) -> Live {
+        assert!(oldest <= newest, "segments {oldest}..={newest}");
+        let count = usize::try_from(newest - oldest + 1).expect("as many as there are files");
+        Live { oldest, counts: VecDeque::from(vec![LiveCount::default(); count]) }
+    }
+
+    pub fn oldest(&self) -> u64 {
+        self.oldest
+    }
+
+    pub fn newest(&self) -> u64 {
+        self.oldest + self.counts.len() as u64 - 1
+    }
+
+    pub fn push(&mut self) {
+        self.counts.push_back(LiveCount::default());
+    }
+
+    pub fn pop(&mut self) {
+        let gone = self.counts.pop_front().expect("the current segment is never released");
+        assert!(gone.entries == 0, "segment {} still holds {gone:?}", self.oldest);
+        self.oldest += 1;
+    }
+
+    /// Returns the full sequence number of a slot's segment. This is unambiguous because far fewer
+    /// than 2^32 segments exist at a time.
+    pub fn sequence(&self, slot: Slot) -> u64 {
+        self.oldest + u64::from(slot.segment.wrapping_sub(self.oldest as u32))
+    }
+
+    pub fn count(&self, sequence: u64) -> LiveCount {
+        self.counts[(sequence - self.oldest) as usize]
+    }
+
+    pub fn bytes(&self) -> u64 {
+        self.counts.iter().map(|c| c.bytes).sum()
+    }
+
+    /// Returns the oldest segment with live entries, or the newest segment if there are none.
+    pub fn oldest_needed(&self) -> u64 {
+        let unneeded = self.counts.iter().take_while(|c| c.entries == 0).count() as u64;
+        (self.oldest + unneeded).min(self.newest())
+    }
+
+    fn add(&mut self, slot: Slot) {
+        let at = (self.sequence(slot) - self.oldest) as usize;
+        let count = &mut self.counts[at];
+        count.entries += 1;
+        count.bytes += slot.disk_bytes();
+    }
+
+    fn remove(&mut self, slots: impl IntoIterator<Item = Slot>) {
+        for slot in slots {
+            let at = (self.sequence(slot) - self.oldest) as usize;
+            let count = &mut self.counts[at];
+            assert!(count.entries > 0, "an entry goes from a segment that holds none");
+            count.entries -= 1;
+            count.bytes -= slot.disk_bytes();
+        }
+    }
+}
+
+/// The index of one group's Raft log.
+///
+/// Invariants: `start.0 <= base`, and `slots[i]` locates entry `base + 1 + i`. `terms` holds the
+/// first index of each run of equal terms in `slots`, starting with `base + 1`. After recovery,
+/// `base == start.0` and `kept` is empty.
+#[derive(Debug, Default)]
+pub(super) struct GroupIndex {
+    pub hard: HardState,
+    start: (LogIndex, Term),
+    base: LogIndex,
+    slots: VecDeque<Slot>,
+    terms: VecDeque<(LogIndex, Term)>,
+    /// Entries at or before `base` that were copied forward; used only during replay. Replay starts
+    /// at a segment whose header gives the log's bounds, but not the locations of its entries.
+    /// Those that are still live at the end of the WAL all appear later as copies.
+    kept: BTreeMap<LogIndex, (Term, Slot)>,
+}
+
+impl GroupIndex {
+    /// Creates the index from a segment header, with no entry locations known yet.
+    pub fn of_bounds(bounds: &GroupBounds) -> GroupIndex {
+        GroupIndex {
+            hard: bounds.hard,
+            start: bounds.start,
+            base: bounds.last,
+            ..GroupIndex::default()
+        }
+    }
+
+    pub fn bounds(&self, group: GroupId) -> GroupBounds {
+        GroupBounds { group, hard: self.hard, start: self.start, last: self.last() }
+    }
+
+    pub fn start(&self) -> (LogIndex, Term) {
+        self.start
+    }
+
+    pub fn last(&self) -> LogIndex {
+        LogIndex(self.base.0 + self.slots.len() as u64)
+    }
+
+    pub fn slot(&self, index: LogIndex) -> Option<Slot> {
+        let at = index.0.checked_sub(self.base.0 + 1)?;
+        self.slots.get(usize::try_from(at).ok()?).copied()
+    }
+
+    /// Returns the term of the entry at `index`, which may be the last trimmed entry.
+    pub fn term(&self, index: LogIndex) -> Option<Term> {
+        if index == self.start.0 {
+            return Some(self.start.1);
+        }
+        if index <= self.base || index > self.last() {
+            return None;
+        }
+        let run = self.terms.partition_point(|(first, _)| *first <= index);
+        Some(self.terms[run - 1].1)
+    }
+
+    pub fn terms(&self) -> Vec<(LogIndex, Term)> {
+        self.terms.iter().copied().collect()
+    }
+
+    /// Returns the first and last index of each range of consecutive entries in segment `sequence`.
+    pub fn ranges_in(&self, sequence: u64, live: &Live) -> Vec<(LogIndex, LogIndex)> {
+        let mut found: Vec<(LogIndex, LogIndex)> = Vec::new();
+        for (at, slot) in self.slots.iter().enumerate() {
+            if live.sequence(*slot) != sequence {
+                continue;
+            }
+            let index = LogIndex(self.base.0 + 1 + at as u64);
+            match found.last_mut() {
+                Some((_, last)) if last.next() == index => *last = index,
+                _ => found.push((index, index)),
+            }
+        }
+        found
+    }
+
+    /// Appends entries starting at `first`, which must directly follow the last index.
+    pub fn append(
+        &mut self,
+        first: LogIndex,
+        term: Term,
+        slots: impl Iterator<Item = Slot>,
+        live: &mut Live,
+    ) -> Result<(), &'static str> {
+        if self.last().0.checked_add(1) != Some(first.0) {
+            return Err(
+                "entries that do not continue the log: the index of the first entry does not \
+                 follow the Raft log's last index",
+            );
+        }
+        if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
+            self.terms.push_back((first, term));
+        }
+        for slot in slots {
+            live.add(slot);
+            self.slots.push_back(slot);
+        }
+        Ok(())
+    }
+
+    /// Records the new location of an existing entry that was copied forward.
+    pub fn keep(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        slot: Slot,
+        live: &mut Live,
+    ) -> Result<(), &'static str> {
+        if index <= self.start.0 || index > self.last() {
+            return Err(
+                "a log entry, copied from an older WAL segment, whose index is outside the \
+                 Raft log",
+            );
+        }
+        live.add(slot);
+        let old = if index <= self.base {
+            self.kept.insert(index, (term, slot)).map(|(_, old)| old)
+        } else {
+            if self.term(index) != Some(term) {
+                return Err(
+                    "a log entry, copied from an older WAL segment, whose term differs from the \
+                     original's",
+                );
+            }
+            let at = (index.0 - self.base.0 - 1) as usize;
+            Some(std::mem::replace(&mut self.slots[at], slot))
+        };
+        live.remove(old);
+        Ok(())
+    }
+
+    /// Removes the entries from `from` on.
+    pub fn truncate(&mut self, from: LogIndex, live: &mut Live) -> Result<(), &'static str> {
+        if from <= self.start.0 || from > self.last() {
+            return Err("a truncation outside the Raft log");
+        }
+        let left = from.0.saturating_sub(self.base.0 + 1) as usize;
+        live.remove(self.slots.drain(left..));
+        while self.terms.back().is_some_and(|(first, _)| *first >= from) {
+            self.terms.pop_back();
+        }
+        live.remove(self.kept.split_off(&from).into_values().map(|(_, slot)| slot));
+        self.base = self.base.min(from.prev());
+        Ok(())
+    }
+
+    /// Removes the entries up to and including `index`, whose term must be `term`.
+    pub fn trim(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+        live: &mut Live,
+    ) -> Result<(), &'static str> {
+        if index <= self.start.0 || index > self.last() {
+            return Err("a compaction outside the Raft log");
+        }
+        if self.term(index).is_some_and(|known| known != term) {
+            return Err(
+                "a log compaction record whose term differs from the term of the last compacted \
+                 entry",
+            );
+        }
+        let needed = self.kept.split_off(&index.next());
+        let gone = std::mem::replace(&mut self.kept, needed);
+        live.remove(gone.into_values().map(|(_, slot)| slot));
+        if index > self.base {
+            live.remove(self.slots.drain(..(index.0 - self.base.0) as usize));
+            self.base = index;
+        }
+        self.start = (index, term);
+        self.trim_terms();
+        if self.slots.is_empty() {
+            // Free the buffers, since an empty log usually belongs to a quiesced group.
+            (self.slots, self.terms) = Default::default();
+        }
+        Ok(())
+    }
+
+    /// Empties the log, which then continues after `index`.
+    pub fn restart(&mut self, index: LogIndex, term: Term, live: &mut Live) {
+        self.clear(live);
+        self.start = (index, term);
+        self.base = index;
+    }
+
+    /// Removes all entries, for example when the group is dropped.
+    pub fn clear(&mut self, live: &mut Live) {
+        live.remove(self.slots.drain(..));
+        live.remove(std::mem::take(&mut self.kept).into_values().map(|(_, slot)| slot));
+        self.terms.clear();
+    }
+
+    /// Finishes replay by merging in the copied entries. The error is the first index after the
+    /// log's start whose location is unknown.
+    pub fn finish(&mut self) -> Result<(), LogIndex> {
+        let mut expected = self.start.0;
+        for index in self.kept.keys() {
+            if *index != expected.next() {
+                return Err(expected.next());
+            }
+            expected = *index;
+        }
+        if expected != self.base {
+            return Err(expected.next());
+        }
+        for (index, (term, slot)) in std::mem::take(&mut self.kept).into_iter().rev() {
+            self.slots.push_front(slot);
+            match self.terms.front_mut() {
+                Some((first, newest)) if *newest == term => *first = index,
+                _ => self.terms.push_front((index, term)),
+            }
+        }
+        self.base = self.start.0;
+        Ok(())
+    }
+
+    /// Drops the term runs before `base + 1`, and makes the run that contains that index start
+    /// there.
+    fn trim_terms(&mut self) {
+        if self.slots.is_empty() {
+            self.terms.clear();
+            return;
+        }
+        let first = self.base.next();
+        while self.terms.get(1).is_some_and(|(next, _)| *next <= first) {
+            self.terms.pop_front();
+        }
+        self.terms[0].0 = first;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn slot(at: u64) -> Slot {
+        Slot::new(1, at, 8, EntryKind::Command, 0)
+    }
+
+    /// Returns an index in which entries 5..=8 have no known location, and 9 and 10 have one.
+    fn with_a_hole() -> (GroupIndex, Live) {
+        let bounds = GroupBounds {
+            group: GroupId(1),
+            hard: HardState::default(),
+            start: (LogIndex(4), Term(1)),
+            last: LogIndex(8),
+        };
+        let (mut index, mut live) = (GroupIndex::of_bounds(&bounds), Live::new(1, 1));
+        let seen = [slot(900), slot(1000)].into_iter();
+        index.append(LogIndex(9), Term(3), seen, &mut live).unwrap();
+        (index, live)
+    }
+
+    fn keep(index: &mut GroupIndex, live: &mut Live, at: u64, term: u64) {
+        index.keep(LogIndex(at), Term(term), slot(at * 100), live).unwrap();
+    }
+
+    #[test]
+    fn a_slot_is_small_and_keeps_what_it_is_told() {
+        assert_eq!(size_of::<Slot>(), 16);
+        for kind in [EntryKind::Empty, EntryKind::Command, EntryKind::ConfChange] {
+            let slot = Slot::new(u64::from(u32::MAX) + 7, 12, BYTES_MASK as usize, kind, 5);
+            assert_eq!((slot.offset(), slot.bytes(), slot.kind()), (12, (1 << 30) - 1, kind));
+            let mut live = Live::new(u64::from(u32::MAX) - 3, u64::from(u32::MAX) + 9);
+            assert_eq!(live.sequence(slot), u64::from(u32::MAX) + 7);
+            live.add(slot);
+            assert_eq!(live.oldest_needed(), u64::from(u32::MAX) + 7);
+        }
+    }
+
+    #[test]
+    fn copies_fill_the_hole_in_any_order() {
+        let (mut index, mut live) = with_a_hole();
+        for (at, term) in [(7, 2), (8, 2), (5, 1), (6, 2)] {
+            keep(&mut index, &mut live, at, term);
+        }
+        assert_eq!(index.finish(), Ok(()));
+        let terms = [(5, 1), (6, 2), (9, 3)].map(|(i, t)| (LogIndex(i), Term(t)));
+        assert_eq!(index.terms(), terms);
+        assert_eq!(index.slot(LogIndex(5)), Some(slot(500)));
+        assert_eq!((index.last(), live.count(1).entries), (LogIndex(10), 6));
+    }
+
+    #[test]
+    fn an_entry_that_lies_nowhere_is_missed() {
+        for (missing, copied) in [(5, vec![6, 7, 8]), (7, vec![5, 6, 8]), (8, vec![5, 6, 7])] {
+            let (mut index, mut live) = with_a_hole();
+            for at in copied {
+                keep(&mut index, &mut live, at, 2);
+            }
+            assert_eq!(index.finish(), Err(LogIndex(missing)));
+        }
+    }
+
+    #[test]
+    fn a_hole_is_trimmed_and_truncated_like_entries() {
+        let (mut index, mut live) = with_a_hole();
+        keep(&mut index, &mut live, 5, 2);
+        keep(&mut index, &mut live, 7, 2);
+        index.trim(LogIndex(6), Term(2), &mut live).unwrap();
+        assert_eq!(live.count(1).entries, 3);
+        index.truncate(LogIndex(8), &mut live).unwrap();
+        assert_eq!((index.last(), live.count(1).entries), (LogIndex(7), 1));
+        assert_eq!(index.finish(), Ok(()));
+        assert_eq!(index.terms(), [(LogIndex(7), Term(2))]);
+        index.append(LogIndex(8), Term(9), [slot(1)].into_iter(), &mut live).unwrap();
+        index.restart(LogIndex(3), Term(1), &mut live);
+        assert_eq!((index.last(), live.count(1)), (LogIndex(3), LiveCount::default()));
+    }
+
+    #[test]
+    fn what_does_not_fit_the_log_is_refused() {
+        let (mut index, mut live) = with_a_hole();
+        let live = &mut live;
+        assert!(index.append(LogIndex(12), Term(3), [slot(1)].into_iter(), live).is_err());
+        assert!(index.append(LogIndex(10), Term(3), [slot(1)].into_iter(), live).is_err());
+        assert!(index.truncate(LogIndex(4), live).is_err());
+        assert!(index.truncate(LogIndex(11), live).is_err());
+        assert!(index.trim(LogIndex(4), Term(1), live).is_err());
+        assert!(index.trim(LogIndex(11), Term(3), live).is_err());
+        assert!(index.trim(LogIndex(9), Term(2), live).is_err());
+        assert!(index.keep(LogIndex(4), Term(1), slot(1), live).is_err());
+        assert!(index.keep(LogIndex(10), Term(2), slot(1), live).is_err());
+    }
+}

@@ -1,0 +1,129 @@
+//! Invalid settings, wrong data directories and refused requests.
+
+use crate::harness::*;
+use crate::machine::{POISON, Shard};
+use quorate_engine::{Config, Error, ExitError, Node, PeerTls, StartError};
+use std::time::Duration;
+
+async fn refusal(config: &Config, change: impl FnOnce(&mut Config)) -> StartError {
+    let mut config = config.clone();
+    change(&mut config);
+    Node::<Shard>::start(config).await.unwrap_err()
+}
+
+#[tokio::test]
+async fn an_invalid_setting_is_named_and_nothing_is_written() {
+    let dir = TempDir::new("settings");
+    let config = dir.configs(&[free_url(), free_url()]).remove(0);
+    fn missing_files(config: &Config) -> Option<PeerTls> {
+        let file = || config.data_dir.join("missing.pem");
+        Some(PeerTls { cert_file: file(), key_file: file(), ca_file: file() })
+    }
+    type Change = fn(&mut Config);
+    let cases: [(Change, &str); 13] = [
+        (|it| it.cluster_name.clear(), "cluster_name"),
+        (|it| it.url = free_address().to_string(), "URL scheme"),
+        (|it| it.url = it.url.replace("http", "https"), "tls is not set"),
+        (|it| it.url = "http://127.0.0.1:0".into(), "cannot connect to"),
+        (|it| it.peers.clear(), "peers is empty"),
+        (|it| it.peers.push(it.url.clone()), "twice"),
+        (|it| it.listen = Some("7100".into()), "host:port"),
+        (|it| it.heartbeat_interval = Duration::ZERO, "heartbeat_interval"),
+        (|it| it.election_timeout = it.heartbeat_interval, "election_timeout"),
+        (|it| it.command_bytes_max = usize::MAX, "command_bytes_max"),
+        (|it| it.tls = missing_files(it), "must be an https URL"),
+        (|it| it.url = free_url(), "no peer answered"),
+        (
+            |it| {
+                it.url = it.url.replace("http", "https");
+                (it.peers, it.tls) = (vec![it.url.clone()], missing_files(it));
+            },
+            "missing.pem",
+        ),
+    ];
+    for (change, expected) in cases {
+        let error = refusal(&config, change).await.to_string();
+        assert!(error.contains(expected), "{error:?} lacks {expected:?}");
+    }
+    let _taken = std::net::TcpListener::bind(&config.url["http://".len()..]).unwrap();
+    let alone = |it: &mut Config| it.peers = vec![it.url.clone()];
+    assert!(matches!(refusal(&config, alone).await, StartError::Listen { .. }));
+    assert!(!config.data_dir.exists());
+}
+
+#[tokio::test]
+async fn a_directory_or_peer_of_another_owner_is_refused() {
+    let (dir, urls) = (TempDir::new("owner"), [free_url(), free_url()]);
+    let configs = dir.configs(&urls);
+    let node = start(&configs[0]).await;
+    let in_use = refusal(&configs[0], |_| {}).await.to_string();
+    assert!(in_use.contains("in use by another process"), "{in_use}");
+
+    // An empty directory, and a running peer that disagrees with the settings.
+    let renamed = refusal(&configs[1], |it| it.cluster_name = "other".into()).await;
+    assert!(renamed.to_string().contains("a cluster named \"other\""), "{renamed}");
+    let longer = refusal(&configs[1], |it| it.peers.push(free_url())).await;
+    assert!(longer.to_string().contains("other initial members"), "{longer}");
+
+    // The directory of a cluster with the same name, but other members.
+    let lone = dir.config("lone", &urls[1], &urls[1..]);
+    start(&lone).await.shutdown().await.unwrap();
+    let mixed = refusal(&lone, |it| it.peers = urls.to_vec()).await;
+    assert!(matches!(mixed, StartError::OtherCluster(_)), "{mixed}");
+    node.shutdown().await.unwrap();
+
+    let renamed = refusal(&configs[0], |it| it.cluster_name = "other".into()).await;
+    assert!(renamed.to_string().contains("belongs to the cluster named \"test\""), "{renamed}");
+    let swapped = refusal(&configs[0], |it| it.url = urls[1].clone()).await;
+    assert!(matches!(swapped, StartError::OtherMember { .. }), "{swapped}");
+
+    // Quorate's etcd server writes the same store and WAL, but not this file.
+    std::fs::remove_file(configs[0].data_dir.join("member/cluster-name")).unwrap();
+    assert!(matches!(refusal(&configs[0], |_| {}).await, StartError::ForeignDirectory { .. }));
+    // etcd's database starts with a page header and bbolt's magic number.
+    std::fs::create_dir_all(configs[1].data_dir.join("member/snap")).unwrap();
+    let database = [&[0; 16][..], &[0xed, 0xda, 0x0c, 0xed], &[0; 4076]].concat();
+    std::fs::write(configs[1].data_dir.join("member/snap/db"), database).unwrap();
+    assert!(matches!(refusal(&configs[1], |_| {}).await, StartError::ForeignDirectory { .. }));
+}
+
+#[tokio::test]
+async fn a_refused_request_leaves_the_member_running_until_it_is_dropped() {
+    let dir = TempDir::new("requests");
+    let mut config = dir.configs(&[free_url()]).remove(0);
+    (config.command_bytes_max, config.quota_bytes) = (100_000, Some(200_000));
+    let node = start(&config).await;
+    let write = async |key: &str, bytes| {
+        settle(async || node.propose(put_command(key, &"x".repeat(bytes))).await).await
+    };
+    assert_eq!(write("large", 100_000).await, Err(Error::RequestTooLarge.into()));
+    for url in ["nonsense", "http://127.0.0.1:0", &format!("https://{}", free_address())] {
+        assert_eq!(node.add_learner(url).await, Err(Error::BadMemberUrls.into()), "{url}");
+    }
+    let mut keys = 0;
+    let full = eventually("the quota is reached", async || {
+        keys += 1;
+        write(&keys.to_string(), 90_000).await.err()
+    });
+    assert_eq!(full.await, Error::NoSpace.into());
+
+    drop(node);
+    config.quota_bytes = None;
+    let restart = async || Node::<Shard>::start(config.clone()).await.ok();
+    let node = eventually("the dropped member has released its directory", restart).await;
+    let root = group(&node, "default").await;
+    put(&root, "more", "value").await;
+    assert_eq!(get(&root, "1").await.unwrap().len(), 90_000);
+    stop_all([node]).await;
+}
+
+#[tokio::test]
+async fn an_error_of_the_state_machine_stops_the_member_with_that_reason() {
+    let dir = TempDir::new("poison");
+    let node = start(&dir.configs(&[free_url()])[0]).await;
+    let failed = settle(async || node.propose(put_command(POISON, "")).await).await.unwrap_err();
+    assert!(failed == Error::Stopped.into() && failed.is_outcome_unknown(), "{failed}");
+    for exit in [node.exited().await, node.shutdown().await] {
+        assert!(matches!(&exit, Err(ExitError::Storage(it)) if it.to_string().contains(POISON)));
+    }
+}

@@ -1,0 +1,79 @@
+//! Named groups: creation, placement, eviction and deletion.
+
+use crate::harness::*;
+use crate::machine::is_loaded;
+use quorate_engine::{Error, RequestError};
+use std::time::Duration;
+
+#[tokio::test]
+async fn a_placed_group_is_served_by_its_hosts_and_named_by_the_others() {
+    let (dir, urls) = (TempDir::new("placed"), [free_url(), free_url(), free_url()]);
+    let mut configs = dir.configs(&urls);
+    for (i, config) in configs.iter_mut().enumerate() {
+        config.client_urls = vec![format!("app-{i}")];
+    }
+    let nodes = start_all(&configs).await;
+    let create = async |replicas| {
+        settle(async || nodes[0].create_placed_group("placed", replicas).await).await
+    };
+    assert_eq!(create(4).await, Err(Error::BadReplicaCount.into()));
+    assert_eq!(create(2).await, Ok(()));
+    assert_eq!(create(2).await, Ok(()), "creation is idempotent");
+    assert_eq!(create(1).await, Err(Error::GroupExists.into()));
+
+    let hosts = settle(async || nodes[0].hosts("placed").await).await.unwrap();
+    let (on, off): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|node| hosts.iter().any(|host| host.id == node.id()));
+    assert_eq!((on.len(), off.len()), (2, 1));
+    put(&group(on[0], "placed").await, "key", "value").await;
+    assert_eq!(get(&group(on[1], "placed").await, "key").await.unwrap(), "value");
+    assert_eq!(get(&group(on[1], "default").await, "key").await, None);
+
+    let elsewhere = settle(async || off[0].group("placed").await).await.unwrap_err();
+    for host in &hosts {
+        assert!(elsewhere.to_string().contains(&host.peer_urls[0]), "{elsewhere}");
+        assert!(host.client_urls[0].starts_with("app-") && host.incarnation.is_none());
+    }
+    assert_eq!(elsewhere, RequestError::NotHosted { group: "placed".into(), hosts });
+
+    // Removing a host moves its replica to the remaining member.
+    let _ = settle(async || off[0].remove_member(on[0].id()).await).await;
+    let moved = eventually("the replica has moved", async || off[0].group("placed").await.ok());
+    assert_eq!(get(&moved.await, "key").await.unwrap(), "value");
+    assert!(on[0].exited().await.is_err());
+    stop_all([on[1].clone(), off[0].clone()]).await;
+}
+
+#[tokio::test]
+async fn an_evicted_group_is_loaded_and_a_deleted_one_is_gone() {
+    let dir = TempDir::new("groups");
+    let mut config = dir.configs(&[free_url()]).remove(0);
+    config.evict_after = Duration::from_millis(100);
+    let node = start(&config).await;
+    let create = async |name| settle(async || node.create_group(name).await).await;
+    assert_eq!(create("Not valid").await, Err(Error::BadGroupName.into()));
+    assert_eq!(create("default").await, Err(RequestError::DefaultGroup));
+    assert_eq!(node.delete_group("default").await, Err(RequestError::DefaultGroup));
+    assert_eq!(node.group("a").await.unwrap_err(), Error::GroupNotFound.into());
+    create("a").await.unwrap();
+    create("b").await.unwrap();
+    assert_eq!(node.groups().await.unwrap(), ["a", "b"]);
+
+    // Every kind of request loads an evicted group, and a handle does not prevent eviction.
+    let old = group(&node, "a").await;
+    let is_evicted = async || (!is_loaded(&config.data_dir, old.id())).then_some(());
+    eventually("the group is evicted", is_evicted).await;
+    put(&old, "key", "value").await;
+    eventually("the group is evicted", is_evicted).await;
+    assert_eq!(get(&old, "key").await.unwrap(), "value");
+    eventually("the group is evicted", is_evicted).await;
+    assert_eq!(group(&node, "a").await.stale_read().await.unwrap().len(), 1);
+
+    node.delete_group("a").await.unwrap();
+    assert_eq!(node.delete_group("a").await, Err(Error::GroupNotFound.into()));
+    node.create_group("a").await.unwrap();
+    assert_eq!(get(&group(&node, "a").await, "key").await, None);
+    assert_eq!(old.propose(put_command("key", "x")).await, Err(Error::GroupNotFound.into()));
+    assert_eq!(old.stale_read().await.unwrap_err(), Error::GroupNotFound.into());
+    stop_all([node]).await;
+}

@@ -1,0 +1,61 @@
+//! The sharded example's state machine, extended so that tests can see its eviction and make it fail.
+
+use crate::sharded_kv::{self, Command};
+use quorate_engine::{ApplyContext, GroupId, StateMachine, StorageError, Tree, View};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+
+/// Writing this key fails with a storage error.
+pub const POISON: &str = "poisoned-key";
+
+/// The store file and the group of each `Shard` that exists.
+static LOADED: Mutex<Vec<(PathBuf, GroupId)>> = Mutex::new(Vec::new());
+
+pub fn is_loaded(data_dir: &Path, group: GroupId) -> bool {
+    LOADED.lock().unwrap().iter().any(|it| it.0.starts_with(data_dir) && it.1 == group)
+}
+
+#[derive(Debug)]
+pub struct Shard {
+    inner: sharded_kv::Shard,
+    key: (PathBuf, GroupId),
+}
+
+impl StateMachine for Shard {
+    type Command = Command;
+    type Reply = Option<String>;
+    type View = View;
+    type Extension = ();
+
+    fn open(group: GroupId, trees: Vec<Tree>) -> Result<Shard, StorageError> {
+        let inner = sharded_kv::Shard::open(group, trees)?;
+        let key = (inner.view().store_path().to_path_buf(), group);
+        LOADED.lock().unwrap().push(key.clone());
+        Ok(Shard { inner, key })
+    }
+
+    fn apply(&mut self, command: Command, at: ApplyContext) -> Result<Self::Reply, StorageError> {
+        match command {
+            Command::Put { key, .. } if key == POISON => {
+                Err(StorageError::Poisoned { path: key.into() })
+            }
+            command => self.inner.apply(command, at),
+        }
+    }
+
+    fn view(&self) -> View {
+        self.inner.view()
+    }
+
+    fn trees(&mut self) -> Vec<&mut Tree> {
+        self.inner.trees()
+    }
+}
+
+impl Drop for Shard {
+    fn drop(&mut self) {
+        let mut loaded = LOADED.lock().unwrap();
+        let at = loaded.iter().position(|key| *key == self.key).unwrap();
+        loaded.swap_remove(at);
+    }
+}

@@ -1,0 +1,53 @@
+//! Mutual TLS between members.
+
+use crate::harness::*;
+use crate::machine::Shard;
+use quorate_engine::{Node, PeerTls, StartError};
+use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair};
+
+/// Creates a CA called `name`, and one certificate from it that is valid for all of `hosts`.
+fn issue(dir: &TempDir, name: &str, hosts: &[String]) -> PeerTls {
+    let mut params = CertificateParams::default();
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params.distinguished_name.push(DnType::CommonName, name);
+    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+    let key = KeyPair::generate().unwrap();
+    let cert = CertificateParams::new(hosts).unwrap().signed_by(&key, &ca).unwrap();
+    let write = |suffix: &str, pem: String| {
+        let path = dir.0.join(format!("{name}-{suffix}.pem"));
+        std::fs::write(&path, pem).unwrap();
+        path
+    };
+    PeerTls {
+        cert_file: write("cert", cert.pem()),
+        key_file: write("key", key.serialize_pem()),
+        ca_file: write("ca", ca.pem()),
+    }
+}
+
+#[tokio::test]
+async fn members_replicate_over_tls_and_refuse_another_ca() {
+    let (dir, addresses) = (TempDir::new("tls"), [free_address(), free_address(), free_address()]);
+    let urls = addresses.map(|address| format!("https://{address}"));
+    let mut hosts = addresses.map(|address| address.ip().to_string()).to_vec();
+    // Outgoing loopback connections come from this address.
+    hosts.push("127.0.0.1".into());
+    let (trusted, other) = (issue(&dir, "trusted", &hosts), issue(&dir, "other", &hosts));
+    let mut configs = dir.configs(&urls[..2]);
+    configs.iter_mut().for_each(|config| config.tls = Some(trusted.clone()));
+    let mut nodes = start_all(&configs).await;
+    put(&group(&nodes[0], "default").await, "key", "value").await;
+    assert_eq!(get(&group(&nodes[1], "default").await, "key").await.unwrap(), "value");
+
+    // The joining member trusts the cluster's CA, but its own certificate is from another one.
+    let _ = settle(async || nodes[0].add_learner(&urls[2]).await).await;
+    let mut joining = dir.config("joining", &urls[2], &urls[..2]);
+    joining.tls = Some(PeerTls { ca_file: trusted.ca_file.clone(), ..other });
+    let refused = Node::<Shard>::start(joining.clone()).await.unwrap_err();
+    assert!(matches!(&refused, StartError::Join(why) if why.contains("no peer")), "{refused}");
+
+    joining.tls = Some(trusted);
+    nodes.push(start(&joining).await);
+    assert_eq!(get(&group(&nodes[2], "default").await, "key").await.unwrap(), "value");
+    stop_all(nodes).await;
+}

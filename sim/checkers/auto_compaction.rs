@@ -1,0 +1,106 @@
+//! Checks automatic compaction against the age of each revision, and draws the retention settings.
+
+use super::invariants::control::control;
+use super::invariants::ensure;
+use super::raft::Checked;
+use crate::plan::{MS, Plan};
+use quorate::kv::compactor::Retention;
+use quorate::kv::types::keyspace::Limit;
+use quorate::kv::types::{GroupId, Phase};
+use quorate_engine::cluster::state::ClusterState;
+use quorate_raft::types::prng::Prng;
+use std::collections::BTreeMap;
+
+/// Returns the members' history retention in milliseconds, which a third of the seeds set. It is
+/// short enough for a run to have several compactions.
+pub fn retention_ms(plan: &Plan) -> Option<u64> {
+    let mut draw = plan.stream("auto-compaction");
+    (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
+}
+
+fn draw_retention_ms(plan: &Plan, draw: &mut Prng) -> u64 {
+    draw.between(10, 60) * plan.tick_us / MS
+}
+
+/// Draws the history limits of one keyspace: its own retention, unlimited history, or the members'
+/// default.
+pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
+    let (ms, revisions) = match draw.below(4) {
+        0 => (0, u64::MAX),
+        1 => (0, 0),
+        _ => (draw_retention_ms(plan, draw), 0),
+    };
+    vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
+}
+
+/// Returns the retention of `group` in milliseconds, according to `root`. `None` means forever.
+pub fn kept_ms(plan: &Plan, root: &ClusterState, group: GroupId) -> Option<u64> {
+    let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
+    let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);
+    let is_shortened = is_served && limits.of(Limit::HistoryRevisions).is_none();
+    limits.of(Limit::HistoryMs).or(retention_ms(plan)).filter(|_| is_shortened)
+}
+
+pub fn retention(plan: &Plan) -> Option<Retention> {
+    retention_ms(plan).map(|ms| Retention::Time { ms })
+}
+
+/// The simulated time at which each revision of each group was committed.
+#[derive(Clone, Debug, Default)]
+pub struct Ages {
+    newest: BTreeMap<GroupId, Vec<(u64, i64)>>,
+}
+
+impl Ages {
+    pub fn committed(&mut self, now_us: u64, group: GroupId, revision: i64) {
+        let newest = self.newest.entry(group).or_default();
+        if newest.last().is_none_or(|(_, last)| *last < revision) {
+            newest.push((now_us, revision));
+        }
+    }
+
+    /// Returns the revision that was current at time `us`.
+    fn at(&self, group: GroupId, us: u64) -> i64 {
+        let newest = self.newest.get(&group).map_or(&[][..], Vec::as_slice);
+        let before = newest.partition_point(|(at, _)| *at <= us);
+        before.checked_sub(1).map_or(1, |last| newest[last].1)
+    }
+
+    /// Checks that an automatic compaction at `revision` keeps every revision that was current
+    /// during the last `keep_us`.
+    pub fn compacts(&self, now_us: u64, keep_us: u64, group: GroupId, revision: i64) -> Checked {
+        let current = self.at(group, now_us.saturating_sub(keep_us));
+        ensure!(
+            now_us >= keep_us && revision <= current,
+            "history-kept",
+            "group {group}: compacts at {revision}, and {keep_us} us ago {current} was current"
+        );
+        Ok(())
+    }
+
+    /// Checks that the group is compacted up to the revision that was current at `then_us`. The
+    /// cluster must have been healthy since then, for longer than the retention.
+    pub fn check_compacted(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
+        let then = self.at(group, then_us);
+        ensure!(
+            compacted >= then || then <= 1,
+            "history-shortened",
+            "group {group}: {then} is older than what is kept, compacted is {compacted}"
+        );
+        Ok(())
+    }
+}
+
+/// Runs the self-tests of the compaction checkers.
+pub fn self_check() {
+    let group = GroupId(1);
+    let mut ages = Ages::default();
+    for (at, revision) in [(10, 2), (20, 3), (30, 4)] {
+        ages.committed(at, group, revision);
+    }
+    control("history-kept", |corrupt| ages.compacts(40, 20, group, if corrupt { 4 } else { 3 }));
+    control("history-kept", |corrupt| ages.compacts(if corrupt { 19 } else { 20 }, 20, group, 1));
+    control("history-shortened", |corrupt| {
+        ages.check_compacted(25, group, if corrupt { 2 } else { 3 })
+    });
+}

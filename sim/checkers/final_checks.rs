@@ -1,0 +1,396 @@
+//! The final checks of a run. All faults are healed, all members catch up, and all data is read.
+//! Then every member loses power at once, and all data is read again.
+
+use super::history::Call;
+use super::invariants::is_corrupted;
+use super::raft::{Checked, Violation, broken, ensure};
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND, everything};
+use crate::world::live_member::STORE;
+use crate::world::{Condition, World};
+use bytes::Bytes;
+use quorate::kv::Action;
+use quorate::kv::types::command::{PutRequest, RangeRequest};
+use quorate::kv::types::{Command, GroupId, KeyRange};
+use std::collections::BTreeMap;
+
+/// Disk time for one snapshot chunk, to read it on the sender and store it on the receiver.
+const CHUNK_READ_US: u64 = 2 * MS;
+/// Estimated size of an entry, excluding the key stem and the value.
+const ENTRY_BYTES: usize = 200;
+
+impl World {
+    /// Returns the liveness bound: enough time for elections, a client timing out on a dead member,
+    /// and a snapshot.
+    pub fn bound_us(&self) -> u64 {
+        self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
+    }
+
+    /// Returns `bound_us` plus the time to commit the backlog in the Raft logs. After hours of
+    /// freezes the backlog can be tens of thousands of entries, and with small appends and one in
+    /// flight at a time, each entry takes a round trip.
+    pub fn bound_with_backlog_us(&self) -> u64 {
+        let delay = self.plan.delay;
+        let round_us = 2 * (delay.min_us + 2 * delay.mean_us + self.plan.sync_us);
+        let entry_bytes = self.plan.value_bytes_max + self.plan.key_stem_bytes + ENTRY_BYTES;
+        let at_once = 1.max(self.plan.append_bytes / entry_bytes) * self.plan.inflight_appends;
+        let behind = |group: GroupId| {
+            let lives = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+            let last = lives
+                .filter_map(|live| live.raft_state(group))
+                .map(|raft_state| raft_state.last)
+                .max();
+            last.map_or(0, |last| {
+                last.0.saturating_sub(self.checkers.safety.committed_index(group).0)
+            })
+        };
+        let backlog = self.groups().into_iter().map(behind).max().unwrap_or(0);
+        self.bound_us() + backlog.div_ceil(at_once as u64) * round_us
+    }
+
+    /// Estimates the time to fetch a Raft snapshot chunk by chunk. With 512-byte chunks, this is
+    /// most of the time that a new member needs.
+    pub fn fetch_us(&self) -> u64 {
+        let bytes = self.slots.iter().map(|slot| slot.disk.used_below(STORE).1).max().unwrap_or(0);
+        let delay = self.plan.delay;
+        let round_us = 2 * (delay.min_us + 2 * delay.mean_us) + CHUNK_READ_US;
+        bytes.div_ceil(self.plan.snapshot_chunk_bytes as u64) * round_us
+    }
+
+    pub fn finale(&mut self) -> Checked {
+        self.core_mode()?;
+        self.copy_disks_for_damage();
+        self.heal_all()?;
+        self.serve_again()?;
+        self.calls.are_stopped = true;
+        self.wait_for_placement()?;
+        self.crash_replica_holder()?;
+        self.settle()?;
+        self.free_space()?;
+        // Compare immediately, because leases keep expiring as time passes.
+        self.compare_with_model()?;
+        self.verify_stores()?;
+        self.watchers_catch_up(self.bound_us())?;
+        self.check_idle_cluster()?;
+        self.crash_quiescent_leader()?;
+        // Cut the power of all members.
+        self.note(|| "the power fails everywhere".to_owned());
+        for m in 0..self.slots.len() {
+            if self.slots[m].live.is_some() {
+                self.report.faults.fired(Fault::Crash);
+                self.report.faults.mattered(Fault::Crash);
+                self.power_off(m);
+                self.schedule_restart(m, self.now_us + 1);
+            }
+        }
+        self.rot_while_off();
+        self.upgrade_all();
+        self.read_everything()?;
+        self.finalize_upgrade()?;
+        self.wait_for_placement()?;
+        self.settle()?;
+        self.compare_with_model()?;
+        self.watchers_catch_up(self.bound_us())?;
+        self.check_lease_expiry()?;
+        self.check_history_compacted()?;
+        self.check_black_box()
+    }
+
+    pub fn heal_all(&mut self) -> Checked {
+        self.note(|| "everything heals".to_owned());
+        self.chaos.details = self.plan.stream("crashes-finale");
+        if self.service.phase.take().is_some() {
+            self.checkers.history.quorum_restored();
+        }
+        self.net.set_calm(true);
+        self.clear_member_faults();
+        self.chaos.foreign.clear();
+        for m in 0..self.slots.len() {
+            if self.slots[m].condition == Condition::Down {
+                // Restart now instead of waiting for a restart that is scheduled for later.
+                self.slots[m].restart_at_us = self.now_us;
+                self.restart(m)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether, within `bound_us`, every group answers at least three calls that begin from
+    /// now on.
+    pub fn all_groups_answer(&mut self, bound_us: u64) -> Result<bool, Violation> {
+        self.service.began_us = self.now_us;
+        self.service.acks.clear();
+        self.run_to(self.now_us + bound_us, |w| {
+            w.groups().iter().all(|group| w.service.acks.get(group).is_some_and(|n| *n >= 3))
+        })
+    }
+
+    /// Checks that every group answers new calls within the bound after the healing.
+    fn serve_again(&mut self) -> Checked {
+        self.resume_keyspaces(self.bound_with_backlog_us())?;
+        if !self.all_groups_answer(self.bound_with_backlog_us())? {
+            return broken!(
+                "no-service",
+                format!(
+                    "after the healing the groups have answered {:?} within the bound",
+                    self.service.acks
+                ),
+            );
+        }
+        self.check_accepts_writes(self.bound_with_backlog_us())
+    }
+
+    /// Checks that every group accepts a write from the first client. This catches a leader that
+    /// answers only reads because a leadership transfer or configuration change never finishes.
+    ///
+    /// The client tries one member after another and cancels no call until the end. A committed
+    /// write counts even if its member reported a timeout: when the backlog outlasts the timeout,
+    /// every write commits but none in time.
+    pub fn check_accepts_writes(&mut self, bound_us: u64) -> Checked {
+        if self.may_refuse_writes() {
+            return Ok(());
+        }
+        for group in self.groups() {
+            let end = self.now_us + bound_us;
+            self.service.began_us = self.now_us;
+            self.service.wrote.clear();
+            let mut asked = Vec::new();
+            // An earlier request may still destroy the group.
+            while !self.service.wrote.contains(&group) && self.groups().contains(&group) {
+                if self.now_us >= end {
+                    let detail = format!("group {group} has taken no write within the bound");
+                    return broken!("no-service", detail);
+                }
+                let put = PutRequest {
+                    key: Bytes::from_static(b"service"),
+                    value: Bytes::from(format!("service-{}", self.now_us)),
+                    ..PutRequest::default()
+                };
+                self.service.probes.insert((group, put.value.clone()), (false, false));
+                let put = Call::Write(Command::Put(put));
+                let call = self.start_call_with_timeout(0, group, put, end - self.now_us);
+                asked.push(call);
+                let wait = self.now_us + self.plan.timeout_us + SECOND;
+                self.run_to(wait, |w| w.service.wrote.contains(&group))?;
+                if self.clients[0].waits_for(call) {
+                    self.move_on(0);
+                }
+                self.run_until(self.now_us + self.plan.tick_us)?;
+            }
+            self.service.probes.clear();
+            for call in asked {
+                self.give_up(0, call)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Stops, as an operator would, each removed member that knows none of the remaining members.
+    /// Such a member has no peer from which to learn of its removal.
+    fn stop_orphans(&mut self) {
+        for m in 0..self.slots.len() {
+            let (slot, members) = (&self.slots[m], &self.chaos.roster.root.members);
+            let (Some(live), Some(&by)) = (&slot.live, members.keys().next()) else { continue };
+            let knows_nobody = !live.root().members.keys().any(|node| members.contains_key(node));
+            if knows_nobody && self.is_removed(m) {
+                self.deliver_after(1, m, Action::RemovalReported { by, agreed: true });
+            }
+        }
+    }
+
+    /// Waits until every member has applied all committed entries and the wiped members have
+    /// stopped.
+    pub fn settle(&mut self) -> Checked {
+        let end = self.now_us + self.bound_with_backlog_us() + self.fetch_us();
+        let converged = |w: &World| {
+            let groups = w.groups();
+            let root = &w.chaos.roster.root;
+            w.clients.iter().all(|c| c.open.is_empty())
+                // Every departing member has left, and no other change is in progress.
+                && root.departing.is_none()
+                && w.is_membership_quiet()
+                && groups.iter().all(|group| !w.checkers.safety.confs.newest(*group).is_joint())
+                && w.slots.iter().enumerate().all(|(m, slot)| {
+                    let Some(live) = &slot.live else {
+                        return slot.is_gone();
+                    };
+                    // A member that knows of its own removal keeps running until the others know
+                    // too, or for a minute if too few of them are left to confirm it.
+                    if !root.members.contains_key(&slot.node) {
+                        return !slot.wiped && !live.root().members.contains_key(&slot.node);
+                    }
+                    let groups = w.groups_on(m);
+                    !slot.wiped
+                        && live.group_ids() == groups
+                        && groups.iter().all(|&group| {
+                            live.applied(group) == w.checkers.safety.committed_index(group)
+                                && live.raft_state(group).is_some_and(|s| s.commit == s.last)
+                        })
+                })
+        };
+        let mut done = false;
+        while !done && self.now_us < end {
+            self.leave_joint();
+            self.stop_orphans();
+            let pause = end.min(self.now_us + self.plan.election_us() * 2);
+            done = self.run_to(pause, converged)?;
+        }
+        if !done {
+            let state: Vec<String> = (0..self.slots.len())
+                .map(|m| {
+                    let slot = &self.slots[m];
+                    let groups: Vec<String> = self
+                        .groups()
+                        .into_iter()
+                        .map(|group| match &slot.live {
+                            Some(live) => format!(
+                                "g{group} applied {} said {:?}",
+                                live.applied(group),
+                                live.raft_state(group)
+                            ),
+                            None => "down".to_owned(),
+                        })
+                        .collect();
+                    format!("{m} wiped {} {:?}: {}", slot.wiped, slot.condition, groups.join(", "))
+                })
+                .collect();
+            let committed: Vec<u64> = self
+                .groups()
+                .into_iter()
+                .map(|g| self.checkers.safety.committed_index(g).0)
+                .collect();
+            let open: Vec<_> = self.clients.iter().map(|c| c.open.clone()).collect();
+            return broken!(
+                "not-converged",
+                format!(
+                    "committed {committed:?} open {open:?} membership {:?}\n  {}",
+                    self.chaos.roster.root,
+                    state.join("\n  ")
+                ),
+            );
+        }
+        Ok(())
+    }
+
+    /// Compares the full content of every replica with the model, reading the stores directly.
+    pub fn compare_with_model(&mut self) -> Checked {
+        let everything = everything();
+        let mut hashes = BTreeMap::new();
+        // A removed member that is still running has only the data from before its removal.
+        for m in (0..self.slots.len()).filter(|m| !self.is_removed(*m)).collect::<Vec<_>>() {
+            for group in self.groups_on(m) {
+                let Some(live) = &self.slots[m].live else { continue };
+                let model = self.checkers.history.model(group);
+                let found = match live.contents(group, &everything) {
+                    Ok(_) if is_corrupted("replica-content") => Default::default(),
+                    Ok(found) => found,
+                    Err(error) => {
+                        self.storage_error(m, "final read", &error)?;
+                        continue;
+                    }
+                };
+                let expected = model.range_at(&everything, model.revision());
+                ensure!(
+                    found.1 == model.revision() && found.0 == expected,
+                    "replica-content",
+                    "member {m} group {group}: revision {} where {} was committed\n  has {:?}\n  \
+                     expected {expected:?}",
+                    found.1,
+                    model.revision(),
+                    found.0
+                );
+                if self.slots[m].damaged.is_some() {
+                    // The damage may be in pages that only the following checks read, and they
+                    // cannot return a storage error.
+                    continue;
+                }
+                let leases = live.leases(group);
+                ensure!(
+                    leases == model.leases(),
+                    "replica-leases",
+                    "member {m} group {group}: leases {leases:?}, expected {:?}",
+                    model.leases()
+                );
+                let hash = live.hash_kv(group);
+                let (first, who) = *hashes.entry(group).or_insert((hash, m));
+                ensure!(
+                    hash == first,
+                    "hash-kv",
+                    "group {group}: HashKV of member {m} is {hash:?}, of member {who} {first:?}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    pub fn verify_stores(&mut self) -> Checked {
+        for m in 0..self.slots.len() {
+            let Some(live) = &self.slots[m].live else { continue };
+            if let Err(error) = live.verify_store() {
+                if let Some(fault) = self.slots[m].damaged {
+                    self.report.faults.mattered(fault);
+                    continue;
+                }
+                return broken!("store-structure", format!("member {m}: {error}"));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether the group answers a linearizable read within `bound_us`. The first client
+    /// tries one member after another.
+    pub fn answers(&mut self, group: GroupId, bound_us: u64) -> Result<bool, Violation> {
+        let end = self.now_us + bound_us;
+        self.service.began_us = self.now_us;
+        self.service.acks.clear();
+        let has = move |w: &World| w.service.acks.get(&group).is_some_and(|n| *n > 0);
+        let key = KeyRange::single(Bytes::from_static(b"service"));
+        let read = RangeRequest { range: key, ..RangeRequest::default() };
+        while !has(self) && self.groups().contains(&group) {
+            if self.now_us >= end {
+                return Ok(false);
+            }
+            self.start_call(0, group, Call::Range(read.clone()));
+            self.run_to(self.now_us + self.plan.timeout_us, has)?;
+            self.run_until(self.now_us + self.plan.tick_us)?;
+        }
+        Ok(true)
+    }
+
+    /// Reads all keys linearizably from every remaining member, to verify that no acknowledged
+    /// write was lost.
+    fn read_everything(&mut self) -> Checked {
+        let everything = everything();
+        for m in 0..self.slots.len() {
+            // A removed member that has just restarted rejects clients until it stops.
+            if self.slots[m].is_gone() || self.is_removed(m) {
+                continue;
+            }
+            for group in self.groups() {
+                let end = self.now_us + self.bound_us();
+                self.service.began_us = self.now_us;
+                self.service.acks.clear();
+                while self.service.acks.get(&group).is_none_or(|n| *n == 0) {
+                    if self.slots[m].is_gone() || !self.groups().contains(&group) {
+                        break;
+                    }
+                    if self.now_us >= end {
+                        return broken!(
+                            "no-service",
+                            format!(
+                                "member {m} group {group} does not serve a read after the power \
+                                 came back"
+                            ),
+                        );
+                    }
+                    self.clients[0].member = m;
+                    self.start_call(0, group, Call::Range(everything.clone()));
+                    let wait = self.now_us + self.plan.timeout_us + SECOND;
+                    self.run_to(wait, |w| w.clients[0].open.is_empty())?;
+                    self.run_until(self.now_us + self.plan.tick_us)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}

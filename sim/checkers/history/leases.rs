@@ -1,0 +1,272 @@
+//! Checks leases against true time, which is the simulator's clock and is not visible to members.
+//!
+//! A successful grant or keepalive *renews* a lease as of the time at which the call began. The
+//! leader may expire the lease only after its TTL has passed since then, reduced by the plan's
+//! maximum clock drift. Reported remaining TTLs must be consistent with the same renewals. The
+//! final checks (`finale`) verify that leases do expire eventually.
+
+use super::LeaseRules;
+use crate::checkers::invariants::control::control;
+use crate::checkers::model::Model;
+use crate::checkers::raft::{Checked, ensure};
+use quorate::kv::types::command::LeaseLeader;
+use quorate::kv::types::{Command, Entry, GroupId, LeaseId, LogIndex};
+use std::cell::RefCell;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+
+const SECOND_US: u64 = 1_000_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Life {
+    granted: LogIndex,
+    revoked: Option<LogIndex>,
+    ttl_seconds: i64,
+    /// When the lease ended, if the leader expired it.
+    expired_us: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Leases {
+    pub rules: LeaseRules,
+    /// The latest lifetime of each lease ID.
+    lives: BTreeMap<LeaseId, Life>,
+    /// Earlier lifetimes. A retried grant can reuse an ID after the lease has ended.
+    past: Vec<(LeaseId, Life)>,
+    /// The start time in microseconds, and the TTL in seconds, of each lease's latest renewal.
+    latest_renewal: BTreeMap<LeaseId, (u64, i64)>,
+    /// Each lease's recent renewals, oldest first: when the response arrived, and until when it
+    /// guarantees the lease (both in microseconds).
+    renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
+}
+
+/// Maximum number of renewals remembered per lease. A TTL query that began before all of them is
+/// checked against no lower bound.
+const RENEWALS_MAX: usize = 16;
+
+impl Leases {
+    /// Returns the true duration of a TTL on the fastest clock allowed.
+    fn shortest_us(&self, ttl_seconds: i64) -> u64 {
+        let ttl_us = u64::try_from(ttl_seconds).unwrap_or(0).saturating_mul(SECOND_US);
+        let fastest = 1_000_000 + u128::from(self.rules.drift_ppm);
+        (u128::from(ttl_us) * 1_000_000 / fastest) as u64
+    }
+
+    /// Returns the time until which a client may rely on the lease, or `None` if it has no renewal.
+    fn trusted_until(&self, id: LeaseId) -> Option<u64> {
+        self.latest_renewal.get(&id).map(|(since, ttl)| since + self.shortest_us(*ttl))
+    }
+
+    /// Records a successful grant or keepalive that began at `began_us`, and checks that the lease
+    /// did not expire within the promised TTL. That happens if a leader renews a lease whose expiry
+    /// it has already proposed.
+    pub fn record_renewal(
+        &mut self,
+        now_us: u64,
+        id: LeaseId,
+        began_us: u64,
+        ttl_seconds: i64,
+    ) -> Checked {
+        let until = began_us + self.shortest_us(ttl_seconds);
+        let expired = self.lives.get(&id).and_then(|life| life.expired_us);
+        ensure!(
+            expired.is_none_or(|at| at >= until),
+            "lease-early",
+            "lease {id} was told to live for {ttl_seconds} s since {began_us} us, and was ended by \
+             its leader at {expired:?} us"
+        );
+        let newer = self.latest_renewal.get(&id).is_none_or(|(since, _)| *since < began_us);
+        // The response may arrive after the lease has ended.
+        let lives = self.lives.get(&id).is_some_and(|life| life.revoked.is_none());
+        if newer && lives {
+            self.latest_renewal.insert(id, (began_us, ttl_seconds));
+            let renewals = self.renewals.entry(id).or_default();
+            renewals.push_back((now_us, until));
+            if renewals.len() > RENEWALS_MAX {
+                renewals.pop_front();
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks, before an expiry is applied, that each lease's TTL has passed since its latest
+    /// renewal.
+    pub fn check_expiry(
+        &self,
+        now_us: u64,
+        group: GroupId,
+        entry: &Entry,
+        command: &Command,
+        model: &Model,
+    ) -> Checked {
+        let Command::LeaseRevoke { ids, leader: Some(leader) } = command else {
+            return Ok(());
+        };
+        for id in ids.iter().filter(|_| leader.term == entry.term) {
+            let is_targeted = model.is_targeted(*id, Some(*leader));
+            if let (Some(until), true) = (self.trusted_until(*id), is_targeted) {
+                ensure!(
+                    now_us >= until,
+                    "lease-early",
+                    "group {group} index {}: lease {id} ends at {now_us} us, a client was told \
+                     that it lives, (since, TTL) {:?}",
+                    entry.index,
+                    self.latest_renewal.get(id)
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Records the leases that the entry at `index` granted or revoked, by comparing `before` with
+    /// `model`. `expired_us` is set if the entry is a leader's expiry.
+    pub fn changed(
+        &mut self,
+        expired_us: Option<u64>,
+        index: LogIndex,
+        before: &[LeaseId],
+        model: &Model,
+    ) {
+        for (id, ttl_seconds) in model.lease_ttls() {
+            if !before.contains(&id) {
+                let life = Life { granted: index, revoked: None, ttl_seconds, expired_us: None };
+                let past = self.lives.insert(id, life);
+                self.past.extend(past.map(|life| (id, life)));
+            }
+        }
+        for id in before.iter().filter(|id| !model.has_lease(**id)) {
+            if let Some(life) = self.lives.get_mut(id) {
+                life.revoked = Some(index);
+                life.expired_us = expired_us;
+            }
+            self.latest_renewal.remove(id);
+            self.renewals.remove(id);
+        }
+    }
+
+    /// Checks a response which says that the lease is alive. `floor` is the highest log index
+    /// acknowledged before the call began.
+    pub fn check_alive(&self, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
+        let life = self.lives.get(&id);
+        ensure!(
+            life.is_some_and(|l| l.revoked.is_none_or(|revoked| revoked > floor)),
+            "lease-undead",
+            "group {group}: lease {id} is said to live, its life is {life:?}, answered before the \
+             call: {floor}"
+        );
+        Ok(())
+    }
+
+    /// Checks a response which says that the lease is gone. The leader may already have expired the
+    /// lease while the revoke is still uncommitted.
+    pub fn check_gone(&self, now_us: u64, group: GroupId, id: LeaseId, floor: LogIndex) -> Checked {
+        let life = self.lives.get(&id);
+        let alive = life.is_some_and(|l| l.granted <= floor && l.revoked.is_none());
+        let due = self.trusted_until(id).is_none_or(|until| until <= now_us);
+        ensure!(
+            !alive || due,
+            "lease-lost",
+            "group {group}: lease {id} is said to be gone, its life is {life:?}"
+        );
+        Ok(())
+    }
+
+    /// Checks the TTLs reported to a call that began at `began_us`. Keepalives acknowledged after
+    /// that time are ignored, because they may have been processed after the query.
+    pub fn check_time_left(
+        &self,
+        now_us: u64,
+        began_us: u64,
+        group: GroupId,
+        id: LeaseId,
+        granted_seconds: i64,
+        remaining_seconds: i64,
+    ) -> Checked {
+        let ttl = self.lives.get(&id).map(|life| life.ttl_seconds);
+        ensure!(
+            ttl == Some(granted_seconds),
+            "lease-time",
+            "group {group}: lease {id} is said to have {granted_seconds} s, granted were {ttl:?}"
+        );
+        let renewals = self.renewals.get(&id).into_iter().flatten();
+        let known = renewals.filter(|(acked_us, _)| *acked_us <= began_us).map(|(_, until)| *until);
+        let left = known.max().map_or(0, |until| until.saturating_sub(now_us));
+        let least = i64::try_from(left / SECOND_US).unwrap_or(i64::MAX);
+        let most = granted_seconds + (self.rules.grace_us.div_ceil(SECOND_US)) as i64 + 1;
+        ensure!(
+            (least - 1..=most).contains(&remaining_seconds),
+            "lease-time",
+            "group {group}: lease {id} of {granted_seconds} s is said to have {remaining_seconds} \
+             s left, by true time {least} to {most}"
+        );
+        Ok(())
+    }
+
+    /// Checks that `ids` are exactly the leases that existed at log index `applied`.
+    pub fn check_list(&self, group: GroupId, ids: &[LeaseId], applied: LogIndex) -> Checked {
+        let lived = |life: &Life| {
+            life.granted <= applied && life.revoked.is_none_or(|revoked| revoked > applied)
+        };
+        let past = self.past.iter().map(|(id, life)| (id, life));
+        let lives = self.lives.iter().chain(past).filter(|(_, life)| lived(life));
+        let expected: BTreeSet<LeaseId> = lives.map(|(id, _)| *id).collect();
+        ensure!(
+            ids.iter().eq(&expected),
+            "lease-list",
+            "group {group}: leases as of {applied} are said to be {ids:?}, expected {expected:?}"
+        );
+        Ok(())
+    }
+}
+
+/// Checker self-tests for the lease invariants.
+pub(super) fn self_check() {
+    use super::self_test::{at as index, log};
+    use quorate::kv::types::Term;
+
+    let (g, id) = (GroupId(1), LeaseId(5));
+    let mut model = Model::default();
+    let rules = LeaseRules { drift_ppm: 10_000, grace_us: SECOND_US };
+    let mut leases = Leases { rules, ..Leases::default() };
+    model.apply(&Command::LeaseGrant { id, ttl_seconds: 10 }, Term(1)).reply.expect("granted");
+    leases.changed(None, index(1), &[], &model);
+    leases.record_renewal(5 * SECOND_US + 1, id, 5 * SECOND_US, 10).expect("it lives");
+    let leader = Some(LeaseLeader { term: Term(1), applied: index(1) });
+    let end = Command::LeaseRevoke { ids: vec![id], leader };
+    let at = |seconds: f64| (seconds * SECOND_US as f64) as u64;
+    // On a clock that runs 1 % fast, the lease expires at about 14.90 s.
+    control("lease-early", |corrupt| {
+        let seconds = if corrupt { 14.89 } else { 14.91 };
+        leases.check_expiry(at(seconds), g, &log(2), &end, &model)
+    });
+    let left = |seconds, granted, left| {
+        leases.check_time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)
+    };
+    // Nine seconds remain, less 1 % and rounded down. A new leader may add a grace period.
+    control("lease-time", |corrupt| left(6.0, 10, if corrupt { 6 } else { 8 }));
+    control("lease-time", |corrupt| left(6.0, 10, if corrupt { 13 } else { 12 }));
+    control("lease-time", |corrupt| left(6.0, if corrupt { 11 } else { 10 }, 8));
+    let asked_before = leases.check_time_left(at(6.0), 5 * SECOND_US, g, id, 10, 6);
+    asked_before.expect("the query began before the renewal was acknowledged");
+    control("lease-list", |corrupt| {
+        leases.check_list(g, if corrupt { &[] } else { std::slice::from_ref(&id) }, index(1))
+    });
+    control("lease-lost", |corrupt| {
+        leases.check_gone(at(if corrupt { 14.0 } else { 15.0 }), g, id, index(1))
+    });
+    let before = [id];
+    leases.changed(Some(at(20.0)), index(3), &before, &Model::default());
+    let leases = RefCell::new(leases);
+    // The lease expired at 20 s, which breaks the promise of a renewal at 11 s but not at 9 s.
+    control("lease-early", |corrupt| {
+        let began_us = at(if corrupt { 11.0 } else { 9.0 });
+        leases.borrow_mut().record_renewal(at(21.0), id, began_us, 10)
+    });
+    let leases = leases.into_inner();
+    let behind = |corrupt| index(if corrupt { 3 } else { 2 });
+    control("lease-undead", |corrupt| leases.check_alive(g, id, behind(corrupt)));
+    control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
+    // A list may be read at an index before the lease ID was granted again.
+    let mut leases = leases;
+    leases.changed(None, index(4), &[], &model);
+    control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
+}

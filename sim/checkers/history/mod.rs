@@ -1,0 +1,399 @@
+//! Checks the history of client calls for linearizability as it is recorded, using the committed
+//! Raft log as the witness order.
+//!
+//! Every committed command is applied to the reference model in log order. A reply must equal the
+//! model's reply at the command's index, and that index must respect real time: it must be after
+//! everything that was acknowledged before the call began. A linearizable read's revision must be
+//! no older than anything acknowledged before the call, and its content must match the model at
+//! that revision. An unanswered call may or may not have taken effect, and the log shows which. A
+//! definitely rejected call must not be in the log.
+
+mod leases;
+mod permissions;
+mod responses;
+mod self_test;
+
+pub use permissions::RequiredPermission;
+pub use responses::is_refusal;
+pub use self_test::self_check;
+
+use super::linearizability::{Record, Verdict};
+use super::model::{Model, Outcome, Users};
+use super::raft::{Checked, Violation, ensure};
+use bytes::Bytes;
+use quorate::kv::types::auth::Caller;
+use quorate::kv::types::command::{AlarmKind, Proposal, RangeRequest, RequestOp, TxnRequest};
+use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
+use quorate::kv::types::{
+    AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LeaseId, LogIndex, RequestId,
+};
+use quorate_engine::multiraft::output::BOOT_INDEX;
+use responses::same_command;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+pub type CallId = u64;
+/// A lease's ID, TTL in seconds and keys.
+pub type LeaseRow = (LeaseId, i64, Vec<Bytes>);
+
+/// A client's request.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Call {
+    Write(Command),
+    Range(RangeRequest),
+    ReadTxn(TxnRequest),
+    KeepAlive(LeaseId),
+    LeaseTtl(LeaseId),
+    /// Lists every lease with its keys. This is not a real RPC; it combines LeaseLeases and
+    /// LeaseTimeToLive.
+    Leases,
+}
+
+impl Call {
+    pub fn is_serializable(&self) -> bool {
+        match self {
+            Call::Range(r) => r.serializable,
+            Call::ReadTxn(t) => t
+                .success
+                .iter()
+                .chain(&t.failure)
+                .all(|op| matches!(op, RequestOp::Range(r) if r.serializable)),
+            _ => false,
+        }
+    }
+}
+
+/// The response that a client receives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Answer {
+    /// The result of a write. `index` is the Raft log index at which the command was applied.
+    Wrote {
+        reply: Result<Reply, ApiError>,
+        revision: i64,
+        index: LogIndex,
+    },
+    Range {
+        reply: RangeReply,
+        revision: i64,
+    },
+    ReadTxn {
+        reply: TxnReply,
+        revision: i64,
+    },
+    KeptAlive {
+        ttl_seconds: i64,
+    },
+    LeaseTtl {
+        granted_seconds: i64,
+        remaining_seconds: i64,
+    },
+    Leases {
+        leases: Vec<LeaseRow>,
+        /// The applied index of the state from which the leases were read.
+        applied: LogIndex,
+    },
+    /// An error response, which carries no revision or index. `never` guarantees that the command
+    /// was not applied and never will be.
+    Failed {
+        error: ApiError,
+        never: bool,
+    },
+}
+
+/// The highest log index, revision and compact revision acknowledged so far. These are lower bounds
+/// for any call that begins later.
+#[derive(Clone, Copy, Debug, Default)]
+struct Floor {
+    index: LogIndex,
+    revision: i64,
+    compacted: i64,
+}
+
+#[derive(Clone, Debug)]
+struct Open {
+    group: GroupId,
+    call: Call,
+    started_us: u64,
+    floor: Floor,
+    /// The user that the receiving member resolved the call's credentials to.
+    caller: Option<Caller>,
+}
+
+/// A committed command with its caller and its outcome in the model.
+#[derive(Clone, Debug)]
+struct Applied {
+    caller: Option<Caller>,
+    command: Command,
+    outcome: Outcome,
+}
+
+/// Timing tolerances for leases: the maximum clock drift, and the extra time that a new leader may
+/// add to a lease.
+#[derive(Clone, Copy, Debug, Default)]
+struct LeaseRules {
+    pub drift_ppm: u64,
+    pub grace_us: u64,
+}
+
+#[derive(Default)]
+struct Keyspace {
+    model: Model,
+    next: LogIndex,
+    positions: BTreeMap<LogIndex, Applied>,
+    /// The auth state after each successful auth command, by log index.
+    users: BTreeMap<LogIndex, Arc<Users>>,
+    requests: BTreeMap<RequestId, LogIndex>,
+    /// Log indexes that have already been matched to a response.
+    claimed: BTreeSet<LogIndex>,
+    /// Values of puts that were definitely rejected. Each value identifies one put.
+    refused: BTreeSet<Bytes>,
+    /// Values of committed puts.
+    done: BTreeSet<Bytes>,
+    floor: Floor,
+    leases: leases::Leases,
+    /// Alarm kinds that have ever been raised.
+    alarmed: BTreeSet<AlarmKind>,
+}
+
+#[derive(Default)]
+pub struct History {
+    groups: BTreeMap<GroupId, Keyspace>,
+    open: BTreeMap<CallId, Open>,
+    next_call: CallId,
+    pub acked_writes: u64,
+    pub acked_reads: u64,
+    pub failed: u64,
+    /// When the quorum was lost, if it is still lost. Calls that begin later must not succeed; see
+    /// `quorum_lost`.
+    silence_since_us: Option<u64>,
+    /// The groups that have lost their quorum. An empty set means all groups.
+    silent: BTreeSet<GroupId>,
+    /// Whether the seed has a quota, which may reject writes with NOSPACE before any alarm is
+    /// committed.
+    pub quota: bool,
+    /// Whether any disk has been full. Its member may then reject any write for lack of space, with
+    /// or without an alarm.
+    pub full_disk: bool,
+    /// The input for the black-box linearizability checker, in seeds that run it.
+    record: Option<Record>,
+    grace_us: u64,
+}
+
+impl History {
+    /// Creates the history for groups `1..=groups`. `drift_ppm` bounds how much faster than true
+    /// time a member's clock runs.
+    pub fn new(groups: u64, drift_ppm: u64) -> History {
+        let mut history = History::default();
+        for g in 1..=groups {
+            history.found(GroupId(g), drift_ppm);
+        }
+        history
+    }
+
+    /// Starts tracking a newly created group.
+    pub fn found(&mut self, group: GroupId, drift_ppm: u64) {
+        let floor = Floor { revision: 1, compacted: -1, ..Floor::default() };
+        let mut keyspace = Keyspace { next: BOOT_INDEX, floor, ..Keyspace::default() };
+        keyspace.leases.rules = LeaseRules { drift_ppm, grace_us: self.grace_us };
+        self.groups.insert(group, keyspace);
+    }
+
+    /// Makes the group start from `model`, a state that predates its Raft log.
+    pub fn inherit(&mut self, group: GroupId, model: Model) {
+        let keyspace = self.groups.get_mut(&group).expect("a known group");
+        keyspace.leases.changed(None, LogIndex::ZERO, &[], &model);
+        keyspace.users.insert(LogIndex::ZERO, Arc::new(model.users().clone()));
+        keyspace.floor =
+            Floor { revision: model.revision(), compacted: model.compacted(), ..keyspace.floor };
+        keyspace.model = model;
+        // The black-box checker assumes an empty initial state, and no current client saw the
+        // earlier calls.
+        self.record = None;
+    }
+
+    /// Sets how much longer than its TTL a new leader may let a lease live.
+    pub fn lease_grace(&mut self, grace_us: u64) {
+        self.grace_us = grace_us;
+        self.groups.values_mut().for_each(|keyspace| keyspace.leases.rules.grace_us = grace_us);
+    }
+    /// Starts recording all calls and responses for `black_box`.
+    pub fn keep_record(&mut self) {
+        self.record = Some(Record::default());
+    }
+    /// Runs the black-box linearizability checker, which does not use the Raft log. Returns an
+    /// empty result if nothing was recorded.
+    pub fn black_box(&self) -> Result<Verdict, Violation> {
+        self.record.as_ref().map_or(Ok(Verdict::default()), Record::judge)
+    }
+
+    pub fn model(&self, group: GroupId) -> &Model {
+        &self.groups[&group].model
+    }
+    pub fn acked(&self) -> u64 {
+        self.acked_writes + self.acked_reads
+    }
+
+    /// Marks the quorum of every group as lost. Calls that begin after `now_us` must not succeed,
+    /// except for serializable reads.
+    pub fn quorum_lost(&mut self, now_us: u64) {
+        self.quorum_lost_in(now_us, BTreeSet::new());
+    }
+    /// Like `quorum_lost`, but only for the groups in `silent`.
+    pub fn quorum_lost_in(&mut self, now_us: u64, silent: BTreeSet<GroupId>) {
+        self.silence_since_us = Some(now_us);
+        self.silent = silent;
+    }
+    pub fn quorum_restored(&mut self) {
+        self.silence_since_us = None;
+    }
+
+    pub fn begin(&mut self, now_us: u64, group: GroupId, call: Call) -> CallId {
+        self.next_call += 1;
+        let floor = self.groups[&group].floor;
+        if let Some(record) = &mut self.record {
+            record.begin(self.next_call, group, &call);
+        }
+        let open = Open { group, call, started_us: now_us, floor, caller: None };
+        self.open.insert(self.next_call, open);
+        self.next_call
+    }
+
+    /// Records that the client gave up on the call. A later response is ignored.
+    pub fn abandon(&mut self, call: CallId) {
+        self.open.remove(&call);
+        self.failed += 1;
+    }
+
+    /// Checks a newly committed entry and applies it to the model. Entries must arrive in order,
+    /// once each.
+    pub fn commit(
+        &mut self,
+        now_us: u64,
+        group: GroupId,
+        entry: &Entry,
+        proposal: Option<Proposal>,
+    ) -> Checked {
+        let keyspace = self.groups.entry(group).or_default();
+        ensure!(
+            entry.index == keyspace.next.next(),
+            "commit-gap",
+            "group {group}: {} after {}",
+            entry.index,
+            keyspace.next
+        );
+        keyspace.next = entry.index;
+        let Some(Proposal { id, caller, command }) = proposal else {
+            ensure!(
+                entry.kind != EntryKind::Command,
+                "undecodable",
+                "group {group} index {}: a committed command does not decode",
+                entry.index
+            );
+            return Ok(());
+        };
+        let old = keyspace.requests.insert(id, entry.index);
+        ensure!(
+            old.is_none(),
+            "applied-twice",
+            "group {group}: {id:?} is at {} and at {}",
+            old.unwrap_or_default(),
+            entry.index
+        );
+        let AnyCommand::Keyspace(command) = command else { return Ok(()) };
+        if let Some(value) = unique_value(&command) {
+            ensure!(
+                !keyspace.refused.contains(value),
+                "refused-but-done",
+                "group {group} index {}: {command:?} was refused for good, and is in the log",
+                entry.index
+            );
+            keyspace.done.insert(value.clone());
+        }
+        keyspace.leases.check_expiry(now_us, group, entry, &command, &keyspace.model)?;
+        let leases = matches!(command, Command::LeaseGrant { .. } | Command::LeaseRevoke { .. });
+        let before = if leases { keyspace.model.lease_ids() } else { Vec::new() };
+        let is_expiry = matches!(command, Command::LeaseRevoke { leader: Some(_), .. });
+        let by = caller.as_ref();
+        let outcome = keyspace.model.apply_for(by, &command, entry.index, entry.term);
+        if leases {
+            let expired_us = is_expiry.then_some(now_us);
+            keyspace.leases.changed(expired_us, entry.index, &before, &keyspace.model);
+        }
+        if let (Command::Alarm(_), Ok(Reply::Alarm(_))) = (&command, &outcome.reply) {
+            keyspace.alarmed.extend(keyspace.model.alarms().iter().map(|alarm| alarm.1));
+        }
+        if let (Command::Auth(_), Ok(_)) = (&command, &outcome.reply) {
+            keyspace.users.insert(entry.index, Arc::new(keyspace.model.users().clone()));
+        }
+        keyspace.positions.insert(entry.index, Applied { caller, command, outcome });
+        Ok(())
+    }
+
+    /// Finds the log index of a write whose response does not include one.
+    ///
+    /// Returns the first unclaimed entry after the call's `Floor` that has the same command and an
+    /// outcome for which `fits` is true. If there is none, the error lists the entries that match
+    /// in all but the outcome.
+    pub fn find_index(
+        &self,
+        call: CallId,
+        fits: impl Fn(&Outcome) -> bool,
+    ) -> Result<(LogIndex, Outcome), Vec<(LogIndex, Outcome)>> {
+        let Some(open) = self.open.get(&call) else { return Err(Vec::new()) };
+        let (Call::Write(sent), Some(keyspace)) = (&open.call, self.groups.get(&open.group)) else {
+            return Err(Vec::new());
+        };
+        let later = keyspace.positions.range(open.floor.index.next()..);
+        let places = later.filter(|(index, logged)| {
+            same_command(sent, &logged.command) && !keyspace.claimed.contains(index)
+        });
+        let mut near = Vec::new();
+        for (index, Applied { outcome, .. }) in places {
+            if fits(outcome) {
+                return Ok((*index, outcome.clone()));
+            }
+            near.push((*index, outcome.clone()));
+        }
+        Err(near)
+    }
+
+    /// Completes a call and checks the response that its client received.
+    pub fn end(&mut self, now_us: u64, call: CallId, answer: Answer) -> Checked {
+        let Some(open) = self.open.remove(&call) else { return Ok(()) };
+        if let Some(record) = &mut self.record {
+            record.end(call, &answer);
+        }
+        if let Answer::Failed { error, never } = &answer {
+            self.failed += 1;
+            let quota = (self.quota, self.full_disk);
+            let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+            return keyspace.failed(&open, error, *never, quota);
+        }
+        let silent = self.silent.is_empty() || self.silent.contains(&open.group);
+        if let Some(since) = self.silence_since_us.filter(|_| silent) {
+            ensure!(
+                open.started_us <= since || open.call.is_serializable(),
+                "answer-without-quorum",
+                "group {}: {:?} began at {} us and was answered at {now_us} us; the quorum was \
+                 lost at {since} us",
+                open.group,
+                open.call,
+                open.started_us
+            );
+        }
+        match &answer {
+            Answer::Wrote { .. } => self.acked_writes += 1,
+            _ => self.acked_reads += 1,
+        }
+        let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+        keyspace.answered(now_us, &open, answer)
+    }
+}
+
+/// Returns the value that identifies a put. Clients never write the same value twice.
+fn unique_value(command: &Command) -> Option<&Bytes> {
+    match command {
+        Command::Put(put) if !put.value.is_empty() => Some(&put.value),
+        _ => None,
+    }
+}

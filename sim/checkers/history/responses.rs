@@ -1,0 +1,294 @@
+//! Checks each response against the model at its log index, and that index against real-time order.
+
+use super::{Answer, Applied, Call, Keyspace, Open, unique_value};
+use crate::checkers::raft::{Checked, broken, ensure};
+use quorate::kv::mvcc::quota_cost;
+use quorate::kv::types::command::AlarmKind;
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{ApiError, Command};
+
+impl Keyspace {
+    pub(super) fn failed(
+        &mut self,
+        open: &Open,
+        error: &ApiError,
+        never: bool,
+        (quota, full_disk): (bool, bool),
+    ) -> Checked {
+        let alarm = match error {
+            ApiError::NoSpace if !quota && !full_disk => Some(AlarmKind::NoSpace),
+            ApiError::Corrupt => Some(AlarmKind::Corrupt),
+            _ => None,
+        };
+        ensure!(
+            alarm.is_none_or(|kind| self.alarmed.contains(&kind)),
+            "wrong-alarm",
+            "group {}: {:?} is refused with {error:?}, and nobody has raised that alarm",
+            open.group,
+            open.call
+        );
+        if let Call::Write(command) = &open.call {
+            let is_for_space = matches!(error, ApiError::NoSpace | ApiError::DeleteTooLarge { .. });
+            ensure!(
+                !is_for_space || full_disk || quota_cost(command) > 0,
+                "refused-for-space",
+                "group {}: {command:?} adds nothing and is refused for want of room",
+                open.group
+            );
+            if never && let Some(value) = unique_value(command) {
+                ensure!(
+                    !self.done.contains(value),
+                    "refused-but-done",
+                    "group {}: {command:?} is refused with {error:?}, and is in the log",
+                    open.group
+                );
+                self.refused.insert(value.clone());
+            }
+            if is_apply_error(error) && !never {
+                return self.rejected(open, command, error);
+            }
+        }
+        match (&open.call, error) {
+            (Call::Range(r), ApiError::FutureRevision) => ensure!(
+                r.revision > open.floor.revision,
+                "linearizable-read",
+                "group {}: revision {} is refused as future, {} had been answered before",
+                open.group,
+                r.revision,
+                open.floor.revision
+            ),
+            (Call::Range(r), ApiError::Compacted) => ensure!(
+                r.revision < self.model.compacted(),
+                "linearizable-read",
+                "group {}: revision {} is refused as compacted, the compaction is at {}",
+                open.group,
+                r.revision,
+                self.model.compacted()
+            ),
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Checks a write that the state machine rejected: its command must be in the Raft log with
+    /// that error as its outcome.
+    fn rejected(&mut self, open: &Open, command: &Command, error: &ApiError) -> Checked {
+        let found = self
+            .positions
+            .range(open.floor.index.next()..)
+            .find(|(index, logged)| {
+                logged.outcome.reply.as_ref() == Err(error)
+                    && same_command(command, &logged.command)
+                    && logged.caller == open.caller
+                    && !self.claimed.contains(index)
+            })
+            .map(|(index, _)| *index);
+        let Some(index) = found else {
+            return broken!(
+                "wrong-verdict",
+                format!(
+                    "group {}: {command:?} is answered {error:?}, which the log does not say                          after {}",
+                    open.group, open.floor.index
+                ),
+            );
+        };
+        self.claimed.insert(index);
+        self.floor.index = self.floor.index.max(index);
+        Ok(())
+    }
+
+    pub(super) fn answered(&mut self, now_us: u64, open: &Open, answer: Answer) -> Checked {
+        let group = open.group;
+        match (&open.call, answer) {
+            (Call::Write(sent), Answer::Wrote { reply, revision, index }) => {
+                let Some(Applied { caller, command, outcome }) = self.positions.get(&index) else {
+                    ensure!(
+                        false,
+                        "acked-not-committed",
+                        "group {group}: {sent:?} is answered for {index}, not committed"
+                    );
+                    return Ok(());
+                };
+                ensure!(
+                    self.claimed.insert(index),
+                    "answered-twice",
+                    "group {group} index {index}: two calls were answered for it, {sent:?} now"
+                );
+                ensure!(
+                    same_command(sent, command),
+                    "wrong-command",
+                    "group {group} index {index}: sent {sent:?}, committed {command:?}"
+                );
+                ensure!(
+                    index > open.floor.index,
+                    "real-time-order",
+                    "group {group}: {sent:?} is at {index}, {} had been answered before it began",
+                    open.floor.index
+                );
+                ensure!(
+                    *caller == open.caller,
+                    "wrong-caller",
+                    "group {group} index {index}: {sent:?} was asked by {:?}, and is committed on \
+                     behalf of {caller:?}",
+                    open.caller
+                );
+                self.check_reply_readable(group, caller.as_ref(), index, &reply)?;
+                ensure!(
+                    outcome.reply == reply && outcome.revision == revision,
+                    "wrong-reply",
+                    "group {group} index {index}: {sent:?} is answered at revision {revision}\n  \
+                     with     {reply:?}\n  expected {:?} at {}",
+                    outcome.reply,
+                    outcome.revision
+                );
+                if let Ok(Reply::LeaseGrant { id, ttl_seconds }) = &reply {
+                    self.leases.record_renewal(now_us, *id, open.started_us, *ttl_seconds)?;
+                }
+                self.floor.index = self.floor.index.max(index);
+                self.floor.revision = self.floor.revision.max(revision);
+                if let (Command::Compact(c), Ok(_)) = (command, &reply) {
+                    self.floor.compacted = self.floor.compacted.max(c.revision);
+                }
+                Ok(())
+            }
+            (Call::Range(request), Answer::Range { reply, revision }) => {
+                self.check_read(open, request.serializable, revision)?;
+                ensure!(
+                    request.revision <= revision,
+                    "read-future",
+                    "group {group}: revision {} is served at {revision}",
+                    request.revision
+                );
+                ensure!(
+                    request.revision <= 0
+                        || request.serializable
+                        || request.revision >= open.floor.compacted,
+                    "read-compacted",
+                    "group {group}: revision {} is served, {} had been compacted before",
+                    request.revision,
+                    open.floor.compacted
+                );
+                let expected = self.model.range_at(request, revision);
+                ensure!(
+                    reply == expected,
+                    "wrong-read",
+                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
+                     expected {expected:?}"
+                );
+                Ok(())
+            }
+            (Call::ReadTxn(request), Answer::ReadTxn { reply, revision }) => {
+                self.check_read(open, open.call.is_serializable(), revision)?;
+                let expected = self.model.read_txn_at(request, revision);
+                ensure!(
+                    reply == expected,
+                    "wrong-read",
+                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
+                     expected {expected:?}"
+                );
+                Ok(())
+            }
+            (Call::KeepAlive(id), Answer::KeptAlive { ttl_seconds }) => {
+                let floor = open.floor.index;
+                if ttl_seconds > 0 {
+                    self.leases.check_alive(group, *id, floor)?;
+                    self.leases.record_renewal(now_us, *id, open.started_us, ttl_seconds)
+                } else {
+                    self.leases.check_gone(now_us, group, *id, floor)
+                }
+            }
+            (Call::LeaseTtl(id), Answer::LeaseTtl { granted_seconds, remaining_seconds }) => {
+                let floor = open.floor.index;
+                if remaining_seconds < 0 {
+                    return self.leases.check_gone(now_us, group, *id, floor);
+                }
+                self.leases.check_alive(group, *id, floor)?;
+                let began_us = open.started_us;
+                let (granted, left) = (granted_seconds, remaining_seconds);
+                self.leases.check_time_left(now_us, began_us, group, *id, granted, left)
+            }
+            (Call::Leases, Answer::Leases { leases, applied }) => {
+                ensure!(
+                    applied >= open.floor.index,
+                    "linearizable-read",
+                    "group {group}: leases are listed as of {applied}, {} had been answered before",
+                    open.floor.index
+                );
+                let ids: Vec<_> = leases.iter().map(|lease| lease.0).collect();
+                self.leases.check_list(group, &ids, applied)
+            }
+            (call, answer) => broken!("wrong-kind", format!("{call:?} is answered {answer:?}")),
+        }
+    }
+
+    fn check_read(&mut self, open: &Open, serializable: bool, revision: i64) -> Checked {
+        ensure!(
+            revision <= self.model.revision(),
+            "read-uncommitted",
+            "group {}: a read at revision {revision}, {} is committed",
+            open.group,
+            self.model.revision()
+        );
+        if !serializable {
+            ensure!(
+                revision >= open.floor.revision,
+                "linearizable-read",
+                "group {}: {:?} reads revision {revision}, {} had been answered before it began",
+                open.group,
+                open.call,
+                open.floor.revision
+            );
+            // Only a linearizable read sets a lower bound for later calls.
+            self.floor.revision = self.floor.revision.max(revision);
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `error` comes from the state machine, which means that the command went through
+/// the Raft log.
+fn is_apply_error(error: &ApiError) -> bool {
+    matches!(
+        error,
+        ApiError::KeyNotFound
+            | ApiError::LeaseNotFound
+            | ApiError::LeaseExists
+            | ApiError::Compacted
+            | ApiError::FutureRevision
+            | ApiError::AuthFailed
+            | ApiError::AuthNotEnabled
+            | ApiError::InvalidAuthManagement
+            | ApiError::PermissionNotGranted
+            | ApiError::RoleEmpty
+            | ApiError::RoleExists
+            | ApiError::RoleNotFound
+            | ApiError::RoleNotGranted
+            | ApiError::RootRoleNotExist
+            | ApiError::RootUserNotExist
+            | ApiError::UserExists
+    ) || is_refusal(error)
+}
+
+/// Returns whether `error` is an authorization failure. It arises either when the command is
+/// applied, or in the member's check before proposing; in the latter case `never` is set.
+pub fn is_refusal(error: &ApiError) -> bool {
+    matches!(
+        error,
+        ApiError::PermissionDenied
+            | ApiError::AuthOldRevision
+            | ApiError::UserEmpty
+            | ApiError::UserNotFound
+    )
+}
+
+/// Returns whether `committed` equals `sent`, apart from what the member fills in: a generated
+/// lease ID, and a TTL raised to the minimum.
+pub(super) fn same_command(sent: &Command, committed: &Command) -> bool {
+    match (sent, committed) {
+        (
+            Command::LeaseGrant { id: a, ttl_seconds: t },
+            Command::LeaseGrant { id: b, ttl_seconds: u },
+        ) => (a == b || a.is_none()) && u >= t,
+        _ => sent == committed,
+    }
+}

@@ -1,0 +1,213 @@
+//! A black-box linearizability checker, which uses only the clients' requests and responses.
+//!
+//! It runs the Wing and Gong search with Lowe's memoization of (set of linearized calls, state),
+//! looking for an order of the calls that respects real time and explains every response. It uses
+//! no Raft log, index or keyspace model, so a bug in those cannot mask a violation. Calls are
+//! projected onto single keys, each modelled as a register with revisions. A multi-key call is
+//! checked separately at each key, which is sound but slightly weaker. An unanswered call may take
+//! effect at any time after it began, in any possible way, or not at all.
+//!
+//! A key whose search takes too many steps is counted as undecided. Keys attached to leases are
+//! skipped, because no client observes when they are deleted.
+//!
+//! `project` extracts the calls of each key, `search` orders them, and `control` has the
+//! self-tests.
+
+mod per_key;
+mod search;
+mod self_test;
+
+pub use self_test::self_check;
+
+use super::history::{Answer, Call, is_refusal};
+use super::raft::{Checked, Violation, broken, ensure};
+use bytes::Bytes;
+use quorate::kv::types::command::Compare;
+use quorate::kv::types::reply::{KeyValue, Reply};
+use quorate::kv::types::{ApiError, GroupId};
+use std::collections::BTreeMap;
+
+/// Maximum number of search steps for one key.
+const STEPS_MAX: u64 = 60_000;
+/// Maximum number of unanswered calls on a key that is checked. Each one may double the work.
+const UNKNOWN_MAX: usize = 40;
+
+/// One call as its client saw it. Times are positions in the global sequence of begin and end
+/// events.
+#[derive(Clone, Debug)]
+struct RecordedCall {
+    group: GroupId,
+    call: Call,
+    began: u64,
+    end: Option<(u64, Answer)>,
+}
+
+/// The recorded calls of all clients.
+#[derive(Debug, Default)]
+pub struct Record {
+    calls: Vec<RecordedCall>,
+    by_id: BTreeMap<u64, usize>,
+    now: u64,
+}
+
+/// Statistics of a check that found no violation.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Verdict {
+    pub keys: u64,
+    pub calls: u64,
+    pub undecided: u64,
+}
+
+/// The state of one key. A revision of 0 means unknown.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct Register {
+    value: Bytes,
+    create: i64,
+    modified: i64,
+    version: i64,
+}
+
+/// The search state. A missing key has version 0.
+type State = Register;
+
+/// One observation or change of a key. A call is a sequence of steps.
+#[derive(Clone, Debug)]
+enum Step {
+    /// The call saw this key-value pair. `value` says whether the response included the value.
+    Pair {
+        kv: KeyValue,
+        value: bool,
+    },
+    Present,
+    Absent,
+    /// A txn compare with the result `holds`.
+    Compare {
+        compare: Compare,
+        holds: bool,
+    },
+    /// A put. A `value` of `None` keeps the current value, and a `revision` of 0 means unknown.
+    Put {
+        value: Option<Bytes>,
+        revision: i64,
+    },
+    Delete,
+}
+
+/// One call, projected onto one key.
+#[derive(Clone, Debug)]
+struct Op {
+    began: u64,
+    /// When the response arrived, or `None` if the outcome is unknown.
+    ended: Option<u64>,
+    /// The possible step sequences of the call, of which one took place.
+    ways: Vec<Vec<Step>>,
+}
+
+impl Record {
+    pub fn begin(&mut self, id: u64, group: GroupId, call: &Call) {
+        self.now += 1;
+        self.by_id.insert(id, self.calls.len());
+        self.calls.push(RecordedCall { group, call: call.clone(), began: self.now, end: None });
+    }
+
+    pub fn end(&mut self, id: u64, answer: &Answer) {
+        self.now += 1;
+        let Some(at) = self.by_id.get(&id) else { return };
+        self.calls[*at].end = Some((self.now, answer.clone()));
+    }
+
+    /// Checks all recorded calls for linearizability.
+    pub fn judge(&self) -> Result<Verdict, Violation> {
+        self.revisions_in_order()?;
+        let mut verdict = Verdict::default();
+        for ((group, key), ops) in per_key::keys(&self.calls) {
+            verdict.keys += 1;
+            verdict.calls += ops.len() as u64;
+            match search::search(&ops, STEPS_MAX) {
+                search::SearchResult::Order => {}
+                search::SearchResult::Undecided => verdict.undecided += 1,
+                search::SearchResult::None { longest, stuck } => {
+                    return broken!(
+                        "black-box",
+                        format!(
+                            "group {group} key {key:?}: no order of its {} calls explains the \
+                             answers; {longest} fit, then none of {stuck}",
+                            ops.len()
+                        ),
+                    );
+                }
+            }
+        }
+        Ok(verdict)
+    }
+
+    /// Checks that header revisions never decrease in real time, and that each write has a new
+    /// revision.
+    fn revisions_in_order(&self) -> Checked {
+        let mut ends: Vec<(u64, GroupId, i64)> = Vec::new();
+        for recorded in &self.calls {
+            if let Some((ended, answer)) = &recorded.end
+                && let Some((revision, _)) = header(&recorded.call, answer)
+            {
+                ends.push((*ended, recorded.group, revision));
+            }
+        }
+        ends.sort_unstable();
+        let mut newest: BTreeMap<GroupId, i64> = BTreeMap::new();
+        let mut ends = ends.into_iter().peekable();
+        for recorded in &self.calls {
+            while let Some((_, group, revision)) = ends.next_if(|(at, ..)| *at < recorded.began) {
+                let newest = newest.entry(group).or_default();
+                *newest = revision.max(*newest);
+            }
+            let Some((_, answer)) = &recorded.end else { continue };
+            let Some((revision, wrote)) = header(&recorded.call, answer) else { continue };
+            let before = newest.get(&recorded.group).copied().unwrap_or(0);
+            ensure!(
+                revision > before || revision == before && !wrote,
+                "black-box",
+                "group {}: {:?} is answered at revision {revision}, {before} had been answered \
+                 before it began",
+                recorded.group,
+                recorded.call
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Returns the header revision of a linearizable response, and whether the call certainly wrote.
+fn header(call: &Call, answer: &Answer) -> Option<(i64, bool)> {
+    match answer {
+        Answer::Wrote { reply: Ok(reply), revision, .. } => {
+            let wrote = match reply {
+                Reply::Put(_) => true,
+                Reply::DeleteRange(reply) => reply.deleted > 0,
+                _ => false,
+            };
+            Some((*revision, wrote))
+        }
+        Answer::Range { revision, .. } | Answer::ReadTxn { revision, .. }
+            if !call.is_serializable() =>
+        {
+            Some((*revision, false))
+        }
+        _ => None,
+    }
+}
+
+/// Returns whether the error guarantees that the command has no effect, now or later.
+fn is_without_effect(error: &ApiError, never: bool) -> bool {
+    never
+        || is_refusal(error)
+        || matches!(
+            error,
+            ApiError::KeyNotFound
+                | ApiError::LeaseNotFound
+                | ApiError::LeaseExists
+                | ApiError::Compacted
+                | ApiError::FutureRevision
+                | ApiError::NoSpace
+                | ApiError::Corrupt
+        )
+}

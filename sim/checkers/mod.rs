@@ -1,0 +1,14 @@
+//! The checkers, which verify invariants during and after a run. `invariants` lists them all.
+
+pub mod auto_compaction;
+pub mod final_checks;
+pub mod handshake;
+pub mod history;
+pub mod invariants;
+pub mod linearizability;
+pub mod model;
+pub mod quorum_liveness;
+pub mod quota;
+pub mod raft;
+pub mod storage;
+pub mod watch;

@@ -1,0 +1,201 @@
+//! A liveness check in which only a quorum, the *core*, is healed. (This is unrelated to
+//! `node::Core`.)
+//!
+//! Some seeds run this phase after the fault phase and before the final healing. A random quorum of
+//! the members is healed and connected. Each other member keeps one fault for the whole phase: it
+//! is down, paused, isolated, unable to send, unable to receive, or connected to just one core
+//! member. Healing everything first, as the final checks do, would hide a cluster that livelocks
+//! because of one bad link.
+//!
+//! Within the time bound, every group must answer and every core member must apply all committed
+//! entries. The other members only have to keep the safety invariants.
+
+use super::raft::{Checked, Violation, broken};
+use crate::faults::Fault;
+use crate::world::{Event, World};
+use quorate::kv::types::GroupId;
+
+/// The kind of fault that leaves a member connected, in both directions, to just one core member.
+/// The broken member may remain leader, with that peer completing its majority. A core member that
+/// cannot reach the leader then fails as a candidate, because the peer still hears from a leader.
+/// Service continues, which is all that Raft promises in this case.
+const ONE_PEER: u64 = 4;
+
+impl World {
+    pub fn core_mode(&mut self) -> Checked {
+        if !self.plan.on(Fault::CoreOnly) {
+            return Ok(());
+        }
+        if !self.wait_for_membership_changes()? {
+            return Ok(());
+        }
+        let mut rng = self.plan.stream("core-mode");
+        let mut away = self.lost_voters();
+        let mut order: Vec<(u64, usize)> = (0..self.slots.len())
+            .filter(|m| !away.contains(&self.slots[*m].node))
+            .map(|m| (rng.next_u64(), m))
+            .collect();
+        order.sort_unstable();
+        let (mut core, mut rest) = (Vec::new(), Vec::new());
+        for (_, m) in order {
+            let node = self.slots[m].node;
+            away.insert(node);
+            if self.has_quorum_without(&away) {
+                rest.push(m);
+            } else {
+                away.remove(&node);
+                core.push(m);
+            }
+        }
+        if rest.is_empty() || core.is_empty() {
+            return Ok(());
+        }
+        let (core, rest) = (&core, &rest);
+        self.note(|| format!("the core {core:?} heals, {rest:?} stay broken for ever"));
+        self.heal_all()?;
+        let mut may_lead = false;
+        for m in rest {
+            self.report.faults.fired(Fault::CoreOnly);
+            let kind = rng.below(6);
+            may_lead |= kind == ONE_PEER;
+            self.break_permanently(*m, kind, core[0]);
+        }
+        let lost = rest.iter().map(|m| self.slots[*m].node).collect();
+        self.transfer_to_lost(&lost);
+        self.core_serves()?;
+        if !may_lead {
+            self.core_converges(core)?;
+        }
+        for m in rest {
+            self.slots[*m].paused_until_us = self.slots[*m].paused_until_us.min(self.now_us);
+            self.wake(*m);
+        }
+        self.resume_clients();
+        Ok(())
+    }
+
+    pub fn resume_clients(&mut self) {
+        self.calls.are_stopped = false;
+        for c in 0..self.clients.len() {
+            let think = self.clients[c].pause_us(&self.plan, self.now_us);
+            self.after(think, Event::Ask { c });
+        }
+    }
+
+    /// Waits until no membership change is in flight, and returns false on timeout. The core cannot
+    /// be chosen earlier: a change that no member has applied yet may remove a core member, and the
+    /// product cannot know that another member is about to be lost.
+    fn wait_for_membership_changes(&mut self) -> Result<bool, Violation> {
+        if !Fault::ALL.iter().any(|fault| fault.changes_members() && self.plan.on(*fault)) {
+            return Ok(true);
+        }
+        self.heal_all()?;
+        self.calls.are_stopped = true;
+        let no_change_pending = |w: &World| {
+            let groups = w.groups();
+            w.chaos.roster.root.departing.is_none()
+                && w.is_membership_quiet()
+                && groups.iter().all(|group| {
+                    let conf = w.checkers.safety.confs.newest(*group);
+                    !(conf.is_joint() && conf.auto_leave)
+                })
+                && w.slots.iter().filter_map(|slot| slot.live.as_ref()).all(|live| {
+                    live.group_ids().into_iter().all(|group| {
+                        live.raft_state(group).is_none_or(|raft_state| {
+                            raft_state.commit == raft_state.last
+                                && live.applied(group) == raft_state.commit
+                        })
+                    })
+                })
+        };
+        let end = self.now_us + self.bound_us();
+        let is_quiet = self.run_to(end, no_change_pending)?;
+        self.resume_clients();
+        Ok(is_quiet)
+    }
+
+    fn break_permanently(&mut self, m: usize, kind: u64, only_peer: usize) {
+        // Without pre-vote, a member that can send but not receive raises the term forever. This is
+        // the known disruption that pre-vote exists to prevent.
+        let kind = if kind == 2 && !self.plan.pre_vote { 1 } else { kind };
+        self.note(|| format!("{m} stays broken: kind {kind}"));
+        match kind {
+            0 => return self.power_off(m),
+            5 => {
+                self.slots[m].paused_until_us = u64::MAX;
+                self.slots[m].paused_by = Fault::CoreOnly;
+                return;
+            }
+            _ => {}
+        }
+        for other in (0..self.slots.len()).filter(|o| *o != m) {
+            let (hears, heard) = match kind {
+                1 => (false, false),
+                2 => (false, true),
+                3 => (true, false),
+                _ => (other == only_peer, other == only_peer),
+            };
+            if !hears {
+                self.net.cut(other, m, Fault::CoreOnly);
+            }
+            if !heard {
+                self.net.cut(m, other, Fault::CoreOnly);
+            }
+        }
+    }
+
+    fn core_serves(&mut self) -> Checked {
+        // A client may try each broken member in turn before it finds the core.
+        let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
+        self.resume_keyspaces(bound_us)?;
+        if !self.all_groups_answer(bound_us)? {
+            // With few clients, many groups and members that leave callers waiting, a group may
+            // have received hardly any calls. Retry each such group with a dedicated client.
+            let acks = self.service.acks.clone();
+            for group in self.groups() {
+                let enough = acks.get(&group).is_some_and(|n| *n >= 3);
+                if !enough && !self.answers(group, bound_us)? {
+                    return broken!("no-service", format!("the core alone has answered {acks:?}"));
+                }
+            }
+        }
+        self.check_accepts_writes(bound_us)
+    }
+
+    fn core_converges(&mut self, core: &[usize]) -> Checked {
+        self.calls.are_stopped = true;
+        let end = self.now_us + self.bound_with_backlog_us();
+        let converged = |w: &World| {
+            w.clients.iter().all(|c| c.open.is_empty())
+                && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {
+                    let node = w.slots[*m].node;
+                    // A non-root group removes a member before the root group does, and the root
+                    // group may stay in a joint configuration until it is told to leave it.
+                    // Meanwhile the member receives no entries of the non-root group.
+                    let is_in_group =
+                        |g: &GroupId| w.checkers.safety.confs.newest(*g).members().contains(&node);
+                    w.slots[*m].live.as_ref().is_some_and(|live| {
+                        w.groups().into_iter().filter(is_in_group).all(|group| {
+                            live.applied(group) == w.checkers.safety.committed_index(group)
+                                && live.raft_state(group).is_some_and(|s| s.commit == s.last)
+                        })
+                    })
+                })
+        };
+        if !self.run_to(end, converged)? {
+            let state: Vec<String> = core
+                .iter()
+                .flat_map(|m| self.groups().into_iter().map(move |group| (*m, group)))
+                .map(|(m, group)| {
+                    let live = self.slots[m].live.as_ref();
+                    let raft_state = live.and_then(|l| l.raft_state(group));
+                    let applied = live.map(|l| l.applied(group));
+                    format!("{m} g{group} applied {applied:?} {raft_state:?}")
+                })
+                .collect();
+            let detail = format!("the core does not agree:\n  {}", state.join("\n  "));
+            return broken!("not-converged", detail);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,212 @@
+//! Checks that members respect the quota and recover after reaching it.
+//!
+//! During a run, each member's trees must stay within the quota, and only requests that add data
+//! may be refused for it (`history::answers`). In the final fault-free phase, all keys are deleted
+//! and compacted and the members are defragmented. The alarms must then clear by themselves, and
+//! writes must succeed. Seeds with the `no-space` fault first run a similar check on disks that
+//! another program has filled.
+
+use super::history::Call;
+use super::invariants::is_corrupted;
+use super::raft::{Checked, ensure};
+use crate::faults::Fault;
+use crate::plan::SECOND;
+use crate::world::World;
+use crate::world::live_member::CLUSTER;
+use bytes::Bytes;
+use quorate::kv::Action;
+use quorate::kv::types::command::{
+    AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RangeRequest,
+};
+use quorate::kv::types::{Command, GroupId, KeyRange};
+use quorate_engine::core::action::Token;
+
+/// Size of an empty group's trees, plus the store's own overhead.
+const EMPTY_BYTES: u64 = 12 * 4096;
+
+impl World {
+    pub(crate) fn defragment(&mut self, m: usize) {
+        let slot = &self.slots[m];
+        if slot.live.is_none() || slot.wiped {
+            return;
+        }
+        self.report.faults.fired(Fault::Defragment);
+        self.deliver_after(1, m, Action::Defragment { token: Token(0) });
+    }
+
+    /// Checks that the member holds no more than the quota plus two allowances. Each member may
+    /// admit writes up to the quota, since it does not see the others' writes until they are
+    /// applied. And freeing space first uses some, since a deletion leaves a tombstone for each
+    /// key.
+    ///
+    /// Seeds with `freeze-all` are exempt: requests time out but stay in the logs, and no member
+    /// counts them any more.
+    pub fn check_quota(&mut self, m: usize) -> Checked {
+        let plan = &self.plan;
+        if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
+            return Ok(());
+        }
+        let keys = plan.hot_keys + plan.cold_keys;
+        let tombstones = keys * (plan.key_stem_bytes as u64 + 200) * 4;
+        let groups = plan.groups + 2;
+        let others = plan.quota_bytes * self.slots.len() as u64;
+        let bound = plan.quota_bytes + others + groups * (EMPTY_BYTES + tombstones);
+        let corrupt = u64::from(is_corrupted("over-quota")) << 40;
+        let held = self.live(m).applier().pressure().in_use_bytes + corrupt;
+        ensure!(
+            held <= bound,
+            "over-quota",
+            "member {m} holds {held} bytes where the quota is {}, {bound} at the worst",
+            self.plan.quota_bytes
+        );
+        Ok(())
+    }
+
+    /// Fills one disk, then all disks. Puts, a deletion of all keys and a compaction may be
+    /// refused, but must not stop a member (`stop_for_space`). Once space is free again, the alarms
+    /// must clear and puts must succeed.
+    fn survives_full_disks(&mut self) -> Checked {
+        let is_corrupt = self.checkers.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
+        if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
+            return Ok(());
+        }
+        let (group, bound_us) = (GroupId::ROOT, self.bound_us());
+        let for_us = 4 * self.plan.timeout_us + 6 * self.plan.election_us();
+        let first = self.plan.seed as usize % self.slots.len();
+        self.fill_disk(first, 0, for_us);
+        let key = Bytes::from_static(b"room");
+        let value = Bytes::from(format!("full-{}", self.now_us));
+        self.write_and_wait(group, Command::Put(PutRequest { key, value, ..Default::default() }))?;
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        for m in 0..self.slots.len() {
+            self.fill_disk(m, 0, for_us);
+        }
+        let until_us = self.now_us + for_us;
+        self.delete_everything(group)?;
+        self.run_until(until_us + 2 * SECOND)?;
+        self.settle()?;
+        // With a quota, the store may still be at its limit.
+        if self.plan.quota_bytes == 0 {
+            self.check_alarms_clear(group, bound_us)?;
+            self.check_accepts_put(group, bound_us)?;
+        }
+        self.settle()
+    }
+
+    fn delete_everything(&mut self, group: GroupId) -> Checked {
+        let range = KeyRange::new(vec![0], vec![0]);
+        self.write_and_wait(
+            group,
+            Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false }),
+        )?;
+        let revision = self.checkers.history.model(group).revision();
+        self.write_and_wait(group, Command::Compact(CompactRequest { revision, physical: true }))
+    }
+
+    /// Frees space as an operator would after reaching the quota, and checks that the cluster
+    /// accepts writes again.
+    pub fn free_space(&mut self) -> Checked {
+        self.survives_full_disks()?;
+        // With auth enabled, the client may not be allowed to delete all keys.
+        if self.plan.quota_bytes == 0 || self.plan.auth.on {
+            return Ok(());
+        }
+        let corrupt =
+            |w: &World, group| w.checkers.history.model(group).has_alarm(AlarmKind::Corrupt);
+        let groups: Vec<GroupId> =
+            self.groups().into_iter().filter(|group| !corrupt(self, *group)).collect();
+        for &group in &groups {
+            self.delete_everything(group)?;
+        }
+        for m in 0..self.slots.len() {
+            self.defragment(m);
+        }
+        let bound_us = self.bound_us();
+        if !self.run_to(self.now_us + bound_us, World::has_free_space)? {
+            // Even the empty groups use too much of the quota.
+            return Ok(());
+        }
+        for group in groups {
+            self.check_alarms_clear(group, bound_us)?;
+            self.check_accepts_put(group, bound_us)?;
+        }
+        self.settle()
+    }
+
+    /// Returns the bytes that count against the quota on each running member.
+    fn held_bytes(&self) -> impl Iterator<Item = u64> {
+        let live = self.slots.iter().filter_map(|slot| slot.live.as_ref());
+        live.map(|live| live.applier().pressure().in_use_bytes)
+    }
+
+    /// Returns whether every running member has more than a quarter of its quota free.
+    fn has_free_space(&self) -> bool {
+        let quota = self.plan.quota_bytes;
+        self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
+    }
+
+    /// Checks that the members' NOSPACE alarms clear by themselves. An operator must clear the
+    /// alarm of a member that is unknown or gone.
+    pub fn check_alarms_clear(&mut self, group: GroupId, bound_us: u64) -> Checked {
+        let members = self.chaos.roster.root.members.clone();
+        let done = |w: &World| {
+            if !w.groups().contains(&group) {
+                return true;
+            }
+            let lives = |id| w.index_of(CLUSTER, id).is_some_and(|m| !w.slots[m].is_gone());
+            let alarms = w.checkers.history.model(group).alarms();
+            !alarms.iter().any(|(id, kind)| {
+                *kind == AlarmKind::NoSpace && members.contains_key(id) && lives(*id)
+            })
+        };
+        // Writes to the groups checked earlier may have used up the space again.
+        ensure!(
+            self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.has_free_space(),
+            "alarm-stays",
+            "group {group}: {:?} although there is room: of {} the members hold {:?}",
+            self.checkers.history.model(group).alarms(),
+            self.plan.quota_bytes,
+            self.held_bytes().collect::<Vec<_>>()
+        );
+        Ok(())
+    }
+
+    /// Checks that the group accepts a put, unless an alarm remains.
+    pub fn check_accepts_put(&mut self, group: GroupId, bound_us: u64) -> Checked {
+        if !self.checkers.history.model(group).alarms().is_empty() {
+            return Ok(());
+        }
+        let key = Bytes::from_static(b"room");
+        let value = Bytes::from(format!("room-{}", self.now_us));
+        let put = PutRequest { key: key.clone(), value: value.clone(), ..PutRequest::default() };
+        let end = self.now_us + bound_us;
+        let there = |w: &World| {
+            let range = RangeRequest { range: KeyRange::single(key.clone()), ..Default::default() };
+            let model = w.checkers.history.model(group);
+            model.range_at(&range, model.revision()).kvs.iter().any(|kv| kv.value == value)
+        };
+        // An earlier request may still destroy the group.
+        while !there(self) && self.groups().contains(&group) && self.now_us < end {
+            self.write_and_wait(group, Command::Put(put.clone()))?;
+            self.run_until(self.now_us + self.plan.tick_us)?;
+        }
+        ensure!(
+            there(self) || !self.groups().contains(&group),
+            "room-refused",
+            "group {group} takes no put although there is room and no alarm"
+        );
+        Ok(())
+    }
+
+    /// Sends `command` as the first client, and waits for any response or the timeout.
+    fn write_and_wait(&mut self, group: GroupId, command: Command) -> Checked {
+        let time_limit_us = self.plan.timeout_us;
+        let call = self.start_call_with_timeout(0, group, Call::Write(command), time_limit_us);
+        self.run_to(self.now_us + time_limit_us, |w| !w.clients[0].waits_for(call))?;
+        if self.clients[0].waits_for(call) {
+            self.give_up(0, call)?;
+            self.move_on(0);
+        }
+        Ok(())
+    }
+}

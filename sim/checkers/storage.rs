@@ -1,0 +1,193 @@
+//! Checks the resource usage of a member's WAL and store, and the guarantees between the two.
+//!
+//! The limits are the product's own, with slack for work in progress: the WAL's size
+//! (`wal::forward`), tree nodes in memory (`multiraft::checkpoint`) and open files. The WAL must
+//! keep everything that a start from either of the store's two checkpoints would need. As long as
+//! the WAL and store are otherwise intact, losing the newest meta page must cost only time.
+
+use super::raft::{Checked, ensure};
+use crate::world::World;
+use crate::world::live_member::{STORE, WAL_DIR};
+use quorate::kv::types::{GroupId, LogIndex, StorageError};
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
+use quorate_storage::wal::{GroupLog, Record};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+const PAGE: u64 = 4096;
+/// A WAL of up to this many segments always passes. A larger one may take `SLACK` times the bytes
+/// that it needs.
+const SEGMENTS_FREE: usize = 4;
+const SLACK: u64 = 3;
+/// Maximum number of WAL files that are not segments: two spares, one being filled, and one just
+/// released.
+const SPARES_MAX: usize = 2 + 1 + 1;
+/// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
+const EXTRA_HANDLES: usize = 4;
+/// Allowance for the nodes that one job adds before the limit is checked, and for those that old
+/// views hold.
+const DIRTY_SLACK_BYTES: usize = 1 << 20;
+/// The older checkpoint is verified at one in this many steps of a checkpoint.
+const OLDER_ONE_IN: u64 = 8;
+
+impl World {
+    /// Checks the WAL's size and open files. Call it when the WAL has no maintenance pending.
+    pub fn check_log_length(&self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        let Some(live) = &slot.live else { return Ok(()) };
+        let sizes = live.member.log.wal.sizes();
+        ensure!(
+            sizes.segments <= SEGMENTS_FREE
+                || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
+            "unbounded",
+            "member {m}: the log takes {} segments, {} bytes, where {} are needed",
+            sizes.segments,
+            sizes.taken_bytes,
+            sizes.needed_bytes
+        );
+        let (files, _) = slot.disk.used_below(WAL_DIR);
+        ensure!(
+            files <= sizes.segments + SPARES_MAX,
+            "unbounded",
+            "member {m}: {files} files of a log of {} segments",
+            sizes.segments
+        );
+        let open = slot.disk.open_handles();
+        ensure!(
+            open as usize <= files + EXTRA_HANDLES,
+            "unbounded",
+            "member {m} has {open} files open, and {files} in its log"
+        );
+        Ok(())
+    }
+
+    /// Checks that the member's cached and dirty tree nodes stay within their limits.
+    pub fn check_memory(&self, m: usize) -> Checked {
+        let Some(live) = &self.slots[m].live else { return Ok(()) };
+        let (sizes, most) = (live.applier().store().sizes(), self.plan.cache_bytes);
+        let dirty = sizes.dirty_bytes as usize;
+        ensure!(
+            dirty <= most * 2 + DIRTY_SLACK_BYTES
+                && sizes.cache_bytes as usize <= most.max(dirty) + DIRTY_SLACK_BYTES,
+            "unbounded",
+            "member {m}: {sizes:?} with a cache of {most}"
+        );
+        Ok(())
+    }
+
+    /// Checks that the WAL discards only what the store holds durably. A fetched snapshot must be
+    /// in the newest checkpoint, and trimmed entries in both. A dropped log must be needed by
+    /// neither.
+    pub fn check_discarded_log(&self, m: usize, records: &[Record]) -> Checked {
+        let Some(live) = &self.slots[m].live else { return Ok(()) };
+        let store = live.applier().store();
+        for record in records {
+            let (group, index, metas, which) = match record {
+                Record::LogStart { group, index, .. } => {
+                    (*group, *index, vec![store.group_metas()], "newest")
+                }
+                Record::Trim { group, index, .. } => {
+                    let both = vec![store.group_metas(), store.older_group_metas()];
+                    (*group, *index, both, "older")
+                }
+                Record::DropGroup { group } => {
+                    let both = [store.group_metas(), store.older_group_metas()];
+                    let held = both.iter().filter_map(|metas| applied(metas, *group)).max();
+                    ensure!(
+                        held.unwrap_or_default() == LogIndex::ZERO,
+                        "log-before-store",
+                        "member {m} drops the log of group {group}, and a checkpoint has {held:?}"
+                    );
+                    continue;
+                }
+                _ => continue,
+            };
+            for metas in metas {
+                // A group that is being created or destroyed exists only in the WAL.
+                let Some(held) = applied(&metas, group) else { continue };
+                ensure!(
+                    held >= index,
+                    "log-before-store",
+                    "member {m} group {group}: the log is to begin after {index}, and the {which} \
+                     checkpoint has {held}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Occasionally verifies the older checkpoint while a new one is being written.
+    pub fn check_older_checkpoint(&self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        // The check reads the whole file, so it runs less often as the file grows.
+        let one_in = OLDER_ONE_IN * (1 + (slot.disk.used_below(STORE).1 >> 20));
+        let skipped = !self.report.trace.events().is_multiple_of(one_in);
+        if skipped || slot.damaged.is_some() || slot.sabotaged.is_some() || slot.disk.is_off() {
+            return Ok(());
+        }
+        let there = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
+        let options = StoreOptions { cache_bytes: self.plan.cache_bytes };
+        let found = without_newest_meta(&there, options, None);
+        ensure!(found.is_ok(), "older-checkpoint", "member {m}: {}", found.unwrap_err());
+        Ok(())
+    }
+}
+
+fn applied(metas: &BTreeMap<GroupId, bytes::Bytes>, group: GroupId) -> Option<LogIndex> {
+    let meta = GroupMeta::decode(metas.get(&group)?, Path::new(STORE)).ok()?;
+    Some(meta.applied)
+}
+
+/// Erases the newest meta page, and verifies the previous checkpoint and that `logs` continue from
+/// it. This modifies `disk`, which must be a copy.
+pub fn without_newest_meta(
+    disk: &MemDisk,
+    options: StoreOptions,
+    logs: Option<&BTreeMap<GroupId, GroupLog>>,
+) -> Result<(), String> {
+    let path = Path::new(STORE);
+    let arc: Arc<dyn Disk> = Arc::new(disk.clone());
+    let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;
+    let (checkpoint, metas) = (newest.checkpoint(), newest.group_metas());
+    drop(newest);
+    disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
+    let older = match Store::open(arc, path, options) {
+        Ok(older) => older,
+        // The other meta page was torn, so there is no older checkpoint.
+        Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
+            return Ok(());
+        }
+        Err(error) => return Err(format!("without checkpoint {checkpoint}: {error}")),
+    };
+    if older.checkpoint() + 1 != checkpoint {
+        return Ok(());
+    }
+    let report = older.verify().map_err(|error| error.to_string())?;
+    if !report.problems.is_empty() {
+        return Err(format!(
+            "checkpoint {}, while {checkpoint} is the newest: {:?}",
+            older.checkpoint(),
+            report.problems
+        ));
+    }
+    let held = older.group_metas();
+    for (group, log) in logs.into_iter().flatten() {
+        let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
+        let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
+        let (old, new) = (decode(old)?, decode(new)?);
+        // The log cannot reach back past a snapshot that was installed since the older checkpoint.
+        if log.start.0 > old.applied && new.installed.0 <= old.applied {
+            return Err(format!(
+                "group {group}: the log begins after {}, checkpoint {} has {}",
+                log.start.0,
+                older.checkpoint(),
+                old.applied
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,298 @@
+//! Tracks a member's individual effects, so that it can be crashed between any two of them.
+//!
+//! A *step* is one iteration of the core's loop, one unit of a worker's work, or a start, including
+//! the creation of the data directory. Its effects, in order, are sent messages, queued jobs,
+//! responses, notifications to the core, and disk operations. For each pair of consecutive effects,
+//! including the beginning and end of the step, the simulator counts how often the pair occurred
+//! and how often a crash fell between the two. The final report lists the pairs that occurred but
+//! never had a crash.
+//!
+//! Four things cause such crashes: the fault `crash-between` (counts the member's effects),
+//! `crash-in-write` (counts its disk operations), `crash-rare` (waits for a pair that has rarely
+//! occurred in this run), and a `Point` chosen by the crash-point enumerator.
+
+use quorate::kv::{Effect, KvEffect};
+use quorate_engine::io::MemDisk;
+use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::store::StoreJob;
+use quorate_engine::workers::wal::WalJob;
+use quorate_storage::types::map::Map;
+use std::collections::BTreeMap;
+use std::fmt;
+use std::path::Path;
+use std::str::FromStr;
+
+macro_rules! kinds {
+    ($($name:ident $text:literal,)*) => {
+        /// The beginning of a step, or an effect other than a disk operation. A crash may precede
+        /// each.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        #[repr(u8)]
+        pub enum Moment { $($name,)* }
+        const EFFECTS: &[&str] = &[$($text,)*];
+    };
+}
+
+kinds! {
+    // Beginnings of steps.
+    Turn "turn",
+    LogWrite "log-write",
+    LogSync "log-sync",
+    LogRead "log-read",
+    Apply "apply",
+    LogUpkeep "log-upkeep",
+    StateUpkeep "state-upkeep",
+    Checkpoint "checkpoint",
+    Serve "serve",
+    Install "install",
+    Publish "publish",
+    Upkeep "watch-upkeep",
+    Boot "boot",
+    // Effects within a step.
+    Send "send",
+    QueueLogWrite "queue-log-write",
+    QueueApply "queue-apply",
+    QueuePin "queue-pin",
+    QueueLogRead "queue-log-read",
+    QueueServe "queue-serve",
+    QueueInstall "queue-install",
+    Answer "answer",
+    Root "follow-root",
+    Tell "tell",
+    // The end of a step.
+    End "end",
+}
+
+impl Moment {
+    /// Classifies an effect. Returns `None` for effects that are invisible outside the member's
+    /// memory.
+    pub fn of(effect: &Effect) -> Option<Moment> {
+        Some(match effect {
+            Effect::Core(_) => Moment::Tell,
+            Effect::Log(WalJob::Read(_)) => Moment::QueueLogRead,
+            Effect::Log(_) => Moment::QueueLogWrite,
+            Effect::State(StateJob::Pin { .. }) => Moment::QueuePin,
+            Effect::State(_) => Moment::QueueApply,
+            Effect::Store(StoreJob::Serve { .. }) => Moment::QueueServe,
+            Effect::Store(StoreJob::Install(_)) => Moment::QueueInstall,
+            Effect::Send { .. } | Effect::SendChunk { .. } => Moment::Send,
+            Effect::Answer { .. } => Moment::Answer,
+            Effect::Extension(KvEffect::Events { .. }) => Moment::Publish,
+            Effect::Root(_) => Moment::Root,
+            _ => return None,
+        })
+    }
+    pub fn name(self) -> &'static str {
+        EFFECTS[self as usize]
+    }
+}
+
+const OPERATIONS: [&str; 8] =
+    ["open", "write", "truncate", "allocate", "sync", "rename", "unlink", "mkdir"];
+const PLACES: [&str; 4] = ["segment", "spare", "store", "other"];
+const SYNC_DIR: u8 = 0x40;
+const DISK: u8 = 0x80;
+
+/// The numeric code of a `Moment` or of a disk operation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct Kind(u8);
+
+impl Kind {
+    pub fn is_disk(self) -> bool {
+        self.0 >= SYNC_DIR
+    }
+    /// Returns the code that `MemDisk` knows this kind by, if it is a disk operation.
+    pub fn operation(self) -> Option<u8> {
+        self.is_disk().then_some(self.0)
+    }
+    /// Encodes a disk operation together with the kind of file that it affects.
+    fn of_operation(op: &str, path: &Path) -> u8 {
+        let path = path.to_string_lossy();
+        let place = if path.contains("/wal/") && path.ends_with(".tmp") {
+            1
+        } else if path.contains("/wal") {
+            0
+        } else if path.contains("snap/db") {
+            2
+        } else {
+            3
+        };
+        match OPERATIONS.iter().position(|o| *o == op) {
+            Some(operation) => DISK | (operation as u8) << 2 | place,
+            None => SYNC_DIR | place,
+        }
+    }
+}
+
+impl From<Moment> for Kind {
+    fn from(effect: Moment) -> Kind {
+        Kind(effect as u8)
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let place = PLACES[usize::from(self.0 & 3)];
+        if self.0 & DISK != 0 {
+            write!(f, "{}-{place}", OPERATIONS[usize::from((self.0 & !DISK) >> 2)])
+        } else if self.0 & SYNC_DIR != 0 {
+            write!(f, "sync-dir-{place}")
+        } else {
+            write!(f, "{}", EFFECTS[usize::from(self.0)])
+        }
+    }
+}
+
+/// Two consecutive effects.
+pub type Pair = (Kind, Kind);
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct PairCount {
+    pub seen: u64,
+    pub crashed: u64,
+}
+
+/// A position between two effects of a run, identified by an event and by the effect that follows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Place {
+    pub member: usize,
+    /// Number of the event, as counted by the trace.
+    pub event: u64,
+    /// Index of the following effect within the event. Disk operations and other effects are
+    /// numbered separately.
+    pub nth: u64,
+    pub pair: Pair,
+}
+
+impl fmt::Display for Place {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (Kind(before), Kind(after)) = self.pair;
+        write!(f, "{}.{}.{}.{before}.{after}", self.member, self.event, self.nth)
+    }
+}
+
+impl FromStr for Place {
+    type Err = ();
+    fn from_str(text: &str) -> Result<Place, ()> {
+        let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
+        let [member, event, nth, before, after] = numbers.unwrap_or_default()[..] else {
+            return Err(());
+        };
+        let kind = |number| u8::try_from(number).map(Kind).map_err(|_| ());
+        Ok(Place { member: member as usize, event, nth, pair: (kind(before)?, kind(after)?) })
+    }
+}
+
+/// Counts the pairs of consecutive effects in a run, and the crashes between them.
+#[derive(Default)]
+pub struct Effects {
+    pub pairs: Map<Pair, PairCount>,
+    /// The step in progress: its member, its latest effect, and its counts of non-disk and disk
+    /// effects.
+    step: Option<(usize, Kind, [u64; 2])>,
+    event: u64,
+    /// Every position between two effects, if the crash-point enumerator asked for them.
+    pub places: Option<Vec<Place>>,
+}
+
+impl Effects {
+    /// Creates the tracker. If `keep` is true, it records every position in `places`.
+    pub fn new(keep: bool) -> Effects {
+        Effects { places: keep.then(Vec::new), ..Effects::default() }
+    }
+
+    pub fn watch(disk: &MemDisk) {
+        disk.watch(Kind::of_operation);
+    }
+
+    /// A step of member `m` begins.
+    pub fn begin(&mut self, m: usize, disk: &MemDisk, event: u64, kind: Moment) {
+        disk.watched();
+        let is_same = std::mem::replace(&mut self.event, event) == event;
+        match &mut self.step {
+            Some((member, newest, ..)) if is_same && *member == m => *newest = kind.into(),
+            step => *step = Some((m, kind.into(), [0; 2])),
+        }
+    }
+
+    /// Records the disk operations since the last call as effects of the current step.
+    pub fn drain(&mut self, m: usize, disk: &MemDisk) {
+        let seen = disk.watched();
+        let last = seen.len();
+        for (at, kind) in seen.into_iter().enumerate() {
+            let Some((pair, _)) = self.next(m, Kind(kind)) else { return };
+            if at + 1 == last && disk.is_off() {
+                self.pairs.entry(pair).or_default().crashed += 1;
+            }
+        }
+    }
+
+    /// Adds an effect to the current step. Returns the new pair, and the effect's index among the
+    /// disk or non-disk effects.
+    fn next(&mut self, m: usize, kind: Kind) -> Option<(Pair, u64)> {
+        let (_, newest, counts) = self.step.as_mut().filter(|s| s.0 == m)?;
+        let pair = (std::mem::replace(newest, kind), kind);
+        let nth = counts[usize::from(kind.is_disk())];
+        counts[usize::from(kind.is_disk())] += 1;
+        self.pairs.entry(pair).or_default().seen += 1;
+        if let Some(places) = &mut self.places {
+            places.push(Place { member: m, event: self.event, nth, pair });
+        }
+        Some((pair, nth))
+    }
+
+    /// Records an effect that is about to happen. Returns its pair and its index in the event.
+    pub fn before(&mut self, m: usize, disk: &MemDisk, kind: Moment) -> Option<(Pair, u64)> {
+        self.drain(m, disk);
+        self.next(m, kind.into())
+    }
+
+    /// Picks a pair that has occurred but has had no crash yet, preferring rare pairs.
+    pub fn rare_pair(&self, draw: u64) -> Option<Pair> {
+        let mut open: Vec<(u64, Pair)> = self
+            .pairs
+            .iter()
+            .filter(|(_, count)| count.crashed == 0)
+            .map(|(pair, count)| (count.seen, *pair))
+            .collect();
+        open.sort_unstable();
+        // The smaller of two draws favors the rare pairs at the front.
+        let n = open.len() as u64;
+        let at = (draw % n.max(1)).min((draw >> 16) % n.max(1));
+        open.get(at as usize).map(|(_, pair)| *pair)
+    }
+
+    pub fn crashed(&mut self, pair: Pair) {
+        self.pairs.entry(pair).or_default().crashed += 1;
+        self.step = None;
+    }
+}
+
+pub fn merge(into: &mut BTreeMap<Pair, PairCount>, from: &BTreeMap<Pair, PairCount>) {
+    for (pair, count) in from {
+        let sum = into.entry(*pair).or_default();
+        sum.seen += count.seen;
+        sum.crashed += count.crashed;
+    }
+}
+
+/// Maximum number of pairs without a crash that the report lists. A short run leaves many of them.
+const NAMED_MAX: usize = 24;
+
+/// Formats the crash coverage for the final report.
+pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
+    let hit = pairs.values().filter(|c| c.crashed > 0).count();
+    let never: Vec<String> = pairs
+        .iter()
+        .filter(|(_, c)| c.crashed == 0)
+        .map(|((a, b), c)| format!("{a}|{b} (seen {})", c.seen))
+        .collect();
+    let named = &never[..never.len().min(NAMED_MAX)];
+    let crashes: u64 = pairs.values().map(|c| c.crashed).sum();
+    format!(
+        "crash pairs: {hit} of {} hit, {crashes} crashes between effects{}{}",
+        pairs.len(),
+        if never.is_empty() { "" } else { "; never hit: " },
+        named.join(", ")
+    )
+}

@@ -1,0 +1,168 @@
+//! Disk faults: power failures, I/O errors, full disks and slow disks.
+
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::{Act, Fault};
+use crate::world::{Event, World};
+use quorate::kv::types::StorageError;
+use quorate_engine::core::full_disk::DiskReport;
+use quorate_engine::io::MemDisk;
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan, Fault as DiskFault, FaultKind, FaultOp};
+
+impl World {
+    /// Arms a fault on the member's disk by calling `set`, unless one is already armed.
+    fn arm_disk_fault(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
+        let slot = &mut self.slots[m];
+        if slot.live.is_some() && slot.sabotaged.is_none() && !slot.wiped {
+            slot.sabotaged = Some(fault);
+            slot.restart_at_us = self.now_us + down_us;
+            set(&slot.disk);
+            self.report.faults.fired(fault);
+        }
+    }
+
+    pub(super) fn crash_in_write(&mut self, m: usize, after_ops: u64, down_us: u64) {
+        self.arm_disk_fault(m, Fault::CrashInWrite, down_us, |disk| {
+            disk.set_crash_after(after_ops)
+        });
+    }
+
+    pub(super) fn disk_error(&mut self, m: usize, down_us: u64) {
+        let op = if self.chaos.details.chance(1, 2) { FaultOp::Write } else { FaultOp::Sync };
+        let fault = DiskFault::nth(op, FaultKind::Io, 1 + self.chaos.details.below(20));
+        self.arm_disk_fault(m, Fault::DiskError, down_us, |disk| disk.inject(fault));
+    }
+
+    /// Makes one disk operation of a random kind fail, such as a read, a rename or a file creation.
+    pub(super) fn io_error(&mut self, m: usize, draw: u64, down_us: u64) {
+        const OPS: [(FaultOp, u64); 10] = [
+            (FaultOp::Open, 2),
+            (FaultOp::Create, 2),
+            (FaultOp::Read, 20),
+            (FaultOp::Write, 20),
+            (FaultOp::Sync, 20),
+            (FaultOp::SetLen, 2),
+            (FaultOp::Allocate, 3),
+            (FaultOp::Rename, 2),
+            (FaultOp::Unlink, 2),
+            (FaultOp::SyncDir, 3),
+        ];
+        let (op, often) = OPS[(draw % OPS.len() as u64) as usize];
+        // Operations such as reads and unlinks cannot run out of space.
+        let may_fill = matches!(
+            op,
+            FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate
+        );
+        let full = may_fill && (draw >> 8).is_multiple_of(3);
+        self.checkers.history.full_disk |= full;
+        let kind = if full { FaultKind::NoSpace } else { FaultKind::Io };
+        let fault = DiskFault::nth(op, kind, 1 + (draw >> 16) % often);
+        self.arm_disk_fault(m, Fault::IoError, down_us, |disk| disk.inject(fault));
+    }
+
+    /// Fills the member's disk except for `slack` bytes, and frees the space after `for_us`.
+    pub fn fill_disk(&mut self, member: usize, slack: u64, for_us: u64) {
+        let until_us = self.now_us + for_us;
+        let slot = &mut self.slots[member];
+        if slot.live.is_some() && slot.full_until_us == 0 && !slot.wiped {
+            slot.full_until_us = until_us;
+            slot.disk.set_capacity(Some(slot.disk.used_bytes() + slack));
+            self.checkers.history.full_disk = true;
+            self.report.faults.fired(Fault::NoSpace);
+            self.at(until_us, Event::Act { act: Act::SpaceBack { member } });
+        }
+    }
+
+    pub(super) fn empty_disk(&mut self, member: usize) {
+        let slot = &mut self.slots[member];
+        if slot.full_until_us <= self.now_us {
+            slot.full_until_us = 0;
+            slot.disk.set_capacity(None);
+        }
+    }
+
+    /// Returns whether an injected full disk explains `error`.
+    pub fn is_full(&self, m: usize, error: &StorageError) -> bool {
+        self.slots[m].full_until_us > 0 && error.is_no_space()
+    }
+
+    pub fn disk_reported(&mut self, m: usize, report: &DiskReport) {
+        if report.is_full() {
+            self.report.faults.mattered(Fault::NoSpace);
+            self.note(|| format!("{m}: {report}"));
+        }
+    }
+
+    /// Stops a member after an out-of-space error, and restarts it once there is space. A full disk
+    /// may fail a start. It must never stop a running member, unless an injected fault fails a
+    /// write whose space was reserved.
+    pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
+        ensure!(
+            doing == "boot" || self.slots[m].sabotaged.is_some(),
+            "storage-error",
+            "a full disk ends member {m}, {doing}: {error}"
+        );
+        self.report.faults.mattered(Fault::NoSpace);
+        self.note(|| format!("{m} stops while at {doing}: {error}"));
+        let until_us = self.slots[m].full_until_us;
+        if self.chaos.details.chance(1, 2) {
+            self.slots[m].sabotaged = None;
+            self.slots[m].disk.clear_faults();
+            self.slots[m].disk.kill_process();
+        } else {
+            self.crash_disk(m);
+        }
+        self.stop_process(m);
+        self.schedule_restart(m, until_us + 1);
+        Ok(())
+    }
+
+    pub(super) fn slow_disk(&mut self, member: usize, for_us: u64) {
+        self.report.faults.fired(Fault::SlowDisk);
+        self.slots[member].slow_until_us = self.now_us + for_us;
+    }
+
+    /// Cuts the member's power, if it is running.
+    pub fn power_off(&mut self, m: usize) {
+        if self.slots[m].live.is_some() {
+            self.crash_disk(m);
+            self.stop_process(m);
+        }
+    }
+
+    /// Crashes the member's disk. Unsynced writes may be lost or torn, if the plan enables those
+    /// faults.
+    pub fn crash_disk(&mut self, m: usize) {
+        let (lost, torn) = (self.plan.on(Fault::LostWrites), self.plan.on(Fault::TornWrites));
+        let draw = self.chaos.details.next_u64();
+        let slot = &mut self.slots[m];
+        let doubtful = slot.disk.has_unsynced_changes();
+        slot.disk.reseed(draw);
+        slot.sabotaged = None;
+        slot.disk.clear_faults();
+        match (lost, torn) {
+            (true, true) => slot.disk.crash(),
+            (true, false) => {
+                let mode = CrashMode::ALL[(draw % CrashMode::ALL.len() as u64) as usize];
+                slot.disk.crash_with(CrashPlan { mode, torn: false });
+            }
+            (false, true) => {
+                slot.disk.crash_with(CrashPlan { mode: CrashMode::Prefix, torn: true });
+            }
+            (false, false) => slot.disk.kill_process(),
+        }
+        let gone = slot.disk.lost();
+        // Without unsynced writes, a power failure is just a crash.
+        for (on, fault) in [(lost, Fault::LostWrites), (torn, Fault::TornWrites)] {
+            if on && doubtful {
+                self.report.faults.fired(fault);
+                let mattered = match fault {
+                    Fault::TornWrites => gone.torn > 0,
+                    _ => !gone.is_nothing(),
+                };
+                if mattered {
+                    self.report.faults.mattered(fault);
+                }
+            }
+        }
+    }
+}

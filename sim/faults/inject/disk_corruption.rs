@@ -1,0 +1,219 @@
+//! Damage at rest: corrupts bytes that had been written and synced correctly.
+//!
+//! The cluster always stays recoverable. A member is damaged only if every active configuration
+//! keeps a quorum without it and without the other damaged, wiped or gone members. The damage hits
+//! durable data. In the WAL it always precedes data that was synced later, because a damaged tail
+//! is indistinguishable from a write torn by a power failure.
+//!
+//! Damaged data must never be served or truncated away. The member either does not need those
+//! bytes, or stops with the file and offset and stays down until an operator replaces it. The other
+//! members continue.
+
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::{Act, Fault};
+use crate::world::live_member::STORE;
+use crate::world::{Condition, Event, Gone, World};
+use quorate::kv::types::StorageError;
+use quorate_engine::boot::BootError;
+use quorate_raft::types::prng::Prng;
+use std::path::{Path, PathBuf};
+
+const PAGE: usize = 4096;
+const SECTOR: usize = 512;
+const META_PAGES: usize = 2;
+/// Bit rot hits up to 2^(`ROT_DOUBLINGS` - 1) locations.
+const ROT_DOUBLINGS: u64 = 6;
+const EIO: i32 = 5;
+const DAMAGES: [Fault; 5] =
+    [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
+
+impl World {
+    /// Copies the member's disk, and schedules the damage `wait_us` later. The copy supplies stale
+    /// pages, and comparing with it shows which part of the WAL precedes later writes.
+    pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
+        if self.may_damage(member) {
+            let old = self.slots[member].disk.fork();
+            self.slots[member].earlier = Some(old);
+            self.after(wait_us, Event::Act { act: Act::Damage { member, fault, draw } });
+        }
+    }
+
+    fn may_damage(&self, m: usize) -> bool {
+        let slot = &self.slots[m];
+        let mut lost = self.lost_voters();
+        let fresh = lost.insert(slot.node);
+        // Damage each member only once, so that the error can be attributed to its fault. `lost`
+        // alone does not ensure this, because it contains no learners.
+        let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
+        let quiet = slot.sabotaged.is_none() && whole;
+        fresh && quiet && self.has_quorum_without(&lost)
+    }
+
+    pub(super) fn damage(&mut self, m: usize, fault: Fault, draw: u64) {
+        let Some(earlier) = self.slots[m].earlier.take() else { return };
+        if !self.may_damage(m) {
+            return;
+        }
+        let mut rng = Prng::new(draw);
+        let disk = self.slots[m].disk.clone();
+        let now = disk.fork();
+        let in_log = fault != Fault::StalePage && rng.chance(1, 2);
+        let path = if in_log {
+            let mut logs: Vec<PathBuf> =
+                now.files().into_iter().filter(|p| p.starts_with("/data/member/wal")).collect();
+            logs.retain(|p| earlier.contents(p).is_some());
+            if logs.is_empty() {
+                return;
+            }
+            logs.swap_remove(rng.below(logs.len() as u64) as usize)
+        } else {
+            PathBuf::from(STORE)
+        };
+        let (Some(old), Some(new)) = (earlier.contents(&path), now.contents(&path)) else { return };
+        // Cached writes that are not yet durable would hide or undo the damage.
+        if disk.contents(&path).as_ref() != Some(&new) {
+            return;
+        }
+        let unit = if in_log { SECTOR } else { PAGE };
+        let places: Vec<usize> = if in_log {
+            let Some(end) = safe_end(&old, &new) else { return };
+            (0..end / unit).collect()
+        } else {
+            (0..new.len() / unit).collect()
+        };
+        let at = |i: usize| i * unit..(i + 1) * unit;
+        let stale = |i: &usize| old.get(at(*i)).is_some_and(|page| page != &new[at(*i)]);
+        let written = |i: &usize| new[at(*i)].iter().any(|b| *b != 0);
+        let mut chosen: Vec<usize> = match fault {
+            Fault::StalePage => places.iter().copied().filter(stale).collect(),
+            _ => places.iter().copied().filter(written).collect(),
+        };
+        if chosen.is_empty() {
+            return;
+        }
+        // Sometimes target the meta pages, which every start reads and which determine the meaning
+        // of all other pages.
+        let metas = !in_log && rng.chance(1, 6);
+        if metas {
+            chosen.retain(|i| *i < META_PAGES);
+            if chosen.is_empty() {
+                return;
+            }
+        }
+        let here = chosen.swap_remove(rng.below(chosen.len() as u64) as usize);
+        let offset = (here * unit) as u64;
+        match fault {
+            Fault::BitRot => {
+                disk.flip_bit(&path, (offset * 8) + rng.below(unit as u64 * 8));
+                // Rot usually hits several locations. Spare the other meta page, because without
+                // both there is no store.
+                chosen.retain(|i| in_log || *i >= META_PAGES);
+                for _ in 1..1u64 << rng.below(ROT_DOUBLINGS) {
+                    let Some(more) = pop_any(&mut chosen, &mut rng) else { break };
+                    disk.flip_bit(&path, ((more * unit) as u64 * 8) + rng.below(unit as u64 * 8));
+                }
+            }
+            Fault::LatentSector => {
+                let sectors = (unit / SECTOR) as u64;
+                disk.make_unreadable(&path, offset + rng.below(sectors) * SECTOR as u64, 1);
+            }
+            Fault::ZeroedPage => disk.overwrite(&path, offset, &vec![0; unit]),
+            Fault::StalePage => disk.overwrite(&path, offset, &old[at(here)]),
+            _ => {
+                // A misdirected write: overwrite the page with another page of the same file.
+                let Some(other) = chosen.first().copied() else { return };
+                let other = chosen.get(rng.below(chosen.len() as u64) as usize).unwrap_or(&other);
+                disk.overwrite(&path, offset, &new[at(*other)]);
+            }
+        }
+        self.report.faults.fired(fault);
+        self.slots[m].damaged = Some(fault);
+        self.note(|| format!("{m}: {} in {} at {offset}", fault.name(), path.display()));
+        // A running member has most data in memory and would rewrite it before reading it, so often
+        // restart the member.
+        if self.slots[m].live.is_some() && rng.chance(1, 2) {
+            self.power_off(m);
+            self.schedule_restart(m, self.now_us + self.plan.tick_us);
+        }
+    }
+
+    /// Copies the disks before the final power failure, if the seed may damage one during the
+    /// outage.
+    pub fn copy_disks_for_damage(&mut self) {
+        if DAMAGES.iter().any(|fault| self.plan.on(*fault)) {
+            for slot in self.slots.iter_mut().filter(|slot| slot.live.is_some()) {
+                slot.earlier = Some(slot.disk.fork());
+            }
+        }
+    }
+
+    /// Damages one member's files while all members are down. Nothing is cached then, and all data
+    /// is read afterward.
+    pub fn rot_while_off(&mut self) {
+        let on: Vec<Fault> = DAMAGES.iter().copied().filter(|fault| self.plan.on(*fault)).collect();
+        if on.is_empty() {
+            return;
+        }
+        let draw = self.chaos.details.next_u64();
+        let fault = on[(draw % on.len() as u64) as usize];
+        let first = (draw >> 16) as usize % self.slots.len();
+        let order = (0..self.slots.len()).map(|i| (first + i) % self.slots.len());
+        if let Some(m) = order.into_iter().find(|m| self.may_damage(*m)) {
+            self.damage(m, fault, draw);
+        }
+    }
+
+    /// Returns whether the damage injected into the member's files explains `error`.
+    pub fn is_damage(&self, m: usize, error: &StorageError) -> bool {
+        match (self.slots[m].damaged, error) {
+            (Some(Fault::LatentSector), StorageError::Io { source, .. }) => {
+                source.raw_os_error() == Some(EIO)
+            }
+            (Some(_), StorageError::Corrupt { .. }) => true,
+            _ => false,
+        }
+    }
+
+    /// Checks that a member that found damage names one of its own files, and stops it permanently.
+    pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
+        let fault = self.slots[m].damaged.expect("the caller checked for damage");
+        self.note(|| format!("{m} stops while at {doing}, {}: {error}", fault.name()));
+        let named = match error {
+            StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => {
+                path.starts_with(Path::new("/data"))
+            }
+            _ => false,
+        };
+        ensure!(named, "damage-unnamed", "member {m}, {doing}: {error} names no file of its own");
+        self.gone_damaged(m, fault);
+        Ok(())
+    }
+
+    /// Handles a damaged member that refuses to start because its files are inconsistent.
+    pub fn refuses_damage(&mut self, m: usize, error: &BootError) {
+        let fault = self.slots[m].damaged.expect("the caller checked for damage");
+        self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
+        self.gone_damaged(m, fault);
+    }
+
+    fn gone_damaged(&mut self, m: usize, fault: Fault) {
+        self.report.faults.mattered(fault);
+        self.slots[m].sabotaged = None;
+        self.slots[m].disk.clear_faults();
+        if self.slots[m].live.is_some() {
+            self.stop_process(m);
+        }
+        self.slots[m].condition = Condition::Gone(Gone::Damaged);
+    }
+}
+
+fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
+    let at = rng.below(from.len().max(1) as u64) as usize;
+    (at < from.len()).then(|| from.swap_remove(at))
+}
+
+/// Returns the offset in a WAL file before which all data precedes a later write, or `None` if
+/// nothing was written since `old`.
+fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
+    old.iter().zip(new).position(|(a, b)| a != b)
+}

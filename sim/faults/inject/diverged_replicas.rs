@@ -1,0 +1,85 @@
+//! Tests two kinds of diverged replicas in the restored side cluster: one whose state machine
+//! applies an entry differently, and one whose data directory was replaced by a copy that lacks
+//! entries it had acknowledged.
+//!
+//! An alarm must name the first within one election timeout. The second must stop with the reason
+//! within three, and the others continue without it.
+
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, broken, ensure};
+use crate::faults::side_cluster::{AGREED_VALUE, Lab};
+use crate::world::World;
+use crate::world::live_member::MemberSetup;
+use quorate::kv::types::command::AlarmKind;
+use quorate::kv::types::{GroupId, Incarnation};
+use quorate_engine::core::action::StopReason;
+use quorate_engine::io::MemDisk;
+
+const ROOT: GroupId = GroupId::ROOT;
+
+impl World {
+    pub(super) fn check_diverged_replicas(
+        &mut self,
+        lab: &mut Lab,
+        setups: &[(MemberSetup, Incarnation)],
+        disks: &[MemDisk],
+    ) -> Checked {
+        let Some(leader) = lab.leader(ROOT) else { return Ok(()) };
+        // Two members cannot tell which of them has diverged, and cannot write if one of them
+        // stops.
+        if lab.len() < 3 {
+            return Ok(());
+        }
+        let m = (leader + 1) % lab.len();
+        let (setup, _) = &setups[m];
+        let put = |lab: &mut Lab, value| lab.put(leader, ROOT, b"differ", value).map(drop);
+        let failed = |error: &dyn std::fmt::Display| broken!("older-copy", error.to_string());
+
+        let copy = disks[m].fork();
+        let older = if is_corrupted("older-copy") { disks[m].clone() } else { copy };
+        if let Err(error) = put(lab, b"since the copy") {
+            return failed(&error);
+        }
+        // Let the leader learn that all members have the entry.
+        let ended = |lab: &Lab| matches!(lab.stopped.get(&m), Some(StopReason::OlderCopy { .. }));
+        if let Err(error) = lab.run(1, |_| false) {
+            return failed(&error);
+        }
+        if lab.leader(ROOT) != Some(leader) {
+            return Ok(());
+        }
+        let process = self.processes + 1;
+        let disk = older.fork();
+        if let Err(error) = lab.restart(m, &self.plan, setup, &disk, process) {
+            return failed(&error);
+        }
+        let has_stopped = lab.run(3, ended);
+        ensure!(
+            matches!(has_stopped, Ok(true)),
+            "older-copy",
+            "member {m} goes on with an older copy: {has_stopped:?}, {:?}",
+            lab.stopped
+        );
+        // Give the member its up-to-date directory back, as if it had been replaced.
+        if let Err(error) = lab.restart(m, &self.plan, setup, &disks[m].fork(), process) {
+            return failed(&error);
+        }
+        lab.stopped.clear();
+        lab.diverging_member = (!is_corrupted("differs-unnoticed")).then_some(m);
+        if let Err(error) = put(lab, AGREED_VALUE) {
+            return broken!("differs-unnoticed", error);
+        }
+        let node = setup.node;
+        let named = |lab: &Lab| {
+            let (_, _, alarms) = lab.live(leader).numbers(ROOT);
+            alarms.contains(&(node, AlarmKind::Corrupt))
+        };
+        let is_named = lab.run(1, named);
+        ensure!(
+            matches!(is_named, Ok(true)),
+            "differs-unnoticed",
+            "member {m} has applied something else, and nobody says so: {is_named:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,223 @@
+//! Puts a member of another cluster at a member's address, either while that member is down or in
+//! the middle of its streams. Also tests a known peer that presents another cluster's ID. The
+//! foreign member is fully running: it has its own core, WAL and store, leads its cluster, and has
+//! written data.
+//!
+//! Both sides must refuse the connection and report both IDs, before any Raft message is stepped.
+//! No term, vote, log, membership or data may change on either side. The final checks verify that
+//! the right member is accepted when it returns.
+
+use crate::checkers::handshake::{check_impostors, check_wrong_cluster_id, strangers};
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, Violation, broken, ensure};
+use crate::faults::Fault;
+use crate::faults::side_cluster::Lab;
+use crate::world::World;
+use crate::world::live_member::{FOREIGN_CLUSTER, MemberSetup, Origin};
+use bytes::BytesMut;
+use quorate::kv::Action;
+use quorate::kv::types::{GroupId, Incarnation, LogIndex, Message, MessageBody, Term};
+use quorate_engine::io::MemDisk;
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::transport::PeerFrame;
+use quorate_engine::transport::frame::{decode_greeting, encode_peer_frame};
+use quorate_raft::types::prng::Prng;
+
+/// A running member of another cluster.
+pub struct Foreign {
+    pub lab: Lab,
+    pub disk: MemDisk,
+    pub setup: MemberSetup,
+    pub incarnation: Incarnation,
+    /// The fault that created this member.
+    pub by: Fault,
+}
+
+impl World {
+    /// Starts a foreign one-member cluster with the address and member ID of member `m`.
+    pub(super) fn start_foreign(
+        &mut self,
+        m: usize,
+        by: Fault,
+    ) -> Result<Option<Foreign>, Violation> {
+        let mut draws = Prng::stream(self.processes, "foreign");
+        let own = &self.slots[m].setup;
+        let setup = MemberSetup {
+            binary: Default::default(),
+            cluster: match is_corrupted("foreign-heard") || is_corrupted("other-cluster-dir") {
+                true => own.cluster,
+                false => FOREIGN_CLUSTER,
+            },
+            node: own.node,
+            peer_urls: own.peer_urls.clone(),
+            origin: Origin::New { members: vec![(own.node, own.peer_urls.clone())] },
+        };
+        let disk = MemDisk::new(draws.next_u64());
+        let incarnation = Incarnation(draws.next_u64() | 1);
+        let mut lab = Lab::new(&self.plan);
+        let process = self.processes + 1;
+        let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
+        if is_corrupted("foreign-lab") {
+            disk.set_crash_after(1);
+        }
+        if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
+            return broken!("foreign-lab", format!("a cluster of one does not start: {error}"));
+        }
+        let settled = lab.settle(&groups);
+        ensure!(settled == Ok(true), "foreign-lab", "a cluster of one: {settled:?}");
+        if let Err(error) = lab.put(0, GroupId::ROOT, b"foreign", b"data") {
+            return broken!("foreign-lab", format!("a cluster of one does not write: {error}"));
+        }
+        Ok(Some(Foreign { lab, disk, setup, incarnation, by }))
+    }
+
+    /// Crashes a member, and lets a member of another cluster answer and dial from its address.
+    pub(super) fn foreign_peer(&mut self, m: usize, for_us: u64) -> Checked {
+        if self.slots[m].live.is_none() || self.slots[m].wiped {
+            return Ok(());
+        }
+        self.crash(m, for_us, Fault::ForeignPeer);
+        self.install_foreign(m, Fault::ForeignPeer)
+    }
+
+    /// Replaces a member's process with a foreign one while its streams are open and messages are
+    /// in flight. The right member returns after `for_us`.
+    pub(super) fn switch_in_mid_stream(&mut self, m: usize, for_us: u64) -> Checked {
+        let slot = &mut self.slots[m];
+        if slot.live.is_none() || slot.wiped || slot.sabotaged.is_some() {
+            return Ok(());
+        }
+        self.report.faults.fired(Fault::MidStream);
+        slot.disk.kill_process();
+        self.stop_process(m);
+        self.schedule_restart(m, self.now_us + for_us);
+        self.note(|| format!("{m} is another cluster's process from now on"));
+        self.install_foreign(m, Fault::MidStream)
+    }
+
+    fn install_foreign(&mut self, m: usize, by: Fault) -> Checked {
+        let Some(foreign) = self.start_foreign(m, by)? else { return Ok(()) };
+        self.chaos.foreign.insert(m, foreign);
+        for other in self.up() {
+            self.meet_foreign(other, m)?;
+        }
+        Ok(())
+    }
+
+    /// Lets `member` and the foreign member in slot `at` dial each other, and checks that both
+    /// refuse.
+    pub(super) fn meet_foreign(&mut self, member: usize, at: usize) -> Checked {
+        self.report.trace.word(1 + at as u64);
+        // Use the member's own clock. After a freeze of minutes, a slow clock is seconds behind
+        // true time.
+        let now_ms = self.slots[member].now_ms(self.now_us);
+        let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
+        let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
+        if let Err(why) = strangers(live, foreign.lab.live(0)) {
+            return broken!("foreign-heard", format!("member {member}, foreigner at {at}: {why}"));
+        }
+        // The core is a second defense behind the handshake: it must refuse a frame with the wrong
+        // incarnation.
+        let (node, here) = (foreign.setup.node, live.identity().node);
+        if live.bound(node).is_some() {
+            let message = Message {
+                group: GroupId::ROOT,
+                from: node,
+                to: here,
+                term: Term(1 << 40),
+                body: MessageBody::Heartbeat { commit: LogIndex(1), context: 0 },
+            };
+            let (before, refused) = (live.fingerprint(), live.frames_refused());
+            let (from, incarnation) = (node, foreign.incarnation);
+            let message = NodeMessage::Raft(vec![message]);
+            live.handle(now_ms, Action::Frame { from, incarnation, message });
+            ensure!(
+                live.frames_refused() == refused + 1 && live.fingerprint() == before,
+                "foreign-heard",
+                "the core of member {member} takes a frame of the foreigner at {at}"
+            );
+        }
+        let by = foreign.by;
+        self.report.faults.mattered(by);
+        Ok(())
+    }
+
+    /// Delivers a frame from the old process's stream to the foreign process, and checks that it
+    /// cannot be taken for the start of a stream.
+    pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
+        let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
+        let frame = match what {
+            NodeMessage::Raft(messages) => PeerFrame::Raft(messages.clone()),
+            other => {
+                let mut bytes = BytesMut::new();
+                other.encode(&mut bytes);
+                PeerFrame::Node(bytes.freeze())
+            }
+        };
+        let mut payload = BytesMut::new();
+        encode_peer_frame(&frame, &mut payload);
+        let by = foreign.by;
+        ensure!(
+            decode_greeting(&payload.freeze()).is_err(),
+            "foreign-heard",
+            "a stream that begins in the middle is taken at {to}: {what:?}"
+        );
+        self.report.faults.mattered(by);
+        Ok(())
+    }
+
+    /// Checks that the member refuses another cluster's ID, impostors and impossible terms. As in
+    /// etcd, client requests carry no cluster ID, so the ID comes from a peer, on either kind of
+    /// stream.
+    pub(super) fn check_wrong_identities(&mut self, m: usize) -> Checked {
+        let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
+        if self.slots[m].wiped {
+            return Ok(());
+        }
+        self.report.faults.fired(Fault::OldId);
+        if let Err(why) = check_wrong_cluster_id(live, FOREIGN_CLUSTER) {
+            return broken!(
+                "foreign-heard",
+                format!("member {m}, spoken to with an old id: {why}")
+            );
+        }
+        if let Err(why) = check_impostors(live) {
+            return broken!("liar-heard", format!("member {m}: {why}"));
+        }
+        self.check_impossible_terms(m)?;
+        self.report.faults.mattered(Fault::OldId);
+        Ok(())
+    }
+
+    /// Checks that the member ignores peers' messages with terms that no election can have reached.
+    fn check_impossible_terms(&mut self, m: usize) -> Checked {
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let live = self.live(m);
+        let here = live.identity().node;
+        let peers: Vec<_> = live.peers().collect();
+        for from in peers {
+            let Some(incarnation) = live.bound(from) else { continue };
+            let own =
+                live.raft_state(GroupId::ROOT).map_or(Term::ZERO, |raft_state| raft_state.term);
+            if own == Term::ZERO {
+                continue;
+            }
+            let before = live.fingerprint();
+            for term in [own.0 + (1 << 40), 1 << 62, 1 << 63] {
+                let vote =
+                    MessageBody::Vote { last_index: LogIndex(1), last_term: own, forced: true };
+                let heartbeat = MessageBody::Heartbeat { commit: LogIndex(1), context: 0 };
+                let say =
+                    |body| Message { group: GroupId::ROOT, from, to: here, term: Term(term), body };
+                let message = NodeMessage::Raft(vec![say(vote), say(heartbeat)]);
+                live.handle(now_ms, Action::Frame { from, incarnation, message });
+            }
+            ensure!(
+                live.fingerprint() == before,
+                "liar-heard",
+                "member {m} follows {from} into a term that nobody has reached"
+            );
+        }
+        Ok(())
+    }
+}

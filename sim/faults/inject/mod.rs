@@ -1,0 +1,240 @@
+//! Carries out the nemesis' acts, and tracks the liveness that is required meanwhile.
+//!
+//! Each file implements one kind of fault, and begins by saying what the fault does and which
+//! invariants must hold during it.
+
+mod connections;
+mod crashes;
+mod disk;
+mod disk_corruption;
+mod diverged_replicas;
+mod force_new_cluster;
+mod foreign_cluster;
+mod membership;
+mod membership_failures;
+mod partitions;
+mod pauses;
+mod placement;
+mod quorum_loss;
+mod restored_cluster;
+mod restored_start;
+mod upgrade;
+mod wiped_disks;
+mod wrong_data_dirs;
+
+pub use foreign_cluster::Foreign;
+pub use membership::Roster;
+pub use upgrade::first_binary;
+
+use crate::checkers::history::CallId;
+use crate::checkers::raft::Checked;
+use crate::faults::{Act, Fault, Nemesis};
+use crate::plan::Plan;
+use crate::world::{Event, Kept, World};
+use bytes::Bytes;
+use quorate::kv::types::GroupId;
+use quorate_engine::io::MemDisk;
+use quorate_raft::types::prng::Prng;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A period with its own liveness requirement, during which the nemesis injects no other faults.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Phase {
+    /// As many members are down as the cluster can tolerate. Service must resume and continue.
+    Edge,
+    /// The quorum is lost. No call that needs one may be answered.
+    Loss,
+    /// The members are back after a quorum loss. Service must resume.
+    Resume,
+}
+
+/// The state of fault injection.
+pub struct Chaos {
+    pub nemesis: Nemesis,
+    pub roster: Roster,
+    upgrades: upgrade::Upgrades,
+    /// Generator for the details of the latest act and its consequences.
+    pub details: Prng,
+    pub is_on: bool,
+    /// The time at which the fault phase ends early, or `u64::MAX`.
+    pub ends_us: u64,
+    /// Members of other clusters, by the slot whose address they have taken.
+    pub foreign: BTreeMap<usize, Foreign>,
+    /// The last copy of each member's disk, for the `older-store` fault.
+    pub older: BTreeMap<usize, MemDisk>,
+    /// The group and target member of the latest leadership transfer request.
+    pub transfer: Option<(GroupId, usize)>,
+    /// Copies of messages, by the receiver that must become leader before they arrive.
+    pub kept: BTreeMap<usize, Vec<Kept>>,
+    /// Time spent in `freeze-all` that has not yet been added to the fault phase.
+    pub frozen_us: u64,
+    /// Total time spent in `freeze-all` during the run.
+    pub frozen_in_all_us: u64,
+    /// End of the current `freeze-all`, which also delays the nemesis and restarts.
+    pub frozen_until_us: u64,
+}
+
+impl Chaos {
+    pub fn new(plan: &Plan) -> Chaos {
+        Chaos {
+            nemesis: Nemesis::new(plan),
+            roster: Roster::new(plan),
+            upgrades: upgrade::Upgrades::new(plan),
+            details: plan.stream("crashes"),
+            is_on: false,
+            ends_us: u64::MAX,
+            foreign: BTreeMap::new(),
+            older: BTreeMap::new(),
+            transfer: None,
+            kept: BTreeMap::new(),
+            frozen_us: 0,
+            frozen_in_all_us: 0,
+            frozen_until_us: 0,
+        }
+    }
+}
+
+/// The current liveness requirement, and the calls that count toward it.
+#[derive(Default)]
+pub struct Service {
+    pub phase: Option<Phase>,
+    /// Calls that reached a member that knew their keyspace to be suspended.
+    pub closed: BTreeSet<CallId>,
+    pub began_us: u64,
+    pub ends_us: u64,
+    /// Number of answered calls per group that began in this period.
+    pub acks: BTreeMap<GroupId, u64>,
+    /// The groups that have accepted a write in this period.
+    pub wrote: BTreeSet<GroupId>,
+    /// Probe writes by group and value, as (committed, answered). A probe counts as accepted once
+    /// it is committed and its client has any response, even a timeout.
+    pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
+    pub groups: Vec<GroupId>,
+    /// Groups that got a call after service was due, and early enough to answer it.
+    pub asked: BTreeSet<GroupId>,
+    /// Groups in `asked` that got a write that only unavailability can fail.
+    pub asked_write: BTreeSet<GroupId>,
+}
+
+impl World {
+    pub fn run_nemesis(&mut self) -> Checked {
+        if !self.chaos.is_on {
+            return Ok(());
+        }
+        if self.chaos.frozen_until_us > self.now_us {
+            self.at(self.chaos.frozen_until_us, Event::Nemesis);
+            return Ok(());
+        }
+        let act = self.next_act();
+        if self.service.phase.is_some() {
+            return Ok(());
+        }
+        let Some((word, act)) = act else { return Ok(()) };
+        self.decide_act(word, &act);
+        self.note(|| format!("nemesis: {act:?}"));
+        self.carry_out(act)
+    }
+
+    /// Carries out a delayed part of an act.
+    pub fn continue_act(&mut self, act: Act) -> Checked {
+        // Acts that only end a fault always run. No other act may disturb a `Phase`.
+        let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
+        if self.chaos.is_on && self.service.phase.is_none() || always {
+            return self.carry_out(act);
+        }
+        Ok(())
+    }
+
+    fn carry_out(&mut self, act: Act) -> Checked {
+        match act {
+            // These acts need a full member, not one that is still joining or was removed.
+            Act::OldId { member }
+            | Act::OtherClusterDir { member }
+            | Act::OtherMemberDir { member, .. }
+            | Act::OlderStore { member }
+            | Act::MidStream { member, .. }
+            | Act::ForeignPeer { member, .. }
+            | Act::Wipe { member }
+            | Act::Damage { member, .. }
+                if !self.is_full_member(member) => {}
+            Act::OtherMemberDir { of, .. } if !self.is_full_member(of) => {}
+            // The restored cluster is compared with the initial members and groups.
+            Act::Restored { .. } if !self.has_initial_membership() => {}
+            Act::Heal => self.net.heal(),
+            Act::Partition { side } => self.partition(side),
+            Act::OneWay { from, to } => self.cut_one_way(from, to),
+            Act::IsolateLeader => self.isolate_leader(),
+            Act::SlowLink { from, to } => self.slow_link(from, to),
+            Act::Minority { draw } => self.cut_off_minority(draw),
+            Act::Bridge { middle, side } => self.bridge(middle, side),
+            Act::Ring => self.ring(),
+            Act::GroupPartition { draw, side } => self.partition_group(draw, side),
+            Act::Flap { member, other, period_us, turns } => {
+                self.flap(member, other, period_us, turns);
+            }
+            Act::Swizzle { draw } => self.swizzle(draw),
+            Act::Clog { member, for_us } => self.clog(member, for_us),
+            Act::Reset { a, b } => self.reset(a, b),
+            Act::OneSideClosed { from, to } => self.close_one_side(from, to),
+            Act::HalfOpen { member, down_us } => self.half_open(member, down_us),
+            Act::DeafPeer { member, for_us } => self.deafen(member, for_us),
+            Act::Silence { member } => self.silence(member),
+            Act::LongPause { member, for_us } => self.pause(member, for_us, Fault::LongPause),
+            Act::FreezeAll { for_us } => self.freeze_all(for_us),
+            Act::StarveTicks { member, for_us } => self.starve_ticks(member, for_us),
+            Act::IoError { member, draw, down_us } => self.io_error(member, draw, down_us),
+            Act::NoSpace { member, slack, for_us } => self.fill_disk(member, slack, for_us),
+            Act::SpaceBack { member } => self.empty_disk(member),
+            Act::LookAtDisk { member, fault, draw, wait_us } => {
+                self.schedule_damage(member, fault, draw, wait_us);
+            }
+            Act::Damage { member, fault, draw } => self.damage(member, fault, draw),
+            Act::LeaderStall { for_us } => self.leader_stall(for_us),
+            Act::Crash { member, down_us } => {
+                self.crash(member, down_us, crate::faults::Fault::Crash);
+            }
+            Act::CrashInWrite { member, after_ops, down_us } => {
+                self.crash_in_write(member, after_ops, down_us);
+            }
+            Act::CrashBetween { member, after, down_us } => {
+                self.crash_between(member, after, down_us);
+            }
+            Act::CrashRare { member, draw, down_us } => self.crash_rare(member, draw, down_us),
+            Act::Pause { member, for_us } => self.pause(member, for_us, Fault::Pause),
+            Act::Transfer { to } => self.transfer_to(to),
+            Act::Defragment { member } => self.defragment(member),
+            Act::SlowDisk { member, for_us } => self.slow_disk(member, for_us),
+            Act::DiskError { member, down_us } => self.disk_error(member, down_us),
+            Act::QuorumEdge { down_us } => self.quorum_edge(down_us),
+            Act::QuorumLoss { down_us } => self.quorum_loss(down_us),
+            Act::Members { fault, draw } => self.change_members(fault, draw),
+            Act::Wipe { member } => return self.wipe(member),
+            Act::ForeignPeer { member, for_us } => return self.foreign_peer(member, for_us),
+            Act::MidStream { member, for_us } => {
+                return self.switch_in_mid_stream(member, for_us);
+            }
+            Act::OldId { member } => return self.check_wrong_identities(member),
+            Act::OtherClusterDir { member } => return self.other_clusters_directory(member),
+            Act::OtherMemberDir { member, of } => return self.other_members_directory(member, of),
+            Act::OlderStore { member } => return self.older_store(member),
+            Act::Restored { survivor, draw } => return self.restore_in_lab(survivor, draw),
+            Act::Waves { first, down_us } => self.quorum_waves(first, down_us),
+            Act::JointLoss { draw, tries, down_us } => {
+                self.quorum_loss_in_joint(draw, tries, down_us)
+            }
+            Act::Remedy { draw, tries } => self.replace_lost(draw, tries),
+            Act::Wave { member, down_us } => self.wave(member, down_us),
+        }
+        Ok(())
+    }
+
+    /// Returns the member that claims to lead the group in the highest term.
+    pub fn leader_of(&self, group: GroupId) -> Option<usize> {
+        let leads = |m: &usize| {
+            let live = self.slots[*m].live.as_ref()?;
+            let raft_state = live.raft_state(group)?;
+            (raft_state.is_leader && !self.slots[*m].wiped).then_some((raft_state.term, *m))
+        };
+        (0..self.slots.len()).filter_map(|m| leads(&m)).max().map(|(_, m)| m)
+    }
+}

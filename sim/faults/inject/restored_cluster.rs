@@ -1,0 +1,346 @@
+//! Restores a new cluster from one survivor, as after the permanent loss of a majority of disks.
+//! The new cluster has a new ID and the old addresses, while members of the old cluster still run.
+//! It runs in a `Lab`, from copies of the survivor's disk.
+//!
+//! The new cluster must elect leaders within ten election timeouts, hold exactly what was committed
+//! up to its last revision, and accept writes. Old and new members must refuse each other in both
+//! directions, naming both IDs and changing no state. New members must refuse the old cluster's
+//! data directories.
+
+use crate::checkers::handshake::strangers;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, broken, ensure};
+use crate::faults::Fault;
+use crate::faults::side_cluster::Lab;
+use crate::plan::{Plan, everything};
+use crate::world::World;
+use crate::world::live_member::{MemberSetup, Origin, STORE};
+use quorate::backup::{self, Contents, SnapshotWriter};
+use quorate::kv::Applier;
+use quorate::kv::BootConfig;
+use quorate::kv::types::command::AlarmKind;
+use quorate::kv::types::{GroupId, Incarnation, Member, NodeId, Phase, StorageError};
+use quorate::member::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
+use quorate_engine::boot::force_new_cluster;
+use quorate_engine::boot::force_new_cluster::Tail;
+use quorate_engine::boot::{BootError, Bootstrap};
+use quorate_engine::cluster::membership::{cluster_id, member_id};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_raft::types::prng::Prng;
+use quorate_storage::wal::WalOptions;
+use std::path::Path;
+use std::sync::Arc;
+
+const BACKUP: &str = "/backup/db";
+pub(super) const SNAPSHOT: &str = "/backup/snapshot";
+
+fn shared(disk: &MemDisk) -> Arc<dyn Disk> {
+    Arc::new(disk.clone())
+}
+
+/// Where the new cluster's state comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum From {
+    /// A snapshot of the survivor's data directory, including its WAL.
+    Directory,
+    /// The survivor's `snap/db`, read in place.
+    Store,
+    /// A copy of `snap/db`, made page by page while the member kept writing.
+    LiveCopy,
+}
+
+impl World {
+    pub(super) fn restore_in_lab(&mut self, survivor: usize, draw: u64) -> Checked {
+        let slot = &self.slots[survivor];
+        let unfit = slot.wiped || slot.damaged.is_some() || slot.disk.is_off();
+        if unfit || slot.process == 0 {
+            return Ok(());
+        }
+        self.report.faults.fired(Fault::Restored);
+        let mut draws = Prng::stream(draw, "restored");
+        let from = [From::Directory, From::Store, From::LiveCopy][draws.below(3) as usize];
+        let lost = self.slots[survivor].disk.fork();
+        let source = match self.source(survivor, &lost, from) {
+            Ok(Some(source)) => source,
+            Ok(None) => return Ok(()),
+            Err(error) => return broken!("restore", format!("{from:?} of {survivor}: {error}")),
+        };
+        let n = self.plan.members;
+        let urls: Vec<Vec<String>> =
+            self.slots[..n].iter().map(|s| s.setup.peer_urls.clone()).collect();
+        let members: Vec<(NodeId, Vec<String>)> =
+            urls.iter().map(|urls| (member_id(urls, "restored", None), urls.clone())).collect();
+        let cluster = cluster_id(members.iter().map(|member| member.0));
+        let mut lab = Lab::new(&self.plan);
+        let mut setups = Vec::new();
+        let mut disks = Vec::new();
+        let mut ends: Vec<(GroupId, i64)> = Vec::new();
+        for (node, peer_urls) in &members {
+            let disk = MemDisk::new(draws.next_u64());
+            let incarnation = Incarnation(draws.next_u64() | 1);
+            let setup = MemberSetup {
+                binary: Default::default(),
+                cluster,
+                node: *node,
+                peer_urls: peer_urls.clone(),
+                origin: Origin::New { members: members.clone() },
+            };
+            let config = restore_config(&self.plan, &setup, incarnation);
+            match restore_maybe_crashing(
+                &disk,
+                &|| opened(&source.0, source.1),
+                &config,
+                &mut draws,
+            ) {
+                Ok(Some(end)) => ends = end,
+                Ok(None) => {}
+                Err(error) => return broken!("restore", format!("{from:?}: {error}")),
+            }
+            let process = self.processes + 1;
+            if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
+                return broken!("restore", format!("a restored member does not start: {error}"));
+            }
+            setups.push((setup, incarnation));
+            disks.push(disk);
+        }
+        let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
+        self.check_restored_content(&lab, &groups, &ends, from)?;
+        let mut awaited = groups.clone();
+        if is_corrupted("restore-no-service") {
+            // A group that does not exist never gets a leader.
+            awaited.push(GroupId(u64::MAX));
+        }
+        match lab.settle(&awaited) {
+            Ok(true) => {}
+            Ok(false) => return broken!("restore-no-service", "no leader in a restored cluster"),
+            Err(error) => return broken!("restore", error),
+        }
+        for &group in &groups {
+            // A suspended keyspace is still suspended after the restore.
+            let phase = lab.live(0).root().catalogue.phase(group);
+            // As in etcd, a restore keeps a NOSPACE alarm until it is disarmed.
+            let alarms = lab.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
+            let has_alarm = alarms.is_some_and(|alarms| !alarms.is_empty());
+            let answer = lab.put(0, group, b"restored", b"and alive");
+            ensure!(
+                answer.is_ok() == (phase == Phase::Serving && !has_alarm),
+                "restore-no-service",
+                "group {group}, {phase:?}: {answer:?}"
+            );
+        }
+        self.report.trace.word(lab.live(0).fingerprint());
+        self.check_clusters_refuse(&lab)?;
+        self.check_diverged_replicas(&mut lab, &setups, &disks)?;
+        for (setup, incarnation) in &setups {
+            let process = self.processes + 1;
+            let booted = crate::world::live_member::Live::boot(
+                &self.plan,
+                setup,
+                *incarnation,
+                &lost.fork(),
+                process,
+            );
+            ensure!(
+                matches!(booted, Err(BootError::OtherCluster { .. })),
+                "other-cluster-dir",
+                "a member of {cluster} starts on a directory of the cluster it was restored from"
+            );
+        }
+        self.report.faults.mattered(Fault::Restored);
+        Ok(())
+    }
+
+    /// Prepares the source of the restore, as a disk and the path of a snapshot or store on it.
+    /// Returns `None` if there is no usable copy.
+    fn source(
+        &self,
+        m: usize,
+        lost: &MemDisk,
+        from: From,
+    ) -> Result<Option<(MemDisk, &'static str)>, String> {
+        let slot = &self.slots[m];
+        match from {
+            From::Store => Ok(Some((lost.clone(), STORE))),
+            From::Directory => {
+                let backup = snapshot(&self.plan, &slot.setup, slot.incarnation, lost)?;
+                Ok(Some((backup, SNAPSHOT)))
+            }
+            From::LiveCopy => {
+                // Take the first half of the file from the last copy of this member's disk.
+                let Some(now) = slot.disk.contents(STORE) else { return Ok(None) };
+                let mut copy = now.clone();
+                if let Some(old) = self.chaos.older.get(&m).and_then(|disk| disk.contents(STORE)) {
+                    let half = (now.len() / 2).min(old.len()) / 4096 * 4096;
+                    copy[..half].copy_from_slice(&old[..half]);
+                }
+                let backup = MemDisk::new(1);
+                let disk = shared(&backup);
+                let copied = || -> Result<(), StorageError> {
+                    disk.create_dir_all(Path::new("/backup"))?;
+                    let file = disk.open(Path::new(BACKUP), OpenMode::CreateNew)?;
+                    file.write_at(&[&copy], 0)?;
+                    file.sync_data()?;
+                    disk.sync_dir(Path::new("/backup"))
+                };
+                copied().map_err(|error| error.to_string())?;
+                // A torn copy should be refused. A copy that is accepted must be consistent.
+                match StoreSource::open(&disk, Path::new(BACKUP)) {
+                    Ok(_) => Ok(Some((backup, BACKUP))),
+                    Err(RestoreError::SourceDamaged { .. }) => Ok(None),
+                    Err(error) => Err(error.to_string()),
+                }
+            }
+        }
+    }
+
+    /// Checks that each restored member has exactly the data that was committed at its last
+    /// revision.
+    fn check_restored_content(
+        &self,
+        lab: &Lab,
+        groups: &[GroupId],
+        ends: &[(GroupId, i64)],
+        from: From,
+    ) -> Checked {
+        let everything = everything();
+        for m in 0..lab.len() {
+            for &group in groups {
+                let model = self.checkers.history.model(group);
+                let found = match lab.live(m).contents(group, &everything) {
+                    Ok(found) => found,
+                    Err(error) => return broken!("restore", format!("a first read: {error}")),
+                };
+                let revision = found.1 + i64::from(is_corrupted("restored-content"));
+                // A WAL may record a commit that no member has applied yet, but a store cannot.
+                let ahead = revision > model.revision();
+                ensure!(
+                    !ahead || from == From::Directory,
+                    "restored-content",
+                    "{from:?}: group {group} ends at revision {revision}, {} was committed",
+                    model.revision()
+                );
+                ensure!(
+                    ends.is_empty() || ends.contains(&(group, revision)),
+                    "restored-content",
+                    "{from:?}: group {group} is at {revision}, told was {ends:?}"
+                );
+                if revision >= model.compacted() && !ahead {
+                    let expected = model.range_at(&everything, revision);
+                    ensure!(
+                        found.0 == expected,
+                        "restored-content",
+                        "{from:?}: member {m} group {group} at {revision} has {:?}\n  expected \
+                         {expected:?}",
+                        found.0
+                    );
+                }
+                ensure!(
+                    lab.live(m).hash_kv(group) == lab.live(0).hash_kv(group)
+                        && lab.live(m).leases(group) == lab.live(0).leases(group),
+                    "restored-content",
+                    "{from:?}: members 0 and {m} of one restored cluster differ in group {group}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that the old members and the restored members refuse each other.
+    fn check_clusters_refuse(&mut self, lab: &Lab) -> Checked {
+        for m in 0..self.slots.len() {
+            let Some(old) = self.slots[m].live.as_ref() else { continue };
+            for n in 0..lab.len() {
+                if let Err(why) = strangers(old, lab.live(n)) {
+                    return broken!(
+                        "foreign-heard",
+                        format!("old member {m}, new member {n}: {why}"),
+                    );
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Returns a disk with a snapshot of a data directory, including the committed entries in its WAL.
+fn snapshot(
+    plan: &Plan,
+    setup: &MemberSetup,
+    incarnation: Incarnation,
+    directory: &MemDisk,
+) -> Result<MemDisk, String> {
+    let core = CoreConfig::new(setup.cluster, setup.node, incarnation, 1);
+    let mut config = BootConfig::new("/data", core, Bootstrap::Never);
+    config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
+    config.chunk_bytes = plan.snapshot_chunk_bytes;
+    let survivor = force_new_cluster::caught_up(shared(directory), config, Tail::Committed)
+        .map_err(|error| error.to_string())?;
+    save(&survivor.state.applier).map_err(|error| error.to_string())
+}
+
+/// Returns a disk with a snapshot of the applier's state.
+pub(super) fn save(applier: &Applier) -> Result<MemDisk, StorageError> {
+    let backup = MemDisk::new(1);
+    let disk = shared(&backup);
+    disk.create_dir_all(Path::new("/backup"))?;
+    SnapshotWriter::new(Contents::from_applier(applier)).write_file(&*disk, Path::new(SNAPSHOT))?;
+    Ok(backup)
+}
+
+/// Returns the restore configuration for an initial member.
+pub(super) fn restore_config(
+    plan: &Plan,
+    setup: &MemberSetup,
+    incarnation: Incarnation,
+) -> RestoreConfig {
+    let Origin::New { members } = &setup.origin else {
+        unreachable!("only initial members are restored")
+    };
+    let row = |(id, peer_urls): &(NodeId, Vec<String>)| Member {
+        id: *id,
+        peer_urls: peer_urls.clone(),
+        ..Member::default()
+    };
+    let rows = members.iter().map(row).collect();
+    let mut config = RestoreConfig::new("/data", rows, setup.node, incarnation);
+    config.cluster = setup.cluster;
+    config.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
+    config
+}
+
+/// Opens the source of a restore. Each attempt opens it again.
+pub(super) type Open<'a> = &'a dyn Fn() -> Result<Box<dyn RestoreSource>, RestoreError>;
+
+pub(super) fn opened(disk: &MemDisk, path: &str) -> Result<Box<dyn RestoreSource>, RestoreError> {
+    let state = backup::open(&shared(disk), Path::new(path))?;
+    state.verify_checksum()?;
+    Ok(Box::new(state))
+}
+
+/// Restores into `disk`, and returns each group's revision. In half of the cases the power fails
+/// midway and the operator retries. Returns `None` if the first attempt had completed before the
+/// power failed.
+pub(super) fn restore_maybe_crashing(
+    disk: &MemDisk,
+    source: Open<'_>,
+    config: &RestoreConfig,
+    draws: &mut Prng,
+) -> Result<Option<Vec<(GroupId, i64)>>, String> {
+    let attempt = || {
+        let done = restore(&shared(disk), &mut *source()?, config)?;
+        Ok::<_, RestoreError>(done.revisions)
+    };
+    if draws.chance(1, 2) {
+        return attempt().map(Some).map_err(|error| error.to_string());
+    }
+    disk.set_crash_after(1 + draws.below(60));
+    let first = attempt();
+    disk.clear_crash_after();
+    disk.crash();
+    match attempt() {
+        Ok(end) => Ok(Some(end)),
+        Err(RestoreError::Exists { .. }) => Ok(None),
+        Err(error) => Err(format!("{error}, after {first:?}")),
+    }
+}

@@ -1,0 +1,323 @@
+//! Mixed releases: an operator upgrades members, rolls them back and finalizes, in any order and
+//! during any other fault.
+//!
+//! The previous release is this code with `UpgradeConfig::supported` lowered. What the real binary could not do is
+//! checked from outside: it refuses a newer store format, drops unknown peer messages, and must never apply an entry
+//! or a state of a newer version. tests/upgrade/ runs the real binary.
+
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, Violation, ensure};
+use crate::faults::Fault;
+use crate::plan::Plan;
+use crate::world::live_member::{CLUSTER, STORE};
+use crate::world::{Event, World};
+use bytes::Bytes;
+use quorate::kv::Action;
+use quorate::kv::codec::command::decode_proposal;
+use quorate::kv::types::{
+    AnyCommand, ClusterCommand, EntryKind, GroupId, Message, MessageBody, Term,
+};
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::Token;
+use quorate_engine::core::upgrade::UpgradeConfig;
+use quorate_engine::io::MemDisk;
+use quorate_engine::multiraft::{ApplyJob, NodeMessage};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::types::prng::Prng;
+use quorate_storage::btree::{Store, StoreOptions, format_of};
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+const NEW: ClusterVersion = ClusterVersion::LATEST;
+const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
+const META_PAGE_BYTES: usize = 4096;
+
+pub struct Upgrades {
+    rng: Prng,
+    /// Whether the operator has asked any member to finalize the upgrade.
+    is_asked: bool,
+    /// When the new binary was first installed on each member.
+    first_upgraded_us: BTreeMap<usize, u64>,
+}
+
+impl Upgrades {
+    pub fn new(plan: &Plan) -> Upgrades {
+        Upgrades {
+            rng: plan.stream("upgrades"),
+            is_asked: false,
+            first_upgraded_us: BTreeMap::new(),
+        }
+    }
+}
+
+/// Returns the release and flags for the first start of the member in slot `m`.
+pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
+    let mut config = UpgradeConfig::default();
+    if plan.on(Fault::Upgrade) {
+        let mut rng = plan.stream(&format!("binary-{m}"));
+        config.supported = if m < plan.members || rng.chance(1, 2) { OLD } else { NEW };
+        config.hold = rng.chance(1, 6);
+        config.finalize_after_ms = plan.election_us() / 1000 * (1 << (plan.seed / 2 % 6));
+    }
+    config
+}
+
+/// The versions that the two meta pages require. Empty if there is no store.
+fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
+    let bytes = disk.contents(STORE).unwrap_or_default();
+    let formats = bytes.chunks(META_PAGE_BYTES).take(2).filter_map(format_of);
+    formats.map(ClusterVersion::of_store_format).collect()
+}
+
+impl World {
+    pub fn start_upgrades(&mut self) {
+        if self.plan.on(Fault::Upgrade) {
+            self.schedule_upgrade_step();
+        }
+    }
+
+    fn schedule_upgrade_step(&mut self) {
+        let gap_max_us = (self.plan.chaos_us / 10).max(self.plan.tick_us);
+        let gap_us = self.chaos.upgrades.rng.between(1, gap_max_us);
+        self.after(gap_us, Event::Upgrade { refused: None });
+    }
+
+    /// Runs the operator's next step. With `refused`, upgrades that member, which was refused as
+    /// too old.
+    pub fn upgrade_step(&mut self, refused: Option<usize>) -> Checked {
+        if let Some(m) = refused {
+            if self.runs(m) == Some(OLD) {
+                self.install(m, NEW);
+                self.crash(m, 1, Fault::Upgrade);
+            }
+            return Ok(());
+        }
+        if !self.chaos.is_on {
+            return Ok(());
+        }
+        self.schedule_upgrade_step();
+        if self.service.phase.is_some() || self.chaos.frozen_until_us > self.now_us {
+            return Ok(());
+        }
+        let rng = &mut self.chaos.upgrades.rng;
+        let (what, draw) = (rng.below(10), rng.next_u64() as usize);
+        let down_us = rng.between(1, self.plan.election_us());
+        let up = self.up();
+        let old: Vec<usize> = up.iter().copied().filter(|m| self.runs(*m) == Some(OLD)).collect();
+        let Some(&any) = up.get(draw % up.len().max(1)) else { return Ok(()) };
+        match what {
+            0..=4 if !old.is_empty() => self.swap_binary(old[draw % old.len()], NEW, down_us),
+            5 => self.swap_binary(any, OLD, down_us),
+            6 => self.forward_garbage(any, draw as u64),
+            7 | 8 => {
+                self.ask_to_finalize(any)?;
+                // Race a rollback against the finalization, which is what the preparation step
+                // guards against.
+                if what == 8 {
+                    self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
+                }
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// The version that the member's process supports.
+    pub fn runs(&self, m: usize) -> Option<ClusterVersion> {
+        Some(self.slots[m].live.as_ref()?.supported())
+    }
+
+    /// Installs a release for the member's next start.
+    fn install(&mut self, m: usize, supported: ClusterVersion) {
+        self.note(|| format!("{m} gets the binary of version {supported}"));
+        self.slots[m].setup.binary.supported = supported;
+        if supported == NEW {
+            self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
+        }
+    }
+
+    fn swap_binary(&mut self, m: usize, supported: ClusterVersion, down_us: u64) {
+        if self.is_full_member(m) && self.slots[m].damaged.is_none() {
+            self.install(m, supported);
+            if down_us.is_multiple_of(2) {
+                return self.crash(m, down_us, Fault::Upgrade);
+            }
+            // Kill the member a few effects later, for example between writing the two meta pages.
+            self.crash_between(m, 1 + down_us % 40, down_us);
+        }
+    }
+
+    fn ask_to_finalize(&mut self, m: usize) -> Checked {
+        if self.runs(m) == Some(NEW) {
+            // The transport keeps all peers connected; here a connection is made only for a message.
+            self.dial_all(m)?;
+            self.note(|| format!("{m} is asked to finalize the upgrade"));
+            self.chaos.upgrades.is_asked = true;
+            self.deliver_after(1, m, Action::FinalizeUpgrade { token: Token(0) });
+        }
+        Ok(())
+    }
+
+    /// Forwards an undecodable proposal to the leader. If the leader appended it, every member
+    /// would stop.
+    fn forward_garbage(&mut self, from: usize, draw: u64) {
+        let Some(to) = self.leader_of(GroupId::ROOT).filter(|to| *to != from) else { return };
+        if !self.is_full_member(from) || !self.net.open(from, to) {
+            return;
+        }
+        let mut data = vec![1; 10];
+        data.extend([200 + (draw % 50) as u8, draw as u8]);
+        let (sender, body) =
+            (&self.slots[from], MessageBody::Propose { data: vec![Bytes::from(data)] });
+        let (from, incarnation) = (sender.node, sender.incarnation);
+        let (group, term) = (GroupId::ROOT, Term::ZERO);
+        let message = Message { group, from, to: self.slots[to].node, term, body };
+        let message = NodeMessage::Raft(vec![message]);
+        self.deliver_after(1, to, Action::Frame { from, incarnation, message });
+    }
+
+    /// Runs before each start. If the old binary would refuse a directory that is prepared for the
+    /// new version, the operator installs the new binary again.
+    pub fn check_binary(&mut self, m: usize) -> Checked {
+        let slot = &self.slots[m];
+        if slot.setup.binary.supported == NEW {
+            return Ok(());
+        }
+        // Inspect what the next process would read. After a kill, that includes unsynced writes.
+        let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
+        let required = required_versions(&disk);
+        if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
+            // The real old binary treats the newer meta page as damaged, and uses the other.
+            let disk = Arc::new(disk);
+            if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
+                ensure!(
+                    store.group_metas() == store.older_group_metas(),
+                    "version-gate",
+                    "member {m}: the previous release would fall back to an older checkpoint"
+                );
+            }
+        }
+        if required.contains(&NEW) {
+            self.install(m, NEW);
+        }
+        Ok(())
+    }
+
+    /// Returns whether the receiver's release understands the message. A sender may learn of a
+    /// rollback only after sending a version negotiation message, so the old binary may receive and
+    /// drop those.
+    pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
+        let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
+        let negotiates =
+            matches!(message, NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. });
+        ensure!(is_known || negotiates, "version-gate", "member {to} is too old for {message:?}");
+        Ok(is_known)
+    }
+
+    /// Checks that the old release gets no newer entry, which it would skip and so diverge.
+    /// `SetClusterVersion` is checked by its effect instead.
+    pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
+        if self.runs(m) != Some(OLD) {
+            return Ok(());
+        }
+        for entry in job.entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
+            let Ok(proposal) = decode_proposal(&entry.data) else { continue };
+            let command = proposal.command;
+            ensure!(
+                command.min_version() <= OLD
+                    || matches!(
+                        command,
+                        AnyCommand::Root(ClusterCommand::SetClusterVersion { .. })
+                    ),
+                "version-gate",
+                "member {m} is too old for entry {}: {command:?}",
+                entry.index
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the cluster version in `root`, which member `m` has just applied. If `m` is the first
+    /// to apply it, the roster still has the previous state.
+    pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
+        ensure!(
+            self.runs(m).is_none_or(|supported| root.version <= supported),
+            "version-gate",
+            "member {m} is too old for cluster version {}",
+            root.version
+        );
+        let before = self.chaos.roster.root.clone();
+        if root.version <= before.version {
+            return Ok(());
+        }
+        for id in before.members.keys().filter(|id| root.members.contains_key(id)) {
+            let Some(slot) = self.index_of(CLUSTER, *id).map(|at| &self.slots[at]) else {
+                continue;
+            };
+            let required = required_versions(&slot.disk.fork());
+            ensure!(
+                required == [root.version; 2] || slot.wiped || slot.damaged.is_some(),
+                "version-unprepared",
+                "the cluster version is {}, and the directory of {id} requires {required:?}",
+                root.version
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that member `m` was allowed to prepare for the new version, after which it cannot be
+    /// rolled back.
+    pub fn check_prepared(&mut self, m: usize) -> Checked {
+        let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
+        let is_final = self.chaos.roster.root.version == NEW;
+        // An initial member that has logged nothing treats its cluster as new, and prepares at
+        // startup.
+        let is_first = m < self.plan.members;
+        let is_new =
+            is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
+        if !self.plan.on(Fault::Upgrade) || upgrades.is_asked || is_final || is_new {
+            return Ok(());
+        }
+        // Clocks run up to 5 % fast.
+        let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
+        let upgraded_us = upgrades.first_upgraded_us.get(&m).copied().unwrap_or(0);
+        ensure!(
+            !binary.hold && self.now_us >= upgraded_us + delay_us,
+            "rollback-lost",
+            "member {m} with {binary:?} has prepared unasked; it was upgraded at {upgraded_us} us"
+        );
+        Ok(())
+    }
+
+    /// Upgrades all members while they are down at the end of a run. Half of the seeds skip this
+    /// and end with mixed releases.
+    pub fn upgrade_all(&mut self) {
+        if self.plan.on(Fault::Upgrade) && self.plan.seed.is_multiple_of(2) {
+            (0..self.slots.len()).for_each(|m| self.install(m, NEW));
+        }
+    }
+
+    /// Checks that finalizing succeeds in a healed cluster whose members all run the new release.
+    pub fn finalize_upgrade(&mut self) -> Checked {
+        let can_finalize = |world: &World| {
+            let runs = |id| world.runs(world.index_of(CLUSTER, id)?);
+            world.chaos.roster.root.members.keys().all(|id| runs(*id) == Some(NEW))
+        };
+        let is_final = |world: &World| world.chaos.roster.root.version == NEW;
+        let end_us = self.now_us + self.bound_us();
+        while can_finalize(self) && !is_final(self) && self.now_us < end_us {
+            if let Some(m) = self.up().into_iter().find(|m| !self.is_removed(*m)) {
+                self.ask_to_finalize(m)?;
+            }
+            self.run_to(self.now_us + self.plan.election_us(), is_final)?;
+        }
+        ensure!(
+            (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
+            "not-finalized",
+            "all members run the new release, and the cluster version stays {OLD}"
+        );
+        Ok(())
+    }
+}

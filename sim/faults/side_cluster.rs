@@ -1,0 +1,242 @@
+//! Separate small clusters with their own disks, for experiments that must not disturb the main
+//! run, such as whether a restored cluster starts or which members refuse each other.
+//!
+//! The cores, WALs and stores are the product's. The network is lossless and the disks are
+//! instantaneous, so these clusters run in rounds instead of events.
+
+use crate::plan::{MS, Plan};
+use crate::world::live_member::{Live, MemberSetup, shake_hands};
+use quorate::kv;
+use quorate::kv::types::auth::{Caller, ROOT};
+use quorate::kv::types::command::PutRequest;
+use quorate::kv::types::{ApiError, Command, Entry, GroupId, Incarnation, NodeId, StorageError};
+use quorate::kv::{Action, Answer, Effect};
+use quorate_engine::boot::BootError;
+use quorate_engine::core::action::{StopReason, Token};
+use quorate_engine::core::effect::publish;
+use quorate_engine::io::MemDisk;
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::workers::apply::StateJob;
+use std::collections::BTreeMap;
+
+struct LabMember {
+    live: Live,
+    node: NodeId,
+    incarnation: Incarnation,
+}
+
+/// A cluster that runs apart from the world. No member lags, so none ever needs a Raft snapshot.
+#[derive(Default)]
+pub struct Lab {
+    members: Vec<LabMember>,
+    now_ms: u64,
+    tick_ms: u64,
+    election_ms: u64,
+    next_token: u64,
+    answers: BTreeMap<Token, Result<Answer, ApiError>>,
+    wires: Vec<(NodeId, Incarnation, NodeId, NodeMessage)>,
+    /// The members that asked to stop, with their reasons.
+    pub stopped: BTreeMap<usize, StopReason>,
+    /// The member that applies `DIVERGED_VALUE` where the others apply `AGREED_VALUE`.
+    pub diverging_member: Option<usize>,
+    /// The entries that the first member has applied.
+    pub applied: Vec<(GroupId, Entry)>,
+}
+
+/// The value that the diverging member replaces with `DIVERGED_VALUE`.
+pub const AGREED_VALUE: &[u8] = b"as it was agreed";
+const DIVERGED_VALUE: &[u8] = b"something entire";
+
+impl Lab {
+    pub fn new(plan: &Plan) -> Lab {
+        let (tick_ms, election_ms) = (plan.tick_us / MS, plan.election_us() / MS);
+        Lab { tick_ms, election_ms, next_token: 1, ..Lab::default() }
+    }
+
+    /// Starts a member from `disk`. `process` identifies the new process.
+    pub fn start(
+        &mut self,
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        process: u64,
+    ) -> Result<(), BootError> {
+        let (live, _) = Live::boot(plan, setup, incarnation, disk, process)?;
+        self.members.push(LabMember { live, node: setup.node, incarnation });
+        Ok(())
+    }
+
+    /// Replaces the process of member `m` with a new one that starts from `disk`.
+    pub fn restart(
+        &mut self,
+        m: usize,
+        plan: &Plan,
+        setup: &MemberSetup,
+        disk: &MemDisk,
+        process: u64,
+    ) -> Result<(), BootError> {
+        let incarnation = self.members[m].incarnation;
+        let (live, _) = Live::boot(plan, setup, incarnation, disk, process)?;
+        self.members[m].live = live;
+        Ok(())
+    }
+
+    /// Runs until `is_done` returns true, for at most `elections` election timeouts. Returns
+    /// whether it did.
+    pub fn run(
+        &mut self,
+        elections: u64,
+        is_done: impl Fn(&Lab) -> bool,
+    ) -> Result<bool, StorageError> {
+        let end = self.now_ms + elections * self.election_ms;
+        while self.now_ms < end && !is_done(self) {
+            self.round()?;
+        }
+        Ok(is_done(self))
+    }
+
+    pub fn live(&self, m: usize) -> &Live {
+        &self.members[m].live
+    }
+    pub fn len(&self) -> usize {
+        self.members.len()
+    }
+
+    /// Connects the members and runs until every group has a leader. Returns whether that happened
+    /// within ten election timeouts, or an error if the members refuse each other.
+    pub fn settle(&mut self, groups: &[GroupId]) -> Result<bool, String> {
+        for a in 0..self.members.len() {
+            for b in a + 1..self.members.len() {
+                let (left, right) = self.members.split_at_mut(b);
+                let verdicts = shake_hands(&mut left[a].live, &mut right[0].live);
+                if verdicts != (None, None) {
+                    return Err(format!("members {a} and {b} of a new cluster: {verdicts:?}"));
+                }
+            }
+        }
+        let ids: Vec<NodeId> = self.members.iter().map(|inmate| inmate.node).collect();
+        for m in 0..self.members.len() {
+            for &peer in ids.iter().filter(|id| **id != ids[m]) {
+                self.handle(m, Action::PeerUp { peer });
+            }
+        }
+        let led = |lab: &Lab| groups.iter().all(|group| lab.leader(*group).is_some());
+        self.run(10, led).map_err(|error| error.to_string())
+    }
+
+    pub fn leader(&self, group: GroupId) -> Option<usize> {
+        let leads = |m: &usize| {
+            self.live(*m).raft_state(group).is_some_and(|raft_state| raft_state.is_leader)
+        };
+        (0..self.members.len()).find(leads)
+    }
+
+    /// Puts a key through member `m`, and waits for the response as long as a client would.
+    pub fn put(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        key: &'static [u8],
+        value: &'static [u8],
+    ) -> Result<Answer, String> {
+        let request = PutRequest { key: key.into(), value: value.into(), ..PutRequest::default() };
+        let answer = self.write(m, group, Command::Put(request))?;
+        answer.map_err(|error| format!("{error:?}"))
+    }
+
+    /// Proposes `command` through member `m`. The outer error means that no response came.
+    pub fn write(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        command: Command,
+    ) -> Result<Result<Answer, ApiError>, String> {
+        let token = Token(self.next_token);
+        self.next_token += 1;
+        // A restored state may have auth enabled, so act as root.
+        let auth = self.members[m].live.auth(group).filter(|auth| auth.is_enabled());
+        let caller =
+            auth.map(|auth| Caller { user: ROOT.to_owned(), auth_revision: auth.revision() });
+        self.handle(m, Action::Propose { group, token, command: kv::Request { caller, command } });
+        self.run(10, |lab| lab.answers.contains_key(&token)).map_err(|error| error.to_string())?;
+        self.answers.remove(&token).ok_or_else(|| "no answer".to_owned())
+    }
+
+    fn handle(&mut self, m: usize, action: Action) {
+        self.members[m].live.handle(self.now_ms, action);
+    }
+
+    /// Ticks every member, then runs them until none has any message or work left.
+    fn round(&mut self) -> Result<(), StorageError> {
+        self.now_ms += self.tick_ms;
+        for m in 0..self.members.len() {
+            let now_ms = self.now_ms;
+            self.handle(m, Action::Tick { now_ms });
+        }
+        // Each pass handles the messages of the previous one. The limit only guards against a bug.
+        for _ in 0..1_000 {
+            let mut busy = false;
+            for m in 0..self.members.len() {
+                busy |= self.turn(m)?;
+            }
+            for (from, incarnation, to, message) in std::mem::take(&mut self.wires) {
+                busy = true;
+                if let Some(m) = self.members.iter().position(|inmate| inmate.node == to) {
+                    self.handle(m, Action::Frame { from, incarnation, message });
+                }
+            }
+            if !busy {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Runs one iteration of a member's core and all resulting work of its workers. Returns whether
+    /// there was any.
+    fn turn(&mut self, m: usize) -> Result<bool, StorageError> {
+        let now_ms = self.now_ms;
+        let LabMember { live, node, incarnation } = &mut self.members[m];
+        let mut effects = live.end_iteration();
+        let is_busy = !effects.is_empty();
+        while !effects.is_empty() {
+            for mut effect in std::mem::take(&mut effects) {
+                if let Effect::State(StateJob::Apply(job)) = &mut effect {
+                    if self.diverging_member == Some(m) {
+                        job.entries.iter_mut().for_each(diverge);
+                    }
+                    if m == 0 {
+                        let entries = job.entries.iter().cloned();
+                        self.applied.extend(entries.map(|entry| (job.group, entry)));
+                    }
+                }
+                match live.member.take(effect) {
+                    Some(Effect::Publish(batch)) => effects.extend(publish(batch)),
+                    Some(Effect::Send { to, message } | Effect::SendChunk { to, message }) => {
+                        self.wires.push((*node, *incarnation, to, message));
+                    }
+                    Some(Effect::Answer { token, answer }) => {
+                        self.answers.insert(token, answer);
+                    }
+                    Some(Effect::Root(root)) => live.follow_root(&root),
+                    Some(Effect::Stop(reason)) => drop(self.stopped.insert(m, reason)),
+                    _ => {}
+                }
+            }
+            if effects.is_empty() {
+                effects = live.member.step(now_ms)?;
+            }
+        }
+        Ok(is_busy)
+    }
+}
+
+fn diverge(entry: &mut Entry) {
+    if let Some(at) = entry.data.windows(AGREED_VALUE.len()).position(|bytes| bytes == AGREED_VALUE)
+    {
+        let mut data = entry.data.to_vec();
+        data[at..at + AGREED_VALUE.len()].copy_from_slice(DIVERGED_VALUE);
+        entry.data = data.into();
+    }
+}

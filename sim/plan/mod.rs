@@ -1,0 +1,396 @@
+//! The plan of a run: its cluster, limits, workload and faults, all drawn from the seed before the
+//! first event.
+//!
+//! This is swarm testing. Each operation is disabled in about half of the seeds, the number of
+//! faults ranges from none to many (`swarm`), and limits range from tiny to generous, because an
+//! average mix rarely reaches unusual states. Each purpose has its own random stream, so that
+//! removing one decision does not shift the others.
+
+pub mod auth;
+pub mod debug_parser;
+pub mod scenario;
+pub mod seed;
+pub mod swarm;
+pub mod tape;
+
+use crate::checkers::watch::WatchPlan;
+use crate::faults::Fault;
+use auth::AuthPlan;
+use bytes::Bytes;
+use debug_parser::{Field, field_of, fields_of, listed};
+use quorate::kv::types::KeyRange;
+use quorate::kv::types::command::RangeRequest;
+use quorate_engine::workers::apply::StateBounds;
+use quorate_raft::types::prng::Prng;
+pub use seed::Seed;
+use std::collections::BTreeMap;
+use swarm::Swarm;
+use tape::Decision;
+
+pub const MS: u64 = 1_000;
+pub const SECOND: u64 = 1_000_000;
+
+listed! {
+/// Kinds of client operations, each with its own weight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum OpKind {
+    Put,
+    Get,
+    GetSerializable,
+    GetOld,
+    Range,
+    Delete,
+    DeleteRange,
+    Txn,
+    ReadTxn,
+    Compact,
+    LeaseGrant,
+    LeaseRevoke,
+    LeaseKeepAlive,
+    LeasePut,
+    LeaseTtl,
+    /// LeaseLeases, along with the keys of every lease.
+    Leases,
+    Alarm,
+    /// The next step of a client program that spans several calls.
+    Program,
+    /// A change of users and roles.
+    Users,
+}
+}
+
+/// Weights of the lease operations in seeds that test permissions on leased keys. They are high
+/// because other writes soon detach a key from its lease.
+const LEASE_OPS: [(OpKind, u64); 6] = [
+    (OpKind::LeaseGrant, 2),
+    (OpKind::LeaseRevoke, 4),
+    (OpKind::LeaseKeepAlive, 2),
+    (OpKind::LeasePut, 10),
+    (OpKind::LeaseTtl, 2),
+    (OpKind::Leases, 3),
+];
+
+field_of!(OpKind, OpKind::ALL);
+
+/// Delays of one link, in microseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Delay {
+    pub min_us: u64,
+    pub mean_us: u64,
+    /// One message in this many is delayed by up to `tail_us` more. 0 means never.
+    pub tail_one_in: u64,
+    pub tail_us: u64,
+}
+
+/// Defines `Plan` with access to its fields by name, so that a tape can set each field.
+macro_rules! plan {
+    ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* }) => {
+        $(#[$meta])*
+        pub struct Plan { $($(#[$about])* pub $field: $type,)* }
+        impl Plan {
+            /// Returns every field as a decision for a tape.
+            pub fn decisions(&self) -> Vec<Decision> {
+                vec![$(Decision::Plan {
+                    field: stringify!($field).to_owned(),
+                    value: format!("{:?}", self.$field),
+                },)*]
+            }
+            fn set(&mut self, field: &str, value: &str) -> Option<()> {
+                match field {
+                    $(stringify!($field) => self.$field = Field::read(value)?,)*
+                    _ => return None,
+                }
+                Some(())
+            }
+        }
+    };
+}
+
+plan! {
+#[derive(Clone, Debug)]
+pub struct Plan {
+    /// The seed's number.
+    pub seed: u64,
+    /// The full seed, from which `Plan::stream` derives the random streams.
+    pub name: Seed,
+    pub members: usize,
+    pub groups: u64,
+    // Limits of each member.
+    pub tick_us: u64,
+    pub election_ticks: u32,
+    pub pre_vote: bool,
+    /// Idle ticks before a group quiesces. Usually few enough that groups quiesce between two
+    /// calls.
+    pub rest_ticks: u32,
+    pub woken_per_tick: usize,
+    pub segment_bytes: u64,
+    pub cache_bytes: usize,
+    pub wal_tail_bytes: u64,
+    pub tail_entries: u64,
+    pub trim_keep_entries: u64,
+    pub log_cache_bytes: usize,
+    pub append_bytes: usize,
+    pub inflight_appends: usize,
+    pub snapshot_chunk_bytes: usize,
+    pub value_bytes_max: usize,
+    // Disk.
+    pub sync_us: u64,
+    pub write_us: u64,
+    pub apply_us: u64,
+    /// How long the core collects actions before it ends an iteration. With 0, each action ends
+    /// one.
+    pub turn_us: u64,
+    // Workload.
+    pub clients: usize,
+    pub think_us: u64,
+    pub timeout_us: u64,
+    pub hot_keys: u64,
+    pub cold_keys: u64,
+    /// Length of the filler that all keys share after their prefix. Long keys reduce the fan-out,
+    /// so that trees grow to three or more levels.
+    pub key_stem_bytes: usize,
+    pub ops: BTreeMap<OpKind, u64>,
+    /// Number of additional clients that hold short leases and renew them at the last moment.
+    pub lease_keepers: u64,
+    /// Maximum number of concurrent calls per client.
+    pub pipeline: usize,
+    /// Whether a client repeats each call in every group, which produces logs of equal length with
+    /// different contents.
+    pub in_step: bool,
+    /// The storage quota. 0 means unlimited.
+    pub quota_bytes: u64,
+    pub watch: WatchPlan,
+    pub auth: AuthPlan,
+    // Faults.
+    pub delay: Delay,
+    pub chaos_us: u64,
+    pub faults: BTreeMap<Fault, bool>,
+    pub fault_gap_us: u64,
+}
+}
+
+fields_of!(Delay: min_us mean_us tail_one_in tail_us);
+
+fn pick<T: Copy>(rng: &mut Prng, from: &[T]) -> T {
+    from[rng.below(from.len() as u64) as usize]
+}
+
+/// Builds a key. The stem comes after the prefix, so that a range over all hot or all cold keys
+/// does not need it.
+pub fn key(stem_bytes: usize, hot: bool, number: u64) -> Bytes {
+    let stem = "k".repeat(stem_bytes);
+    Bytes::from(if hot { format!("hot/{stem}{number}") } else { format!("cold/{stem}{number:03}") })
+}
+
+/// Returns a request that reads all keys.
+pub fn everything() -> RangeRequest {
+    RangeRequest { range: KeyRange::new(vec![0], vec![0]), ..RangeRequest::default() }
+}
+
+impl Plan {
+    pub fn new(seed: u64) -> Plan {
+        Plan::of(&Seed::new(seed))
+    }
+
+    pub fn of(seed: &Seed) -> Plan {
+        let mut size = seed.stream("plan-size");
+        let mut limits = seed.stream("plan-limits");
+        let mut load = seed.stream("plan-load");
+        let mut chaos = seed.stream("plan-chaos");
+        let tick_us = pick(&mut limits, &[20 * MS, 50 * MS, 100 * MS]);
+        let mut ops = BTreeMap::new();
+        for &kind in OpKind::ALL {
+            let weight = match kind {
+                OpKind::Put => 12,
+                OpKind::Get => 8,
+                OpKind::Compact
+                | OpKind::LeaseRevoke
+                | OpKind::LeaseGrant
+                | OpKind::Alarm
+                | OpKind::Users => 1,
+                OpKind::Program => 6,
+                _ => 3,
+            };
+            let on = kind == OpKind::Put || kind == OpKind::Get || load.chance(1, 2);
+            // A raised alarm blocks most other operations, so few seeds raise alarms.
+            let on = on && (kind != OpKind::Alarm || load.chance(1, 3));
+            ops.insert(kind, if on { weight } else { 0 });
+        }
+        let swarm = Swarm::new(seed);
+        let mut plan = Plan {
+            seed: seed.number,
+            name: seed.clone(),
+            // Mostly three or five members, as in production, plus the edge cases of quorum
+            // arithmetic.
+            members: pick(&mut size, &[3, 3, 3, 3, 3, 3, 3, 5, 5, 5, 1, 2, 4, 7]),
+            groups: size.between(1, 4),
+            tick_us,
+            election_ticks: 10,
+            // Without pre-vote, more elections are decided by the real vote.
+            pre_vote: limits.chance(2, 3),
+            rest_ticks: pick(&mut seed.stream("plan-rest"), &[0, 1, 2, 5]),
+            woken_per_tick: pick(&mut seed.stream("plan-wake"), &[1, 512]),
+            segment_bytes: pick(&mut limits, &[8 << 10, 32 << 10, 256 << 10]),
+            cache_bytes: pick(&mut limits, &[64 << 10, 256 << 10, 4 << 20]),
+            wal_tail_bytes: pick(&mut limits, &[8 << 10, 64 << 10, 512 << 10]),
+            tail_entries: pick(&mut limits, &[5, 50, 1_000, u64::MAX]),
+            trim_keep_entries: pick(&mut limits, &[2, 10, 100, 5_000]),
+            log_cache_bytes: pick(&mut limits, &[256, 4 << 10, 1 << 20]),
+            append_bytes: pick(&mut limits, &[64, 4 << 10, 1 << 20]),
+            inflight_appends: pick(&mut limits, &[1, 4, 256]),
+            snapshot_chunk_bytes: pick(&mut limits, &[512, 4 << 10, 64 << 10]),
+            value_bytes_max: pick(&mut limits, &[16, 64, 1_000]),
+            sync_us: pick(&mut limits, &[100, 1_000, 8_000]),
+            write_us: pick(&mut limits, &[20, 200]),
+            apply_us: pick(&mut limits, &[20, 300, 3_000]),
+            turn_us: pick(&mut limits, &[0, 0, 30, 300]),
+            clients: load.between(2, 8) as usize,
+            think_us: pick(&mut load, &[2 * MS, 10 * MS, 50 * MS]),
+            timeout_us: pick(&mut load, &[SECOND, 3 * SECOND]),
+            hot_keys: load.between(1, 4),
+            cold_keys: pick(&mut load, &[8, 40, 200]),
+            key_stem_bytes: pick(&mut seed.stream("plan-keys"), &[0, 0, 0, 0, 0, 60, 300, 900]),
+            ops,
+            lease_keepers: 0,
+            pipeline: pick(&mut load, &[1, 1, 1, 1, 2, 6]),
+            in_step: seed.stream("plan-step").chance(1, 8),
+            quota_bytes: pick(&mut load, &[0, 0, 0, 0, 0, 0, 0, 128 << 10, 512 << 10]),
+            watch: WatchPlan::new(seed),
+            auth: AuthPlan::new(seed),
+            delay: Delay {
+                min_us: pick(&mut chaos, &[50, 500, 2_000]),
+                mean_us: pick(&mut chaos, &[100, 1_000, 5_000]),
+                tail_one_in: pick(&mut chaos, &[0, 50, 500]),
+                tail_us: tick_us * chaos.between(1, 15),
+            },
+            chaos_us: chaos.between(6, 16) * SECOND,
+            faults: swarm.faults,
+            fault_gap_us: tick_us * swarm.gap_ticks,
+        };
+        swarm.theme.shape(seed, &mut plan);
+        // A restored cluster inherits the old cluster's alarms, which would keep it from showing
+        // that it serves.
+        if plan.on(Fault::Restored) {
+            plan.quota_bytes = 0;
+            plan.ops.insert(OpKind::Alarm, 0);
+        }
+        // With auth enabled, clients also change users and roles.
+        if plan.auth.on {
+            plan.ops.insert(OpKind::Users, plan.auth.changes);
+            if plan.auth.edges {
+                plan.ops.extend(LEASE_OPS);
+            }
+        }
+        plan.auth.on &= !swarm.idle;
+        if swarm.idle {
+            let is_plain = |kind: &OpKind| matches!(kind, OpKind::Put | OpKind::Get);
+            plan.ops.iter_mut().filter(|op| !is_plain(op.0)).for_each(|op| *op.1 = 0);
+            plan.clients = plan.clients.min(2);
+            plan.think_us = SECOND;
+            plan.lease_keepers = 0;
+        }
+        plan
+    }
+
+    /// Builds the plan of a tape. Fields that the tape lacks, because they are newer than it, are
+    /// drawn from the seed.
+    pub fn from_fields<'t>(
+        fields: impl Iterator<Item = (&'t str, &'t str)> + Clone,
+    ) -> Result<Plan, String> {
+        let name = fields.clone().find(|f| f.0 == "name").ok_or("a tape states its seed's name")?;
+        let mut plan = Plan::of(&name.1.parse()?);
+        for (field, value) in fields {
+            if plan.set(field, value).is_none() {
+                return Err(format!("a plan has no field {field} that could be {value}"));
+            }
+        }
+        Ok(plan)
+    }
+
+    /// Returns the hot or cold key with this number.
+    pub fn key(&self, hot: bool, number: u64) -> Bytes {
+        key(self.key_stem_bytes, hot, number)
+    }
+
+    /// Returns the random stream for `purpose`.
+    pub fn stream(&self, purpose: &str) -> Prng {
+        self.name.stream(purpose)
+    }
+    /// Returns the unused space that a store file may have before it is shrunk. This is usually
+    /// more than a run writes.
+    pub fn slack_bytes(&self) -> u64 {
+        pick(&mut self.stream("slack"), &[64 << 20, 64 << 20, 16 << 10, 128 << 10])
+    }
+    /// Returns how long a keyspace must be unused before it is evicted.
+    pub fn fold_ms(&self) -> u64 {
+        pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
+    }
+    /// Returns the size of the buffer for overwritten keys: minimal, a few pages, or more than any
+    /// run needs.
+    pub fn buffer_bytes(&self) -> u64 {
+        pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
+    }
+    /// Returns the apply worker's batch sizes and checkpoint triggers.
+    pub fn state_bounds(&self) -> StateBounds {
+        let draws = &mut self.stream("state-bounds");
+        // A member that refuses writes notices free disk space only in its idle step.
+        let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
+        StateBounds {
+            save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),
+            save_gap_ms: pick(draws, &[0, 200, 1_000]),
+            idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]).min(idle_ms_max),
+            compact_entries: pick(draws, &[3, 16, 16, 512]),
+            turn_entries: pick(draws, &[1, 3, 64]),
+        }
+    }
+    /// Returns how long clients leave a non-root group idle at a time during the fault phase, if
+    /// they do.
+    pub fn lull_us(&self) -> Option<u64> {
+        pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
+            .map(|n| n * self.election_us())
+    }
+    pub fn election_us(&self) -> u64 {
+        self.tick_us * u64::from(self.election_ticks)
+    }
+    /// Returns how long a deleted keyspace can be undeleted. The simulator never undeletes one, but
+    /// the period delays its destruction.
+    pub fn deleted_grace_us(&self) -> u64 {
+        self.seed % 3 * self.election_us()
+    }
+    pub fn on(&self, fault: Fault) -> bool {
+        self.faults.get(&fault).copied().unwrap_or(false)
+    }
+
+    /// Returns the maximum drift of a member's clock, in parts per million.
+    pub fn drift_ppm(&self) -> u64 {
+        if self.on(Fault::ClockDriftWide) {
+            50_000
+        } else if self.on(Fault::ClockDrift) {
+            10_000
+        } else {
+            0
+        }
+    }
+
+    /// Returns a one-line summary for a failure report.
+    pub fn summary(&self) -> String {
+        let faults: Vec<&str> = self.faults.iter().filter(|f| *f.1).map(|f| f.0.name()).collect();
+        format!(
+            "members {} groups {} tick {}ms segment {} cache {} tail {} keep {} chunk {} \
+             sync {}us clients {} chaos {}s {}faults [{}]",
+            self.members,
+            self.groups,
+            self.tick_us / MS,
+            self.segment_bytes,
+            self.cache_bytes,
+            self.wal_tail_bytes,
+            self.trim_keep_entries,
+            self.snapshot_chunk_bytes,
+            self.sync_us,
+            self.clients,
+            self.chaos_us / SECOND,
+            if self.auth.on { "users count " } else { "" },
+            faults.join(" ")
+        )
+    }
+}

@@ -1,0 +1,218 @@
+//! Parses the runner's options from the environment and from `cargo test`'s arguments.
+
+use super::{Job, TIERS, Tier};
+use crate::plan::Seed;
+use crate::plan::tape::Tape;
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// First seed of long runs, far above the seeds of the default run.
+const LONG_FROM: u64 = 1_000_000;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mode {
+    Run,
+    /// A long run on all cores, which is recorded in the ledger.
+    Nightly,
+    /// Runs one seed this many times, across threads and processes, to check determinism.
+    Same(u64),
+    /// Reruns one seed with a crash between two effects: at every crash point if `all` is set, and
+    /// otherwise at a few for each pair of effects.
+    Points {
+        all: bool,
+    },
+    /// Shrinks a failing seed or tape.
+    Shrink,
+    /// Prints the lists of faults and invariants, and runs nothing.
+    Tables,
+}
+
+#[derive(Clone, Debug)]
+pub enum Seeds {
+    /// Each tier's default seeds.
+    Default,
+    List(Vec<Seed>),
+    Range(Range<u64>),
+    /// All seeds from this one on, until the time budget is used up.
+    Endless(u64),
+}
+
+pub struct Args {
+    pub mode: Mode,
+    pub tiers: Vec<&'static Tier>,
+    pub seeds: Seeds,
+    /// Time budget for starting seeds, shared by all tiers. `None` selects each tier's default, and
+    /// explicitly listed seeds have no limit.
+    pub budget: Option<Duration>,
+    pub verbose: bool,
+    /// Output file for the event log of the single seed, or of the first seed that fails.
+    pub trace: Option<String>,
+    /// A tape to replay instead of a seed's random decisions.
+    pub tape: Option<Arc<Tape>>,
+    pub shrink_budget: Duration,
+    /// Whether this is a child process of a determinism check, which skips self-tests and reruns.
+    pub child: bool,
+}
+
+fn var(name: &str) -> Option<String> {
+    std::env::var(name).ok().filter(|v| !v.trim().is_empty())
+}
+
+fn number(name: &str, text: &str) -> Result<u64, String> {
+    text.trim().parse().map_err(|_| format!("{name}={text}: give a number"))
+}
+
+impl Args {
+    /// Reads the options. Returns `None` if `cargo test`'s arguments select other tests only.
+    pub fn read() -> Result<Option<Args>, String> {
+        let Some(mode) = selected(std::env::args().skip(1)) else { return Ok(None) };
+        let nightly = mode == Mode::Nightly;
+        let mut args = Args {
+            mode,
+            tiers: TIERS.iter().collect(),
+            seeds: if nightly { Seeds::Endless(LONG_FROM) } else { Seeds::Default },
+            budget: nightly.then_some(Duration::from_secs(8 * 3600)),
+            verbose: false,
+            trace: trace_path(std::env::args()).filter(|_| var("QUORATE_CHILD").is_none()),
+            tape: None,
+            shrink_budget: Duration::from_secs(300),
+            child: var("QUORATE_CHILD").is_some(),
+        };
+        if let Some(name) = var("QUORATE_TIER") {
+            let numbered = name.parse().ok().and_then(|n: usize| TIERS.get(n.checked_sub(1)?));
+            args.tiers.retain(|tier| {
+                tier.name == name || numbered.is_some_and(|asked| asked.name == tier.name)
+            });
+            if args.tiers.is_empty() {
+                let names: Vec<&str> = TIERS.iter().map(|t| t.name).collect();
+                return Err(format!("QUORATE_TIER={name}: there are {}", names.join(", ")));
+            }
+        }
+        if let Some(minutes) = var("QUORATE_MINUTES") {
+            let minutes = number("QUORATE_MINUTES", &minutes)?;
+            args.seeds = Seeds::Endless(LONG_FROM);
+            args.budget = Some(Duration::from_secs(minutes * 60));
+        }
+        if let Some(text) = var("QUORATE_SEEDS") {
+            args.seeds = range(&text)?;
+            // Explicit seeds have no time limit unless `QUORATE_MINUTES` sets one.
+            if var("QUORATE_MINUTES").is_none() {
+                args.budget = Some(Duration::MAX);
+            }
+        }
+        if let Some(text) = var("QUORATE_SEED") {
+            args.seeds = Seeds::List(vec![text.parse()?]);
+            args.budget = Some(Duration::MAX);
+            args.verbose = !args.child;
+            if var("QUORATE_TIER").is_none() {
+                args.tiers.truncate(1);
+            }
+        }
+        if let Some(path) = var("QUORATE_TAPE") {
+            let text = std::fs::read_to_string(&path).map_err(|e| format!("{path}: {e}"))?;
+            let tape = Tape::parse(&text).map_err(|e| format!("{path}: {e}"))?;
+            let plan = tape.plan().map_err(|e| format!("{path}: {e}"))?;
+            args.seeds = Seeds::List(vec![plan.name]);
+            args.tape = Some(Arc::new(tape));
+            args.verbose = true;
+            args.budget = Some(Duration::MAX);
+            args.tiers.truncate(1);
+        }
+        if var("QUORATE_SHRINK").is_some() {
+            args.mode = Mode::Shrink;
+        }
+        if let Some(which) = var("QUORATE_CRASH_POINTS") {
+            args.mode = Mode::Points { all: which == "all" };
+        }
+        if let Some(times) = var("QUORATE_SAME") {
+            args.mode = Mode::Same(number("QUORATE_SAME", &times)?);
+        }
+        Ok(Some(args))
+    }
+}
+
+impl Args {
+    /// Returns how long seeds of `tier` may be started. An overall budget is split equally among
+    /// the tiers.
+    pub fn budget_of(&self, tier: &Tier) -> Duration {
+        match self.budget {
+            None => tier.budget,
+            Some(Duration::MAX) => Duration::MAX,
+            Some(whole) => whole / self.tiers.len().max(1) as u32,
+        }
+    }
+
+    /// Returns whether this is a full run (default or open-ended) instead of a run of selected
+    /// seeds.
+    pub fn is_full_run(&self) -> bool {
+        matches!(self.seeds, Seeds::Default | Seeds::Endless(_))
+    }
+
+    /// Returns the job for the first explicitly listed seed, for modes that run a single seed.
+    pub fn first_job(&self) -> Option<Job> {
+        let Seeds::List(list) = &self.seeds else { return None };
+        Some(Job { tape: self.tape.clone(), ..Job::new(list.first()?.clone()) })
+    }
+}
+
+fn range(text: &str) -> Result<Seeds, String> {
+    let Some((from, to)) = text.split_once("..") else {
+        let list: Result<Vec<Seed>, String> = text.split(',').map(|s| s.trim().parse()).collect();
+        return Ok(Seeds::List(list?));
+    };
+    let from = number("QUORATE_SEEDS", from)?;
+    if to.is_empty() {
+        return Ok(Seeds::Endless(from));
+    }
+    Ok(Seeds::Range(from..number("QUORATE_SEEDS", to)?))
+}
+
+/// Returns the regression seeds of `tier`. Each line of `regressions.txt` is `[tier] seed #
+/// description`.
+pub fn regressions(tier: &str) -> Vec<Seed> {
+    let first = TIERS[0].name;
+    include_str!("../regressions.txt")
+        .lines()
+        .filter_map(|line| {
+            let line = line.split('#').next()?.trim();
+            let (owner, seed) = line.split_once(' ').unwrap_or((first, line));
+            if owner == tier { seed.parse().ok() } else { None }
+        })
+        .collect()
+}
+
+/// Returns the path from `--trace FILE` or `--trace=FILE`, or else from `QUORATE_TRACE`.
+fn trace_path(mut args: impl Iterator<Item = String>) -> Option<String> {
+    let given = args.find_map(|arg| match arg.strip_prefix("--trace")? {
+        "" => Some(None),
+        rest => Some(Some(rest.strip_prefix('=')?.to_owned())),
+    });
+    given.and_then(|path| path.or_else(|| args.next())).or_else(|| var("QUORATE_TRACE"))
+}
+
+/// Returns the mode that `cargo test`'s arguments select, or `None` if they exclude this target.
+fn selected(args: impl Iterator<Item = String>) -> Option<Mode> {
+    const WITH_VALUE: [&str; 7] =
+        ["--test-threads", "--format", "--color", "--skip", "--logfile", "-Z", "--trace"];
+    let (mut wanted, mut mode) = (true, Mode::Run);
+    let mut args = args.peekable();
+    while let Some(arg) = args.next() {
+        if arg == "--list" || arg == "--ignored" {
+            return None;
+        }
+        if WITH_VALUE.contains(&arg.as_str()) {
+            let value = args.next();
+            if arg == "--skip" && value.is_some_and(|v| "sim".contains(&v)) {
+                return None;
+            }
+        } else if arg == "nightly" {
+            mode = Mode::Nightly;
+        } else if arg == "tables" {
+            mode = Mode::Tables;
+        } else if !arg.starts_with('-') {
+            wanted &= "sim".contains(&arg);
+        }
+    }
+    wanted.then_some(mode)
+}

@@ -1,0 +1,183 @@
+//! Coverage of protocol states and of rare code paths.
+//!
+//! A group's *abstract state* is its state without absolute numbers. It consists of the faults that
+//! are active and, for each member: its role, whether it is running, the rank of its term and of
+//! its log among the members, whether its log is fully committed, whether it is sending or
+//! receiving a snapshot, whether it is transferring leadership, and the kind of its configuration.
+//! States are collected per run. A seed that reaches a rare state is worth exploring further
+//! (`run::corpus`).
+//!
+//! A *probe* names a rare code path (`Coverage::reached`). The events that Raft and the members log
+//! count as probes too. The final report lists the probes that no seed reached.
+
+use quorate::kv::types::{ConfState, GroupId, LogIndex, Term};
+use quorate_raft::{PeerState, Role};
+use quorate_storage::types::map::Set;
+use std::collections::BTreeMap;
+
+/// The simulator's own probes. In a long run, some seed must reach each of them.
+pub const PROBES: &[&str] = &[
+    "checkpoint-finished",
+    "defragmented",
+    "demotion-begun",
+    "demotion-ended",
+    "keys-buffered",
+    "keyspace-folded",
+    "pin-refused",
+    "pins-at-one-index",
+    "room-again",
+    "snapshot-chunk-served",
+    "snapshot-installed",
+    "snapshot-refused",
+    "stopped-by-disk",
+];
+
+/// Names of the Raft events that count as probes.
+const RAFT_EVENTS: &[&str] = &[
+    "AppendRefused",
+    "AutoLeave",
+    "Campaign",
+    "CampaignLost",
+    "ConfRefused",
+    "Elected",
+    "FastForward",
+    "LogLost",
+    "NewerTerm",
+    "NoCampaign",
+    "OlderCopy",
+    "Probing",
+    "Replicating",
+    "SnapshotIgnored",
+    "SnapshotInstalled",
+    "SnapshotNeeded",
+    "SteppedDown",
+    "TermLeap",
+    "ToldToLead",
+    "TransferAborted",
+    "TransferRefused",
+    "TransferStarted",
+    "Truncated",
+    "Unserved",
+    "VoteGranted",
+    "VoteIgnored",
+    "VoteRefused",
+];
+
+/// Names of the members' log events that count as probes.
+const MEMBER_EVENTS: &[&str] = &[
+    "AlarmDisarmed",
+    "AlarmRaised",
+    "ClusterVersion",
+    "KeyspaceMoves",
+    "Leader",
+    "LostLeader",
+    "MemberAdded",
+    "MemberDemoted",
+    "MemberMoved",
+    "MemberPromoted",
+    "MemberPublished",
+    "MemberRemoved",
+    "NoLeader",
+    "ProposalDropped",
+];
+
+fn names() -> impl Iterator<Item = &'static str> {
+    PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).copied()
+}
+
+/// One member's state in one group, before it is abstracted.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CoverageSample {
+    pub up: bool,
+    pub role: u8,
+    pub term: Term,
+    pub last: LogIndex,
+    pub commit: LogIndex,
+    /// Bit flags for receiving a snapshot, transferring leadership, and sending a snapshot to a
+    /// peer.
+    pub phases: u16,
+    pub conf: u8,
+}
+
+pub fn role(role: Role) -> u8 {
+    match role {
+        Role::Follower => 0,
+        Role::Leader => 2,
+        _ => 1,
+    }
+}
+
+pub fn peer_phase(state: PeerState) -> u16 {
+    match state {
+        PeerState::Snapshot => 1 << 2,
+        PeerState::Probe | PeerState::Replicate => 0,
+    }
+}
+
+/// Encodes in two bits whether the configuration is joint and whether it has learners.
+pub fn conf_kind(conf: &ConfState) -> u8 {
+    u8::from(conf.is_joint()) | u8::from(!conf.learners.is_empty()) << 1
+}
+
+#[derive(Default)]
+pub struct Coverage {
+    samples: BTreeMap<GroupId, Vec<CoverageSample>>,
+    pub states: Set<u64>,
+    pub probes: BTreeMap<&'static str, u64>,
+}
+
+impl Coverage {
+    pub fn reached(&mut self, name: &'static str) {
+        debug_assert!(names().any(|known| known == name), "{name} is not on the list");
+        *self.probes.entry(name).or_default() += 1;
+    }
+
+    pub fn has_changed(&self, group: GroupId, m: usize, sample: CoverageSample) -> bool {
+        self.samples.get(&group).and_then(|samples| samples.get(m)) != Some(&sample)
+    }
+
+    /// Records the state of member `m` after a step. `faults` encodes the faults that are active.
+    pub fn step(
+        &mut self,
+        group: GroupId,
+        m: usize,
+        members: usize,
+        sample: CoverageSample,
+        faults: u64,
+    ) {
+        let samples = self.samples.entry(group).or_default();
+        samples.resize(members.max(samples.len()), CoverageSample::default());
+        if samples[m] == sample {
+            return;
+        }
+        samples[m] = sample;
+        let rank = |of: &dyn Fn(&CoverageSample) -> (u64, u64), mine: &CoverageSample| {
+            samples.iter().filter(|f| f.up && of(f) > of(mine)).count().min(2) as u64
+        };
+        let mut words: Vec<u64> = samples
+            .iter()
+            .map(|f| {
+                if !f.up {
+                    return 1;
+                }
+                let term = rank(&|f| (f.term.0, 0), f);
+                let log = rank(&|f| (f.last.0, 0), f);
+                let behind = u64::from(f.commit < f.last);
+                let word = u64::from(f.role) | term << 2 | log << 4 | behind << 6;
+                2 | word << 2 | u64::from(f.conf) << 12 | u64::from(f.phases) << 16
+            })
+            .collect();
+        // Sort, so that the state does not depend on the order of the members.
+        words.sort_unstable();
+        let mut hash = faults;
+        for word in words {
+            hash = crate::plan::seed::at(hash, word);
+        }
+        self.states.insert(hash);
+    }
+}
+
+/// Returns the probes that no seed has reached.
+pub fn unreached(probes: &BTreeMap<&'static str, u64>) -> Vec<&'static str> {
+    names().filter(|name| !probes.contains_key(name)).collect()
+}

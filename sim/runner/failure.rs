@@ -1,0 +1,116 @@
+//! Failure reports, which end in one line with everything needed to reproduce the failure.
+
+use super::{Job, Outcome, TIERS, Tier, trace_output};
+use crate::checkers::raft::Violation;
+use crate::plan::Seed;
+use crate::trace::hash_bytes;
+use std::fmt;
+use std::path::Path;
+use std::process::Command;
+use std::sync::OnceLock;
+use std::time::SystemTime;
+
+/// Identifies equivalent failures: the violated invariant and, for a panic, its source location.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Class {
+    pub rule: &'static str,
+    pub place: Option<String>,
+}
+
+impl Class {
+    pub fn of(violation: &Violation) -> Class {
+        let place = (violation.rule == "panic")
+            .then(|| violation.detail.split("panicked at ").nth(1))
+            .flatten()
+            .map(|text| text.split(":\n").next().unwrap_or(text).trim().to_owned());
+        Class { rule: violation.rule, place }
+    }
+}
+
+impl fmt::Display for Class {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.place {
+            Some(place) => write!(f, "{} at {place}", self.rule),
+            None => write!(f, "{}", self.rule),
+        }
+    }
+}
+
+/// Returns the working tree's commit as of the first call. Appends `+changes` if the sources have
+/// uncommitted changes, and `?` if they are newer than this executable.
+pub fn commit() -> &'static str {
+    static COMMIT: OnceLock<String> = OnceLock::new();
+    COMMIT.get_or_init(|| {
+        let git = |args: &[&str]| {
+            let out = Command::new("git")
+                .current_dir(crate::repository())
+                .args(args)
+                .output()
+                .ok()
+                .filter(|out| out.status.success())?;
+            Some(String::from_utf8_lossy(&out.stdout).trim().to_owned())
+        };
+        let Some(rev) = git(&["rev-parse", "--short=10", "HEAD"]) else {
+            return "unknown".to_owned();
+        };
+        let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", "src", "sim"]);
+        let changed = if changed.is_some_and(|c| !c.is_empty()) { "+changes" } else { "" };
+        let stale = if is_older_than_sources() { "?" } else { "" };
+        format!("{rev}{changed}{stale}")
+    })
+}
+
+fn is_older_than_sources() -> bool {
+    fn newest(dir: &Path) -> Option<SystemTime> {
+        let entries = std::fs::read_dir(dir).ok()?.flatten();
+        let time = |entry: std::fs::DirEntry| match entry.file_type().ok()?.is_dir() {
+            true => newest(&entry.path()),
+            false if entry.path().extension()? == "rs" => entry.metadata().ok()?.modified().ok(),
+            false => None,
+        };
+        entries.filter_map(time).max()
+    }
+    let root = crate::repository();
+    let sources = ["src", "sim"].iter().filter_map(|dir| newest(&root.join(dir))).max();
+    let exe = std::env::current_exe().and_then(std::fs::metadata).and_then(|m| m.modified());
+    matches!((sources, exe), (Some(sources), Ok(exe)) if sources > exe)
+}
+
+/// Returns the cargo command that runs the simulator with the current build profile.
+pub fn cargo_test() -> &'static str {
+    if cfg!(debug_assertions) {
+        "cargo test --features sim --test sim"
+    } else {
+        "cargo test --release --features sim --test sim"
+    }
+}
+
+pub fn replay_command(tier: &Tier, seed: &Seed) -> String {
+    let which = if tier.name == TIERS[0].name {
+        String::new()
+    } else {
+        format!("QUORATE_TIER={} ", tier.name)
+    };
+    format!("{which}QUORATE_SEED={seed} {}", cargo_test())
+}
+
+/// Prints a failure report. The line that begins with `FAILED` is enough to replay the failure.
+pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
+    let seed = &job.seed;
+    trace_output::print_tail(outcome, violation, if job.verbose { 60 } else { 25 });
+    println!("seed {seed} violates [{}]: {}", violation.rule, violation.detail);
+    let plan = (tier.plan)(seed);
+    println!("  plan: {plan}");
+    println!("  picture: QUORATE_TRACE=seed.html and what stands behind `replay`");
+    println!(
+        "FAILED commit {} tier {} seed {seed} plan {:016x} rule [{}] replay: {}",
+        commit(),
+        tier.name,
+        hash_bytes(plan.as_bytes()),
+        Class::of(violation),
+        match (&job.tape, std::env::var("QUORATE_TAPE")) {
+            (Some(_), Ok(path)) => format!("QUORATE_TAPE={path} {}", cargo_test()),
+            _ => replay_command(tier, seed),
+        }
+    );
+}

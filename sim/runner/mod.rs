@@ -1,0 +1,216 @@
+//! The runner: selects seeds, runs them on worker threads, and reports the results.
+//!
+//! Each seed gets a fresh OS thread, because madsim's libc overrides keep hash keys and clocks per
+//! thread, and so that a panic ends only one seed. Workers take seeds from a shared source. The
+//! main thread watches the wall clock, because virtual time cannot detect a real deadlock.
+//!
+//! A tier (`TIERS`) is one way to run a seed, and the runner treats all tiers alike. `args` reads
+//! the options from the environment, and `board` prints the final report.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the part of the simulator that lives outside of it: real threads, time, files, processes"
+)]
+
+mod args;
+mod corpus;
+pub mod coverage;
+mod crash_points;
+mod determinism;
+mod failure;
+mod ledger;
+mod run_seed;
+mod scheduler;
+mod self_tests;
+mod shrink;
+mod trace_output;
+
+pub use run_seed::{simulated, take_panic};
+
+use crate::checkers::invariants;
+use crate::checkers::raft::Violation;
+use crate::checkers::watch::WatchCounts;
+use crate::faults::crash_points::{Pair, PairCount, Place};
+use crate::faults::{Counters, Fault};
+use crate::plan::tape::Tape;
+use crate::plan::{Plan, Seed};
+use crate::servers;
+use crate::trace::Renderings;
+use crate::world::{self, Sampled};
+use args::{Args, Mode};
+use quorate_storage::types::map::Set;
+use scheduler::Board;
+use std::collections::BTreeMap;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// One run of a seed, and what to record about it.
+#[derive(Clone, Debug, Default)]
+pub struct Job {
+    pub seed: Seed,
+    /// Whether to record the event log.
+    pub verbose: bool,
+    /// Whether to record every random decision in `Outcome::tape`.
+    pub record: bool,
+    /// Whether to list every possible crash point in `Outcome::places`.
+    pub places: bool,
+    /// A tape whose decisions replace the random ones.
+    pub tape: Option<Arc<Tape>>,
+}
+
+impl Job {
+    pub fn new(seed: Seed) -> Job {
+        Job { seed, ..Job::default() }
+    }
+}
+
+/// A simulator tier, which is one way to run seeds.
+pub struct Tier {
+    pub name: &'static str,
+    /// Runs one seed to its end. It is called on a dedicated thread, and may panic.
+    pub play: fn(&Job) -> Outcome,
+    /// Returns the summary of a seed's plan, which a failure report prints and hashes.
+    pub plan: fn(&Seed) -> String,
+    /// The seeds of the default run, in addition to the regression seeds.
+    pub seeds: std::ops::Range<u64>,
+    /// Time after which the default run starts no more seeds of this tier.
+    pub budget: Duration,
+}
+
+/// All tiers; a new tier needs only an entry here. `QUORATE_TIER` selects one by name or number.
+pub const TIERS: &[Tier] = &[MEMBERS, SERVERS];
+
+const MEMBERS: Tier = Tier {
+    name: "members",
+    play: |job| {
+        // This tier does not use madsim's executor for scheduling. It runs inside madsim so that an
+        // accidental use of the clock or of randomness still depends only on the seed.
+        simulated(job.seed.number, async {
+            let plan = match &job.tape {
+                Some(tape) => tape.plan().expect("a tape that was read has a plan"),
+                None => Plan::of(&job.seed),
+            };
+            world::play(plan, job)
+        })
+    },
+    plan: |seed| Plan::of(seed).summary(),
+    seeds: 1..1_001,
+    budget: Duration::from_secs(100),
+};
+
+const SERVERS: Tier = Tier {
+    name: "servers",
+    play: |job| simulated(job.seed.number, servers::play(job.clone())),
+    plan: |seed| servers::plan(seed).summary(),
+    seeds: 1..101,
+    budget: Duration::from_secs(30),
+};
+
+/// The result of running one seed.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub trace: u64,
+    pub events: u64,
+    pub virtual_us: u64,
+    pub acked: u64,
+    pub elections: u64,
+    pub restarts: u64,
+    pub snapshots: u64,
+    pub watched: WatchCounts,
+    pub checked: Sampled,
+    pub faults: Counters,
+    pub violation: Option<Violation>,
+    /// The event log as text, if it was recorded.
+    pub lines: Vec<String>,
+    /// The key events and the timeline data, if the event log was recorded.
+    pub renderings: Renderings,
+    pub tape: Option<Tape>,
+    pub pairs: BTreeMap<Pair, PairCount>,
+    pub places: Vec<Place>,
+    /// Whether the run reached the requested crash point and crashed there.
+    pub point_reached: bool,
+    /// The abstract protocol states that the run reached (see `coverage`).
+    pub states: Set<u64>,
+    pub probes: BTreeMap<&'static str, u64>,
+}
+
+/// Maximum time spent on extra runs for pairs of effects that have had no crash between them.
+const FILL_MAX: Duration = Duration::from_secs(600);
+
+pub fn main() -> ExitCode {
+    let args = match Args::read() {
+        Ok(Some(args)) => args,
+        Ok(None) => {
+            println!("0 passed, 0 failed");
+            return ExitCode::SUCCESS;
+        }
+        Err(text) => {
+            println!("{text}");
+            return ExitCode::FAILURE;
+        }
+    };
+    run_seed::install_panic_hook();
+    // Cache the commit now, because the working tree may change during a long run.
+    failure::commit();
+    match args.mode {
+        Mode::Same(times) => determinism::compare_many(&args, times),
+        Mode::Points { all } => match args.first_job() {
+            Some(job) => crash_points::enumerate(args.tiers[0], &job, all),
+            None => {
+                println!("QUORATE_CRASH_POINTS needs QUORATE_SEED");
+                ExitCode::FAILURE
+            }
+        },
+        Mode::Shrink => match args.first_job() {
+            Some(job) => shrink::shrink(args.tiers[0], &job, args.shrink_budget),
+            None => {
+                println!("QUORATE_SHRINK needs QUORATE_SEED or QUORATE_TAPE");
+                ExitCode::FAILURE
+            }
+        },
+        Mode::Tables => {
+            print_tables();
+            ExitCode::SUCCESS
+        }
+        Mode::Run | Mode::Nightly => run_tiers(&args),
+    }
+}
+
+fn print_tables() {
+    println!("Faults\n");
+    for fault in Fault::ALL {
+        let tier = if fault.is_servers_only() { " (only in tier servers)" } else { "" };
+        println!("{:<24}{}{tier}", fault.name(), fault.about());
+    }
+    println!("\nRules\n");
+    for rule in invariants::ALL {
+        println!("{:<24}{}", rule.id, rule.meaning);
+    }
+}
+
+fn run_tiers(args: &Args) -> ExitCode {
+    // Run the checker self-tests first: each checker must detect a deliberately wrong observation.
+    let mut failed = if args.child { 0 } else { self_tests::run(args.is_full_run()) };
+    let mut passed = 0;
+    for tier in &args.tiers {
+        let board = Board::new(tier, args);
+        board.play();
+        if !args.child {
+            determinism::compare_processes(&board);
+        }
+        if board.is_bulk_run() {
+            crash_points::fill(&board, (args.budget_of(tier).min(FILL_MAX * 10)) / 10);
+        }
+        board.summary();
+        board.update_ledger();
+        passed += board.passed();
+        failed += board.failed();
+    }
+    println!("{passed} passed, {failed} failed");
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+}

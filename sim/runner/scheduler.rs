@@ -1,0 +1,430 @@
+//! The state that the worker threads share: the remaining seeds, the running seeds and the totals.
+
+use super::args::{Args, Mode, Seeds, regressions};
+use super::corpus::Corpus;
+use super::coverage;
+use super::failure::{self, Class};
+use super::ledger::{self, LedgerLine};
+use super::run_seed::run_isolated;
+use super::{Job, Outcome, Tier, lock, trace_output};
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, Violation, ensure, rule};
+use crate::checkers::watch::WatchCounts;
+use crate::faults::Counters;
+use crate::faults::crash_points;
+use crate::faults::crash_points::{Pair, PairCount};
+use crate::plan::Seed;
+use crate::plan::tape::Tape;
+use crate::world::Sampled;
+use quorate_storage::types::map::Map;
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// Limits beyond which a seed is considered hung. The first is CPU time of the whole process, which
+/// tolerates a busy machine. The second is wall-clock time, which catches a blocked thread.
+const SEED_CPU_S_MAX: f64 = 400.0;
+const SEED_WALL_MAX: Duration = Duration::from_secs(900);
+/// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
+const TWICE_ONE_IN: u64 = 20;
+const TWICE_FIRST: u64 = 5;
+/// Maximum number of seeds remembered for each pair of effects.
+const PAIR_SEEDS_MAX: usize = 4;
+
+pub struct Board {
+    pub tier: &'static Tier,
+    pub verbose: bool,
+    /// Output file for the event log.
+    trace: Option<String>,
+    tape: Option<Arc<Tape>>,
+    child: bool,
+    started: Instant,
+    cpu_s_before: f64,
+    budget: Duration,
+    /// This run's ledger line, in nightly runs.
+    ledger: Option<Mutex<LedgerLine>>,
+    source: Mutex<Source>,
+    pub totals: Mutex<Totals>,
+    /// The start of each running seed, in wall-clock time and in `cpu_seconds`.
+    running: Mutex<BTreeMap<Seed, (Instant, f64)>>,
+}
+
+struct Source {
+    seeds: Box<dyn Iterator<Item = Seed> + Send>,
+    /// In long runs, the seeds that reached new states, to be rerun with one stream reseeded.
+    corpus: Option<Corpus>,
+    taken: u64,
+    /// Whether all seeds were taken. If not, the time budget ended the run.
+    exhausted: bool,
+}
+
+#[derive(Default)]
+pub struct Totals {
+    pub seeds: u64,
+    pub took: Duration,
+    /// CPU time of all threads, in seconds.
+    pub cpu_s: f64,
+    pub events: u64,
+    pub virtual_us: u64,
+    /// Like `events` and `virtual_us`, but counting rerun seeds twice, for comparison with the CPU
+    /// time.
+    pub run_events: u64,
+    pub run_us: u64,
+    pub acked: u64,
+    pub elections: u64,
+    pub restarts: u64,
+    pub snapshots: u64,
+    pub watched: WatchCounts,
+    pub checked: Sampled,
+    /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
+    pub twice: BTreeMap<Seed, (u64, u64)>,
+    pub faults: Counters,
+    pub pairs: BTreeMap<Pair, PairCount>,
+    /// For each pair of effects, a few passing seeds that contain it.
+    pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
+    /// Number of seeds that reached each abstract state.
+    pub states: Map<u64, u32>,
+    pub probes: BTreeMap<&'static str, u64>,
+    pub failures: Vec<(Seed, Class)>,
+    /// Number of seeds that reached a new state. `derived` counts the variants of such seeds.
+    pub novel: u64,
+    pub derived: u64,
+    /// The plain seeds that passed.
+    pub clean: Vec<u64>,
+    /// Number of derived seeds that passed.
+    pub clean_derived: u64,
+}
+
+impl Board {
+    pub fn new(tier: &'static Tier, args: &Args) -> Board {
+        let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
+        let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
+            Seeds::Default => {
+                Box::new(regressions(tier.name).into_iter().chain(plain(tier.seeds.clone())))
+            }
+            Seeds::List(list) => Box::new(list.clone().into_iter()),
+            Seeds::Range(range) => Box::new(plain(range.clone())),
+            Seeds::Endless(from) => {
+                let from = if args.mode == Mode::Nightly {
+                    ledger::next_seed(tier.name, *from)
+                } else {
+                    *from
+                };
+                Box::new(regressions(tier.name).into_iter().chain(plain(from..u64::MAX)))
+            }
+        };
+        let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
+        let corpus = long.then(Corpus::default);
+        Board {
+            tier,
+            verbose: args.verbose,
+            trace: args.trace.clone(),
+            tape: args.tape.clone(),
+            child: args.child,
+            started: Instant::now(),
+            cpu_s_before: cpu_seconds(),
+            budget: args.budget_of(tier),
+            ledger: (args.mode == Mode::Nightly).then(Mutex::default),
+            source: Mutex::new(Source { seeds, corpus, taken: 0, exhausted: false }),
+            totals: Mutex::new(Totals::default()),
+            running: Mutex::new(BTreeMap::new()),
+        }
+    }
+
+    /// Runs all requested seeds, on all cores.
+    pub fn play(&self) {
+        let workers = std::thread::available_parallelism().map_or(2, usize::from);
+        std::thread::scope(|scope| {
+            let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| self.work())).collect();
+            while !workers.iter().all(|w| w.is_finished()) {
+                std::thread::sleep(Duration::from_millis(20));
+                self.watch();
+                if self.ledger.as_ref().is_some_and(|line| lock(line).is_due()) {
+                    self.update_ledger();
+                }
+            }
+        });
+        let mut totals = lock(&self.totals);
+        totals.took = self.started.elapsed();
+        totals.cpu_s = cpu_seconds() - self.cpu_s_before;
+    }
+
+    fn watch(&self) {
+        let now = cpu_seconds();
+        let stuck = lock(&self.running)
+            .iter()
+            .find(|(_, (since, cpu_s))| {
+                now - cpu_s > SEED_CPU_S_MAX || since.elapsed() > SEED_WALL_MAX
+            })
+            .map(|(seed, (since, cpu_s))| (seed.clone(), since.elapsed(), now - cpu_s));
+        if let Some((seed, wall, cpu_s)) = stuck {
+            let detail = format!("still running after {wall:?}, {cpu_s:.0} s of processor time");
+            let violation = Violation { rule: rule!("hang"), detail };
+            lock(&self.totals).failures.push((seed.clone(), Class::of(&violation)));
+            // Save the results so far before exiting.
+            self.update_ledger();
+            failure::print(self.tier, &Job::new(seed), &Outcome::default(), &violation);
+            println!("0 passed, 1 failed");
+            std::process::exit(1);
+        }
+    }
+
+    /// Updates this run's ledger line with the results so far.
+    pub fn update_ledger(&self) {
+        if let Some(line) = &self.ledger {
+            let totals = lock(&self.totals);
+            if let Err(error) = lock(line).update(self.tier.name, &totals) {
+                println!("{}: {error}", ledger::PATH);
+            }
+        }
+    }
+
+    fn take(&self) -> Option<(u64, Seed)> {
+        if self.started.elapsed() > self.budget {
+            return None;
+        }
+        let mut source = lock(&self.source);
+        if let Some(seed) = source.corpus.as_mut().and_then(Corpus::next) {
+            source.taken += 1;
+            return Some((source.taken, seed));
+        }
+        let Some(seed) = source.seeds.next() else {
+            source.exhausted = true;
+            return None;
+        };
+        source.taken += 1;
+        Some((source.taken, seed))
+    }
+
+    fn work(&self) {
+        while let Some((nth, seed)) = self.take() {
+            lock(&self.running).insert(seed.clone(), (Instant::now(), cpu_seconds()));
+            let tape = self.tape.clone();
+            let first = nth <= TWICE_FIRST;
+            let twice = first || self.verbose || seed.number.is_multiple_of(TWICE_ONE_IN);
+            let twice = twice && !self.child;
+            let record = twice && tape.is_none();
+            let job = Job { verbose: self.verbose, record, tape, ..Job::new(seed.clone()) };
+            let mut outcome = run_isolated(self.tier, &job);
+            let twice = twice && outcome.violation.is_none();
+            if twice {
+                // The second run replays the first run's tape, which also checks that the tape is
+                // complete.
+                let tape = job.tape.clone().or_else(|| outcome.tape.clone().map(Arc::new));
+                let again = run_isolated(self.tier, &Job { tape, ..Job::new(seed.clone()) });
+                outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();
+            }
+            lock(&self.running).remove(&seed);
+            self.report(&job, outcome, twice);
+        }
+    }
+
+    pub fn report(&self, job: &Job, mut outcome: Outcome, twice: bool) {
+        let violation = outcome.violation.take();
+        let failed = violation.is_some();
+        let failures_before = {
+            let mut totals = lock(&self.totals);
+            let failures_before = totals.failures.len();
+            let fresh = totals.add(job, &outcome, violation.as_ref(), twice);
+            if let Some(corpus) = &mut lock(&self.source).corpus {
+                corpus.finished(&job.seed, fresh);
+            }
+            failures_before
+        };
+        println!(
+            "seed {} trace {:016x} events {} virtual {:.1}s acked {} elections {} restarts {} \
+             snapshots {} faults {}{}",
+            job.seed,
+            outcome.trace,
+            outcome.events,
+            outcome.virtual_us as f64 / 1e6,
+            outcome.acked,
+            outcome.elections,
+            outcome.restarts,
+            outcome.snapshots,
+            outcome.faults.total(),
+            if failed { " FAILED" } else { "" }
+        );
+        if let (Some(tape), Ok(path)) = (&outcome.tape, std::env::var("QUORATE_RECORD"))
+            && let Err(error) = std::fs::write(&path, tape.to_string())
+        {
+            println!("{path}: {error}");
+        }
+        if failed && outcome.lines.is_empty() && !job.verbose && failures_before < 3 {
+            // Rerun the seed to record its event log. The run is deterministic, so it fails in the
+            // same way.
+            let again = run_isolated(self.tier, &Job { verbose: true, ..job.clone() });
+            (outcome.lines, outcome.renderings) = (again.lines, again.renderings);
+        }
+        // In a run of many seeds, write the event log of the first failure only.
+        if let Some(path) = &self.trace
+            && (job.verbose || failed && failures_before == 0)
+        {
+            trace_output::write(path, self.tier, job, &outcome, violation.as_ref());
+        }
+        let Some(violation) = violation else { return };
+        failure::print(self.tier, job, &outcome, &violation);
+    }
+
+    /// Returns whether this is a bulk run: at least 200 seeds, not verbose, and not in a child
+    /// process.
+    pub fn is_bulk_run(&self) -> bool {
+        !self.verbose && !self.child && lock(&self.totals).seeds >= 200
+    }
+    pub fn replays_tape(&self) -> bool {
+        self.tape.is_some()
+    }
+    pub fn failed(&self) -> usize {
+        lock(&self.totals).failures.len()
+    }
+    pub fn passed(&self) -> usize {
+        let totals = lock(&self.totals);
+        totals.seeds as usize - totals.failures.len().min(totals.seeds as usize)
+    }
+
+    pub fn summary(&self) {
+        let totals = lock(&self.totals);
+        let virtual_s = totals.virtual_us as f64 / 1e6;
+        let wall_s = totals.took.as_secs_f64().max(1e-3);
+        println!(
+            "tier {}: {} seeds in {wall_s:.1}s: {} events, {virtual_s:.0} virtual seconds ({:.0} \
+             per second, {:.1} seeds/s, {:.0} events/s), {} calls answered, {} elections, {} \
+             restarts, {} snapshots installed, {} seeds played twice",
+            self.tier.name,
+            totals.seeds,
+            totals.events,
+            virtual_s / wall_s,
+            totals.seeds as f64 / wall_s,
+            totals.events as f64 / wall_s,
+            totals.acked,
+            totals.elections,
+            totals.restarts,
+            totals.snapshots,
+            totals.twice.len()
+        );
+        println!("watched: {}", totals.watched);
+        println!("sampled: {}", totals.checked);
+        println!(
+            "{:.0} virtual seconds per core second, {:.0} events per core second",
+            totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
+            totals.run_events as f64 / totals.cpu_s.max(1e-3)
+        );
+        if !lock(&self.source).exhausted {
+            println!("the time was up before all the seeds that were asked for had run");
+        }
+        let faults: Vec<String> = totals
+            .faults
+            .0
+            .iter()
+            .map(|(f, c)| format!("{} {}/{}", f.name(), c.mattered, c.fired))
+            .collect();
+        println!("faults (mattered/fired): {}", faults.join(", "));
+        // The `servers` tier does not track abstract states or pairs of effects.
+        if !totals.states.is_empty() {
+            println!("{}", crash_points::report(&totals.pairs));
+            println!(
+                "abstract states: {} reached, {} of them by one seed only; {} seeds brought new ones, {} \
+                 seeds were drawn from such",
+                totals.states.len(),
+                totals.states.values().filter(|n| **n == 1).count(),
+                totals.novel,
+                totals.derived
+            );
+            let unreached = coverage::unreached(&totals.probes);
+            if !unreached.is_empty() {
+                println!("not reached: {}", unreached.join(" "));
+            }
+        }
+        let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
+        for (seed, class) in &totals.failures {
+            classes.entry(class).or_default().push(seed.to_string());
+        }
+        for (class, seeds) in classes {
+            println!("violated [{class}] in {} seeds: {}", seeds.len(), seeds.join(" "));
+        }
+    }
+}
+
+/// Returns the CPU time of this process in seconds, which other load on the machine does not
+/// affect.
+fn cpu_seconds() -> f64 {
+    const TICKS_PER_S: f64 = 100.0;
+    let stat = std::fs::read_to_string("/proc/self/stat").unwrap_or_default();
+    let after_name = stat.rsplit(')').next().unwrap_or_default();
+    let words: Vec<&str> = after_name.split_whitespace().collect();
+    // Fields 14 and 15 of the line are the user and system time.
+    let ticks = |at: usize| words.get(at).and_then(|w| w.parse::<f64>().ok()).unwrap_or(0.0);
+    (ticks(11) + ticks(12)) / TICKS_PER_S
+}
+
+impl Totals {
+    fn add(
+        &mut self,
+        job: &Job,
+        outcome: &Outcome,
+        violation: Option<&Violation>,
+        twice: bool,
+    ) -> u64 {
+        self.seeds += 1;
+        let mut fresh = 0;
+        for state in &outcome.states {
+            let count = self.states.entry(*state).or_insert(0);
+            fresh += u64::from(*count == 0);
+            *count += 1;
+        }
+        self.novel += u64::from(fresh > 0);
+        self.derived += u64::from(!job.seed.is_plain());
+        self.events += outcome.events;
+        self.virtual_us += outcome.virtual_us;
+        let plays = 1 + u64::from(twice);
+        self.run_events += outcome.events * plays;
+        self.run_us += outcome.virtual_us * plays;
+        self.acked += outcome.acked;
+        self.elections += outcome.elections;
+        self.restarts += outcome.restarts;
+        self.snapshots += outcome.snapshots;
+        self.watched.add(outcome.watched);
+        self.checked.add(outcome.checked);
+        self.faults.merge(&outcome.faults);
+        crash_points::merge(&mut self.pairs, &outcome.pairs);
+        if violation.is_none() {
+            for pair in outcome.pairs.iter().filter(|(_, count)| count.seen > 0).map(|p| *p.0) {
+                let seeds = self.pair_seeds.entry(pair).or_default();
+                if seeds.len() < PAIR_SEEDS_MAX {
+                    seeds.push(job.seed.clone());
+                }
+            }
+        }
+        for (name, count) in &outcome.probes {
+            *self.probes.entry(name).or_default() += count;
+        }
+        if twice && violation.is_none() {
+            self.twice.insert(job.seed.clone(), (outcome.trace, outcome.events));
+        }
+        match violation {
+            Some(violation) => self.failures.push((job.seed.clone(), Class::of(violation))),
+            None if job.seed.is_plain() => self.clean.push(job.seed.number),
+            None => self.clean_derived += 1,
+        }
+        fresh
+    }
+}
+
+/// Checks that a rerun produced the same trace hash and event count as `outcome`.
+pub fn check_same_trace(outcome: &Outcome, trace: u64, events: u64) -> Checked {
+    ensure!(
+        (outcome.trace, outcome.events) == (trace, events),
+        "determinism",
+        "two runs differ: trace {:016x} of {} events, then {trace:016x} of {events}",
+        outcome.trace,
+        outcome.events
+    );
+    Ok(())
+}
+
+/// Checker self-test for the `determinism` invariant.
+pub fn self_check() {
+    control("determinism", |corrupt| {
+        check_same_trace(&Outcome { trace: 7, ..Outcome::default() }, 7 + u64::from(corrupt), 0)
+    });
+}

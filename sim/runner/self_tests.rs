@@ -1,0 +1,120 @@
+//! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
+
+use super::run_seed::{on_fresh_thread, simulated};
+use super::{Job, Outcome, ledger, scheduler, world};
+use crate::checkers::invariants::Control;
+use crate::checkers::invariants::control::{assert_detected, never_violated};
+use crate::checkers::raft::{committed_log, votes};
+use crate::checkers::{auto_compaction, history, invariants, linearizability, model, raft, watch};
+use crate::plan::tape;
+use crate::plan::{Plan, Seed};
+use crate::trace::html;
+use crate::{servers, workload};
+
+/// A seed of the `servers` tier that finishes quickly.
+const SERVERS_SEED: u64 = 3;
+const MANUAL_BYTES: usize = 10_000;
+
+/// The checker self-tests. To add one, list a function that panics if its checker misses an error.
+const SELF_TESTS: &[(&str, fn())] = &[
+    ("model", model::self_check),
+    ("history", history::self_check),
+    ("tape", tape::self_check),
+    ("watch", watch::self_check),
+    ("black box", linearizability::self_check),
+    ("programs", workload::self_check),
+    ("votes", votes::self_check),
+    ("members' promises", raft::self_check),
+    ("committed", committed_log::self_check),
+    ("ages of revisions", auto_compaction::self_check),
+    ("picture", html::self_check),
+    ("ledger", ledger::self_check),
+    ("same history", scheduler::self_check),
+    ("whole servers", servers::self_check),
+    ("manual", manual),
+    ("canary", canary),
+];
+
+/// Self-tests that take seconds, and so run only in full runs.
+const SLOW_SELF_TESTS: &[(&str, fn())] = &[("whole members", world::self_check)];
+
+/// A canary's name, the invariant that it must violate, and the function that runs it.
+type Canary = (&'static str, &'static str, fn() -> Outcome);
+
+/// Canaries: deliberately broken runs that must violate a given invariant. `rules` refers to them
+/// by name.
+const CANARIES: &[Canary] = &[
+    ("panic", "panic", member_canary),
+    ("endless server", "hang", server_canary),
+    ("deaf watchers", "watch-silent", server_canary),
+    ("a server that does not stop", "stop-hangs", server_canary),
+];
+
+/// Runs the self-tests and returns the number of failures. `full` includes the slow ones and the
+/// canaries.
+pub fn run(full: bool) -> usize {
+    let mut failed = 0;
+    let long = SLOW_SELF_TESTS.iter().filter(|_| full);
+    for (name, check) in SELF_TESTS.iter().chain(long) {
+        failed += usize::from(!passes(name, *check));
+    }
+    for (name, rule, play) in CANARIES.iter().filter(|_| full) {
+        let notice = move || {
+            assert_detected(rule, || invariants::corrupt(rule, play).violation.map_or(Ok(()), Err))
+        };
+        failed += usize::from(!passes(name, notice));
+    }
+    failed
+        + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
+}
+
+fn passes(name: &str, check: impl FnOnce() + Send + 'static) -> bool {
+    let message = on_fresh_thread(check).err();
+    if let Some(message) = &message {
+        println!("negative control {name} FAILED: {message}");
+    }
+    message.is_none()
+}
+
+/// Asserts that a self-test has triggered every invariant. A check that never fails may be broken.
+fn every_invariant_has_a_self_test() {
+    for rule in invariants::ALL {
+        if let Control::Canary(name) = rule.control {
+            let there = CANARIES.iter().any(|(canary, of, _)| (*canary, *of) == (name, rule.id));
+            assert!(there, "[{}]: there is no canary {name:?} of it", rule.id);
+        }
+        assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
+    }
+    let untested = never_violated();
+    assert!(untested.is_empty(), "invariants without a self-test: {}", untested.join(" "));
+}
+
+fn member_canary() -> Outcome {
+    simulated(1, async { world::play(Plan::new(1), &Job::default()) })
+}
+
+fn server_canary() -> Outcome {
+    simulated(SERVERS_SEED, servers::play(Job::new(Seed::new(SERVERS_SEED))))
+}
+
+/// Asserts that SIMULATION.md stays short, because everyone who replays a seed has to read it.
+fn manual() {
+    let bytes = include_str!("../../SIMULATION.md").len();
+    assert!(bytes <= MANUAL_BYTES, "SIMULATION.md has {bytes} bytes, more than {MANUAL_BYTES}");
+}
+
+/// Asserts that a run with a corrupted reply violates `wrong-reply`. This tests the whole path from
+/// a member's response to the failure report.
+fn canary() {
+    let play = || simulated(1, async { world::run_corrupted(Plan::new(1)) });
+    let Outcome { violation, renderings, .. } = play();
+    let rule = violation.as_ref().map(|v| v.rule);
+    assert_eq!(rule, Some("wrong-reply"), "a corrupted reply gave {violation:?}");
+    let violation = violation.expect("checked above");
+    html::check_page("1", &violation, &renderings.timeline)
+        .expect("the timeline shows the violation");
+    // With the invariant disabled, the same run must no longer report it.
+    let blind = invariants::with_rule_disabled("wrong-reply", play).violation;
+    let rule = blind.as_ref().map(|v| v.rule);
+    assert_ne!(rule, Some("wrong-reply"), "a disabled invariant is still reported: {blind:?}");
+}

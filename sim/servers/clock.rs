@@ -1,0 +1,207 @@
+//! Clocks and cancellable timers for simulated members, on top of madsim's virtual clock.
+//!
+//! madsim's own sleep registers a new timer on each poll and never removes it, so a loop that waits
+//! for "a message or the next tick" would be flooded with spurious wake-ups. Here a dropped sleep
+//! removes its timer, and sleeps with the same deadline wake in the order of their registration.
+//! One task drives the wheel. madsim sleeps for at least a millisecond, so shorter sleeps take that
+//! long.
+
+use super::run_state::{Recorder, lock};
+use super::select::race;
+use crate::faults::Fault;
+use crate::plan::Plan;
+use crate::plan::seed;
+use madsim::time::TimeHandle;
+use quorate_engine::io::{BoxFuture, Clock, Mono};
+use std::collections::BTreeMap;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+const NANOS: u64 = 1_000_000_000;
+/// Interval in nanoseconds between the jumps of a jumping wall clock.
+const WALL_JUMP_INTERVAL: u64 = NANOS / 2;
+const WALL_MS_MAX: u64 = 5 * 3_600 * 1_000;
+
+#[derive(Default)]
+struct Timers {
+    next: u64,
+    due: BTreeMap<(u64, u64), Waker>,
+}
+
+/// The timer wheel, which holds all sleeps of one run.
+pub struct Wheel {
+    time: TimeHandle,
+    timers: Mutex<Timers>,
+    earlier: Notify,
+}
+
+impl Wheel {
+    /// Creates the wheel and spawns its task. Must be called inside a madsim runtime.
+    pub fn new() -> Arc<Wheel> {
+        let wheel = Arc::new(Wheel {
+            time: TimeHandle::current(),
+            timers: Mutex::default(),
+            earlier: Notify::new(),
+        });
+        madsim::task::spawn(wheel.clone().drive());
+        wheel
+    }
+
+    fn timers(&self) -> MutexGuard<'_, Timers> {
+        lock(&self.timers)
+    }
+
+    /// Returns the virtual nanoseconds since the run began.
+    pub fn now(&self) -> u64 {
+        u64::try_from(self.time.elapsed().as_nanos()).expect("virtual time fits in u64 nanoseconds")
+    }
+
+    pub fn now_us(&self) -> u64 {
+        self.now() / 1_000
+    }
+
+    pub fn sleep_until(self: &Arc<Self>, at: u64) -> Sleep {
+        Sleep { wheel: self.clone(), at, timer: None }
+    }
+
+    pub fn sleep_us(self: &Arc<Self>, us: u64) -> Sleep {
+        self.sleep_until(self.now() + us * 1_000)
+    }
+
+    async fn drive(self: Arc<Self>) {
+        loop {
+            let now = self.now();
+            let mut due = Vec::new();
+            let first = {
+                let mut timers = self.timers();
+                while let Some(entry) = timers.due.first_entry()
+                    && entry.key().0 <= now
+                {
+                    due.push(entry.remove());
+                }
+                timers.due.first_key_value().map(|(key, _)| key.0)
+            };
+            due.into_iter().for_each(Waker::wake);
+            match first {
+                Some(at) => {
+                    let wait = Duration::from_nanos(at.saturating_sub(self.now()));
+                    let sleep = self.time.sleep_until(self.time.now_instant() + wait);
+                    race(self.earlier.notified(), sleep).await;
+                }
+                None => self.earlier.notified().await,
+            }
+        }
+    }
+}
+
+/// A future that completes at a virtual time. Dropping it cancels its timer.
+pub struct Sleep {
+    wheel: Arc<Wheel>,
+    at: u64,
+    timer: Option<((u64, u64), Waker)>,
+}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        if self.wheel.now() >= self.at {
+            return Poll::Ready(());
+        }
+        if self.timer.as_ref().is_some_and(|(_, waker)| waker.will_wake(cx.waker())) {
+            return Poll::Pending;
+        }
+        let this = &mut *self;
+        let mut timers = this.wheel.timers();
+        if let Some((key, _)) = this.timer.take() {
+            timers.due.remove(&key);
+        }
+        let first = timers.due.first_key_value().is_none_or(|(key, _)| key.0 > this.at);
+        timers.next += 1;
+        let key = (this.at, timers.next);
+        timers.due.insert(key, cx.waker().clone());
+        drop(timers);
+        this.timer = Some((key, cx.waker().clone()));
+        if first {
+            self.wheel.earlier.notify_one();
+        }
+        Poll::Pending
+    }
+}
+
+impl Drop for Sleep {
+    fn drop(&mut self) {
+        if let Some((key, _)) = self.timer.take() {
+            self.wheel.timers().due.remove(&key);
+        }
+    }
+}
+
+/// The clock of one process. It may start at an arbitrary value and drift from true time.
+pub struct SimClock {
+    wheel: Arc<Wheel>,
+    started_at: u64,
+    /// The clock's reading at process start, in nanoseconds.
+    offset: u64,
+    drift_ppm: i64,
+    /// Seed for the wall clock's offset in each interval, if the wall clock jumps.
+    jumps: Option<u64>,
+}
+
+impl SimClock {
+    /// Creates the clock of the process with the given `number`.
+    pub fn new(wheel: Arc<Wheel>, recorder: &Recorder, plan: &Plan, number: u64) -> SimClock {
+        let mut rng = plan.stream(&format!("clock-{number}"));
+        let offset = rng.below(10 * 24 * 3_600 * NANOS);
+        let bound = plan.drift_ppm();
+        let drift = rng.between(0, 2 * bound);
+        let key = rng.next_u64();
+        let on = |fault| {
+            if plan.on(fault) {
+                recorder.fired(fault);
+                recorder.mattered(fault);
+            }
+            plan.on(fault)
+        };
+        let started_at = wheel.now();
+        SimClock {
+            wheel,
+            started_at,
+            offset: if on(Fault::ClockOffset) { offset } else { 0 },
+            drift_ppm: if on(Fault::ClockDrift) { bound as i64 - drift as i64 } else { 0 },
+            jumps: on(Fault::WallJump).then_some(key),
+        }
+    }
+
+    /// Returns the clock's reading `since` true nanoseconds after the process started.
+    fn reading_at(&self, since: u64) -> u64 {
+        let drift = i128::from(since) * i128::from(self.drift_ppm) / 1_000_000;
+        self.offset + since.saturating_add_signed(drift as i64)
+    }
+}
+
+impl Clock for SimClock {
+    fn now(&self) -> Mono {
+        Mono(self.reading_at(self.wheel.now() - self.started_at))
+    }
+    /// Returns the wall-clock time, which may jump by hours in either direction. No guarantee may
+    /// depend on it.
+    fn wall_ms(&self) -> u64 {
+        let now = self.wheel.now();
+        let jump =
+            self.jumps.map_or(0, |key| seed::at(key, now / WALL_JUMP_INTERVAL) % (2 * WALL_MS_MAX));
+        1_700_000_000_000 - WALL_MS_MAX + jump + now / 1_000_000
+    }
+    fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
+        let shown = at.0.saturating_sub(self.offset);
+        // Convert the deadline from this clock's rate to true time, rounding up.
+        let rate = (1_000_000 + self.drift_ppm) as u128;
+        let since = (u128::from(shown) * 1_000_000).div_ceil(rate) + 1_000_000;
+        let since = if self.drift_ppm == 0 { shown } else { since.min(u64::MAX.into()) as u64 };
+        Box::pin(self.wheel.sleep_until(since.saturating_add(self.started_at)))
+    }
+}

@@ -1,0 +1,350 @@
+//! The final checks of a `servers` seed. All faults are healed, every member must serve reads, and
+//! all replicas and watchers must agree with the Raft log. Then every machine loses power and the
+//! checks are repeated. Finally, every member must stop gracefully.
+
+use super::checker::Response;
+use super::clients::perform;
+use super::nemesis::run_foreign_member;
+use super::rpc::Channel;
+use super::run_state::lock;
+use super::select::{First, race};
+use super::tenants::Tenant;
+use super::unknown_peer;
+use super::watch::Watcher;
+use super::world::{Role, World};
+use crate::checkers::history::Call;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, Violation, broken, ensure};
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND, everything};
+use madsim::task::JoinHandle;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::kv::types::GroupId;
+use quorate::kv::types::command::RangeRequest;
+use quorate_raft::types::prng::Prng;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+
+const POLL_US: u64 = 20 * MS;
+
+/// Runs the final checks, after fault injection has ended.
+pub struct Finale {
+    pub world: Arc<World>,
+    pub watchers: Vec<Arc<Watcher>>,
+    pub clients: Vec<JoinHandle<()>>,
+    delays: Arc<Mutex<Prng>>,
+}
+
+impl Finale {
+    pub fn new(
+        world: Arc<World>,
+        watchers: Vec<Arc<Watcher>>,
+        clients: Vec<JoinHandle<()>>,
+    ) -> Finale {
+        let delays = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
+        Finale { world, watchers, clients, delays }
+    }
+
+    /// Returns the timeout for recovery. It allows for elections, a client waiting on a dead
+    /// member, backoffs and a Raft snapshot.
+    fn bound_us(&self) -> u64 {
+        let plan = &self.world.plan;
+        // A half-open bulk stream is detected only after 30 s (`transport::dial`). A Raft snapshot
+        // that was using the stream is then fetched again.
+        let is_half_open = plan.faults.get(&Fault::HalfOpen) == Some(&true);
+        let dead_bulk = if is_half_open { 30 * SECOND } else { 0 };
+        plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
+    }
+
+    fn channel(&self, host: usize) -> Channel {
+        Channel::new(self.world.clone(), host, self.delays.clone())
+    }
+
+    pub async fn play(
+        mut self,
+        tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
+    ) -> Checked {
+        let world = self.world.clone();
+        world.recorder.note(|| "everything heals".to_owned());
+        world.fabric.heal_all();
+        for host in world.hosts() {
+            let (disk, gone) = world.with(host, |machine| {
+                machine.sabotaged = None;
+                (machine.disk.clone(), machine.process.is_none())
+            });
+            disk.clear_faults();
+            disk.clear_crash_after();
+            if gone && !world.recorder.is_broken() {
+                world.start(host, Role::Member);
+            }
+        }
+        // Under load, require only one member to serve. With Raft logs trimmed to two entries and
+        // 512-byte snapshot chunks, a lagging member may need one snapshot after another until the
+        // load ends.
+        self.serve_somewhere().await?;
+        world.quiet.store(true, Ordering::Relaxed);
+        for client in self.clients.drain(..) {
+            let _ = client.await;
+        }
+        self.serve_everywhere().await?;
+        let mut tenants = Vec::new();
+        self.await_tenants(async {
+            for tenant in tenant_tasks {
+                tenants.push(tenant.await.expect("tenant tasks are never aborted")?);
+            }
+            let [one, other] = &mut tenants[..] else { return Ok(()) };
+            one.flood(other).await?;
+            other.fill(one).await
+        })
+        .await?;
+        if world.plan.on(Fault::ForeignPeer) {
+            self.check_foreign_is_refused().await?;
+        }
+        if world.plan.on(Fault::Stranger) {
+            unknown_peer::check_all_kinds(&world).await?;
+        }
+        self.settle().await?;
+        self.compare().await?;
+        world.recorder.note(|| "the power fails everywhere".to_owned());
+        for host in world.hosts() {
+            world.recorder.fired(Fault::Crash);
+            world.recorder.mattered(Fault::Crash);
+            world.kill(host, true);
+        }
+        for host in world.hosts() {
+            world.start(host, Role::Member);
+        }
+        self.serve_everywhere().await?;
+        for tenant in &tenants {
+            self.await_tenants(tenant.check_content()).await?;
+        }
+        self.settle().await?;
+        self.compare().await?;
+        self.stop_all().await
+    }
+
+    /// Waits for the tenants' `work`. The timeout is generous, because their whole scenario may
+    /// still be ahead of them.
+    async fn await_tenants(&self, work: impl Future<Output = Checked>) -> Checked {
+        match race(work, self.world.sleep_us(3 * self.bound_us())).await {
+            First::A(checked) => checked,
+            First::B(()) => {
+                broken!(
+                    "no-service",
+                    format!("a tenant waits in the calm\n  {}", self.world.states())
+                )
+            }
+        }
+    }
+
+    async fn wait(&self, what: impl Fn() -> bool) -> bool {
+        let until = self.world.recorder.now_us() + self.bound_us();
+        while !what() {
+            if self.world.recorder.now_us() > until || self.world.recorder.is_broken() {
+                return false;
+            }
+            self.world.sleep_us(POLL_US).await;
+        }
+        true
+    }
+
+    /// Checks that at least one member serves a linearizable read of all keys in time.
+    async fn serve_somewhere(&self) -> Checked {
+        let until = self.world.recorder.now_us() + self.bound_us();
+        for host in self.world.hosts().cycle() {
+            if self.world.recorder.is_broken() || self.serves(host).await? {
+                return Ok(());
+            }
+            if self.world.recorder.now_us() >= until {
+                let what = "nobody serves a read within the bound after the healing";
+                return broken!("no-service", format!("{what}\n  {}", self.world.states()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks that every member serves a linearizable read of all keys in time.
+    async fn serve_everywhere(&self) -> Checked {
+        for host in self.world.hosts() {
+            let until = self.world.recorder.now_us() + self.bound_us();
+            while !self.world.recorder.is_broken() && !self.serves(host).await? {
+                if self.world.recorder.now_us() >= until {
+                    let what = "does not serve a read within the bound after the healing";
+                    let detail = format!("member {host} {what}\n  {}", self.world.states());
+                    return broken!("no-service", detail);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Reads all keys through `host` with a timeout of one second, and returns whether the read
+    /// succeeded.
+    async fn serves(&self, host: usize) -> Result<bool, Violation> {
+        let recorder = &self.world.recorder;
+        let call = Call::Range(everything());
+        let began_us = recorder.now_us();
+        let id = lock(&self.world.checker).history.begin(began_us, GroupId::ROOT, call.clone());
+        let request = perform(self.channel(host), call.clone());
+        let response = race(request, self.world.sleep_us(SECOND)).await;
+        if let First::A(Ok(response)) = response {
+            lock(&self.world.checker).check_response(recorder.now_us(), id, &call, &response)?;
+            return Ok(true);
+        }
+        if let First::A(Err(status)) = response {
+            recorder.note(|| format!("member {host} does not serve yet: {status}"));
+        }
+        lock(&self.world.checker).history.abandon(id);
+        self.world.sleep_us(self.world.plan.tick_us).await;
+        Ok(false)
+    }
+
+    /// Checks that, with all links healthy, the cluster and a foreign member both log that they
+    /// reject each other.
+    async fn check_foreign_is_refused(&self) -> Checked {
+        let world = &self.world;
+        let host = (world.plan.seed % world.plan.members as u64) as usize;
+        world.recorder.fired(Fault::ForeignPeer);
+        let both = run_foreign_member(world, host, 6 * SECOND).await;
+        if world.recorder.is_broken() {
+            return Ok(());
+        }
+        ensure!(
+            both,
+            "foreign-heard",
+            "a member of another cluster at the address of {host} was not refused by both sides"
+        );
+        world.start(host, Role::Member);
+        self.serve_everywhere().await
+    }
+
+    /// Waits until every member has applied all committed entries, no proposal is pending, and the
+    /// watchers have caught up.
+    async fn settle(&self) -> Checked {
+        let world = &self.world;
+        let is_converged = || {
+            let committed = lock(&world.checker).committed().0;
+            world.hosts().all(|host| {
+                world.node(host).is_some_and(|node| {
+                    let status = node.status();
+                    status.applied_index == committed
+                        && status.commit_index == committed
+                        && !status.leader.is_none()
+                        && status.proposals_pending == 0
+                })
+            })
+        };
+        // Check twice, because leases may be expiring, or a new leader may append an entry.
+        let settled = self.wait(is_converged).await && self.wait(is_converged).await;
+        if world.recorder.is_broken() {
+            return Ok(());
+        }
+        if !settled {
+            return broken!(
+                "not-converged",
+                format!(
+                    "committed {}\n  {}",
+                    lock(&world.checker).committed(),
+                    self.world.states()
+                ),
+            );
+        }
+        let is_delivered = || {
+            let revision = lock(&world.checker).revision();
+            self.watchers.iter().all(|watcher| watcher.done() >= revision)
+        };
+        if !self.wait(is_delivered).await && !world.recorder.is_broken() {
+            let done: Vec<i64> = self.watchers.iter().map(|watcher| watcher.done()).collect();
+            return broken!(
+                "watch-silent",
+                format!("watchers were told up to {done:?} of {}", lock(&world.checker).revision()),
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks the keys, leases and HashKV that each member reports through its API.
+    async fn compare(&self) -> Checked {
+        let world = &self.world;
+        for host in world.hosts() {
+            if world.recorder.is_broken() {
+                return Ok(());
+            }
+            let before = lock(&world.checker).committed();
+            // A lease may have just expired, and this member may not have applied the revoke yet.
+            let is_caught_up =
+                world.node(host).is_some_and(|node| node.status().applied_index == before.0);
+            let call = Call::Range(RangeRequest { serializable: true, ..everything() });
+            let now_us = world.recorder.now_us();
+            let id = lock(&world.checker).history.begin(now_us, GroupId::ROOT, call.clone());
+            let response = match perform(self.channel(host), call.clone()).await {
+                Ok(response) => response,
+                Err(status) => return broken!("no-service", format!("member {host}: {status}")),
+            };
+            let now_us = world.recorder.now_us();
+            lock(&world.checker).check_response(now_us, id, &call, &response)?;
+            let revision = match &response {
+                Response::Range(response) => {
+                    response.header.as_ref().map_or(0, |header| header.revision)
+                }
+                _ => 0,
+            };
+            let leases = LeaseClient::new(self.channel(host))
+                .lease_leases(pb::LeaseLeasesRequest {})
+                .await
+                .map(|response| response.into_inner().leases);
+            {
+                let checker = lock(&world.checker);
+                let model = checker.history.model(GroupId::ROOT);
+                let expected: Vec<i64> = model.lease_ttls().map(|(id, _)| id.0).collect();
+                let now = checker.revision();
+                // If a lease expires during the calls, the responses may be older than the Raft
+                // log.
+                let still = is_caught_up && checker.committed() == before;
+                if let Ok(leases) = leases
+                    && still
+                {
+                    let mut leases: Vec<i64> = leases.into_iter().map(|lease| lease.id).collect();
+                    leases.sort_unstable();
+                    ensure!(
+                        leases == expected,
+                        "replica-leases",
+                        "member {host} has the leases {leases:?}, the log {expected:?}"
+                    );
+                }
+                ensure!(
+                    revision == now || !still,
+                    "replica-content",
+                    "member {host} is at revision {revision}, the log at {now}"
+                );
+            }
+            let response = MaintenanceClient::new(self.channel(host))
+                .hash_kv(pb::HashKvRequest { revision: 0 })
+                .await;
+            if let Ok(response) = response {
+                lock(&world.checker).hash_kv(host, &response.into_inner())?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn stop_all(&self) -> Checked {
+        for host in self.world.hosts() {
+            let running = self.world.with(host, |machine| {
+                machine.stopping = true;
+                machine.process.as_ref().and_then(|process| process.running.clone())
+            });
+            // The `stop-hangs` canary never requests the stop.
+            if let Some(running) = running.filter(|_| !is_corrupted("stop-hangs")) {
+                running.stop();
+            }
+        }
+        let gone = || self.world.hosts().all(|host| self.world.with(host, |m| m.process.is_none()));
+        if !self.wait(gone).await && !self.world.recorder.is_broken() {
+            return broken!("stop-hangs", "members were asked to stop and did not".to_owned());
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,98 @@
+//! Captures the members' log output for the trace, and counts the messages that checkers rely on.
+
+use super::run_state::{Recorder, lock};
+use madsim::task::NodeId;
+use std::collections::BTreeMap;
+use std::fmt::{self, Write as _};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use tracing::field::{Field, Visit};
+use tracing::span;
+use tracing::{Event, Level, Metadata, Subscriber};
+
+/// Counts of notable log messages.
+#[derive(Default)]
+pub struct LogCounts {
+    /// Maps each process's madsim node to its machine.
+    machines: Mutex<BTreeMap<NodeId, usize>>,
+    /// Number of "cluster ID mismatch" messages, by the machine that logged them.
+    refusals: Mutex<BTreeMap<usize, u64>>,
+    installs: AtomicU64,
+}
+
+impl LogCounts {
+    pub fn know(&self, process: NodeId, host: usize) {
+        lock(&self.machines).insert(process, host);
+    }
+    /// Returns the machine of the currently running process.
+    fn machine(&self) -> Option<usize> {
+        lock(&self.machines).get(&madsim::plugin::node()).copied()
+    }
+    /// Returns the number of Raft snapshots that members have installed.
+    pub fn installs(&self) -> u64 {
+        self.installs.load(Ordering::Relaxed)
+    }
+    /// Returns the number of cluster ID mismatches that `host` has logged.
+    pub fn refused_by(&self, host: usize) -> u64 {
+        lock(&self.refusals).get(&host).copied().unwrap_or(0)
+    }
+    /// Returns the number of cluster ID mismatches that machines other than `host` have logged.
+    pub fn refused_by_others(&self, host: usize) -> u64 {
+        lock(&self.refusals).iter().filter(|(by, _)| **by != host).map(|(_, count)| count).sum()
+    }
+}
+
+/// The `tracing` subscriber that replaces the server's logger on a seed's thread.
+pub struct Log {
+    pub recorder: Arc<Recorder>,
+    pub log_counts: Arc<LogCounts>,
+}
+
+impl Subscriber for Log {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        *metadata.level() <= Level::INFO && metadata.target().starts_with("quorate")
+    }
+    fn new_span(&self, _: &span::Attributes<'_>) -> span::Id {
+        span::Id::from_u64(1)
+    }
+    fn record(&self, _: &span::Id, _: &span::Record<'_>) {}
+    fn record_follows_from(&self, _: &span::Id, _: &span::Id) {}
+    fn enter(&self, _: &span::Id) {}
+    fn exit(&self, _: &span::Id) {}
+
+    fn event(&self, event: &Event<'_>) {
+        let mut line = Line::default();
+        event.record(&mut line);
+        let host = self.log_counts.machine();
+        if line.message.contains("cluster ID mismatch")
+            && let Some(host) = host
+        {
+            *lock(&self.log_counts.refusals).entry(host).or_default() += 1;
+        }
+        if line.message == "applied snapshot" {
+            self.log_counts.installs.fetch_add(1, Ordering::Relaxed);
+        }
+        self.recorder.note(|| {
+            let who = host.map_or_else(|| "-".to_owned(), |host| host.to_string());
+            format!("{who} logs {}: {}{}", event.metadata().level(), line.message, line.fields)
+        });
+    }
+}
+
+/// A log event formatted as one line.
+#[derive(Default)]
+struct Line {
+    message: String,
+    fields: String,
+}
+
+impl Visit for Line {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        // Writing to a string cannot fail.
+        let _ = if field.name() == "message" {
+            write!(self.message, "{value:?}")
+        } else {
+            write!(self.fields, " {}={value:?}", field.name())
+        };
+    }
+}

@@ -1,0 +1,124 @@
+//! The `servers` tier (tier 2), which runs all of a member except its sockets: the async runtime,
+//! the peer connections with their handshake, dialing and framing, and the gRPC services. It uses
+//! madsim's executor and virtual time, with the simulator's own network, disk, clock and
+//! randomness.
+//!
+//! The `members` tier covers consensus and storage. This tier tests the code around the synchronous
+//! core, looking for work that is lost, duplicated or forgotten between tasks, streams and
+//! services. It reuses the `members` tier's checkers where possible: it observes the Raft log as
+//! members apply it, and compares every response with the reference model.
+//!
+//! Start with `world` (machines and processes), `net` and `process`, then read `judge` and `chaos`.
+//! Half of the seeds continue with `operator`, which backs up, loses and restores a second cluster.
+
+mod checker;
+mod clients;
+mod clock;
+mod disk;
+mod early_clients;
+mod final_checks;
+mod log_capture;
+mod nemesis;
+mod net;
+mod operator;
+mod plan;
+mod process;
+mod rpc;
+mod run_state;
+mod select;
+mod tenants;
+mod unknown_peer;
+mod watch;
+mod world;
+
+pub use plan::plan;
+
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::broken;
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND};
+use crate::runner::{Job, Outcome};
+use clock::Wheel;
+use log_capture::{Log, LogCounts};
+use run_state::{Recorder, lock};
+use select::{First, race};
+use std::sync::Arc;
+use watch::Watcher;
+use world::{Role, World};
+
+const WATCHERS: usize = 3;
+/// Virtual time after which a seed is considered hung.
+const RUN_US_MAX: u64 = 600 * SECOND;
+
+/// Runs the checker self-tests for the invariants that are specific to this tier.
+pub fn self_check() {
+    watch::self_check();
+    nemesis::self_check();
+    early_clients::self_check();
+    operator::self_check();
+    unknown_peer::self_check();
+    tenants::self_check();
+}
+
+/// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
+pub async fn play(job: Job) -> Outcome {
+    let wheel = Wheel::new();
+    let recorder = Recorder::new(wheel.clone(), job.verbose);
+    let log_counts = Arc::new(LogCounts::default());
+    let log = Log { recorder: recorder.clone(), log_counts: log_counts.clone() };
+    let _listening = tracing::subscriber::set_default(log);
+    let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
+    let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
+    if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
+        recorder.check(broken!("hang", "the seed does not come to its end".to_owned()));
+    }
+    for host in world.hosts() {
+        world.kill(host, false);
+    }
+    if world.plan.on(Fault::Operator) && !recorder.is_broken() {
+        let world =
+            World::new(operator::plan(&world.plan), recorder.clone(), world.log_counts.clone());
+        recorder.check(operator::run(world.clone()).await);
+        world.hosts().for_each(|host| world.kill(host, false));
+    }
+    let (trace, events) = recorder.trace_hash();
+    let acked = lock(&world.checker).history.acked();
+    Outcome {
+        trace,
+        events,
+        virtual_us: recorder.now_us(),
+        acked,
+        elections: world.elections(),
+        restarts: world.restarts(),
+        snapshots: world.log_counts.installs(),
+        faults: recorder.counters(),
+        violation: recorder.take_violation(),
+        lines: recorder.take_lines(),
+        ..Outcome::default()
+    }
+}
+
+async fn run_phases(world: &Arc<World>) {
+    for host in world.hosts() {
+        world.start(host, Role::Member);
+    }
+    let clients = (1..=world.plan.clients as u64)
+        .map(|id| madsim::task::spawn(clients::run(world.clone(), id)))
+        .collect();
+    let watchers: Vec<Arc<Watcher>> =
+        (0..WATCHERS).map(|number| Watcher::new(&world.plan, number)).collect();
+    for (number, watcher) in watchers.iter().enumerate() {
+        madsim::task::spawn(watcher.clone().run(world.clone(), number));
+    }
+    let tenants = (0..tenants::TENANTS).filter(|_| world.plan.on(Fault::GroupCreate));
+    let tenants = tenants
+        .map(|number| madsim::task::spawn(tenants::Tenant::run(world.clone(), number)))
+        .collect();
+    nemesis::run(world.clone()).await;
+    if world.recorder.is_broken() {
+        return;
+    }
+    let finale = final_checks::Finale::new(world.clone(), watchers, clients);
+    let checked = finale.play(tenants).await;
+    world.recorder.check(checked);
+}

@@ -1,0 +1,420 @@
+//! The nemesis of the `servers` tier, which chooses and injects faults.
+//!
+//! Faults that test member identity (a wiped disk, another cluster at a member's address, another
+//! cluster's data directory) replace a member with an impostor for a while. The real member then
+//! returns, and the cluster must accept it again.
+
+use super::plan::{FAULTS, PERMANENT};
+use super::rpc::Channel;
+use super::unknown_peer;
+use super::world::{Role, World, member_ids};
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, ensure, rule};
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND};
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate_engine::io::MemDisk;
+use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
+use std::sync::{Arc, Mutex};
+
+/// Time allowed for a process that is expected to exit by itself.
+const STOP_US: u64 = 20 * SECOND;
+/// Interval at which a condition is polled.
+const POLL_US: u64 = 20 * MS;
+
+/// Injects faults until the plan's fault phase ends.
+pub async fn run(world: Arc<World>) {
+    let plan = world.plan.clone();
+    let mut rng = plan.stream("nemesis-servers");
+    let choices: Vec<Fault> = FAULTS
+        .iter()
+        .copied()
+        .filter(|fault| plan.on(*fault) && !PERMANENT.contains(fault))
+        .collect();
+    let end = world.recorder.now_us() + plan.chaos_us;
+    while world.recorder.now_us() < end && !world.recorder.is_broken() {
+        world.sleep_us(rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)).await;
+        let heal = rng.chance(1, 4);
+        let draw = Draw {
+            what: rng.next_u64(),
+            host: rng.below(plan.members as u64) as usize,
+            other: 1 + rng.below(plan.members as u64 - 1) as usize,
+            number: rng.next_u64(),
+            for_us: rng.between(plan.tick_us, plan.election_us() * 4),
+        };
+        if heal {
+            world.recorder.note(|| "the links heal".to_owned());
+            for from in world.hosts() {
+                for to in world.hosts() {
+                    world.fabric.heal_link(from, to);
+                    world.fabric.set_slow(from, to, false);
+                }
+            }
+        } else if !choices.is_empty() {
+            let fault = choices[(draw.what % choices.len() as u64) as usize];
+            inject_fault(&world, fault, draw);
+        }
+    }
+    // Wait for the faults in progress, each of which restores its machine.
+    while world.hosts().any(|host| world.with(host, |m| m.busy)) && !world.recorder.is_broken() {
+        world.sleep_us(POLL_US).await;
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Draw {
+    what: u64,
+    host: usize,
+    /// Offset from `host` to a second machine.
+    other: usize,
+    number: u64,
+    for_us: u64,
+}
+
+fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
+    let members = world.plan.members;
+    let (host, other) = (draw.host, (draw.host + draw.other) % members);
+    world.recorder.event(0xf0, fault as u64, &draw.number.to_le_bytes());
+    world.recorder.note(|| format!("act {} on {host} ({other})", fault.name()));
+    match fault {
+        Fault::Partition => {
+            let side = 1 + draw.number % ((1 << members) - 2);
+            separate(world, fault, |host| side >> host & 1 == 1);
+        }
+        Fault::IsolateLeader => {
+            if let Some(leader) = world.leader() {
+                separate(world, fault, |host| host == leader);
+            }
+        }
+        Fault::OneWay => {
+            world.recorder.fired(fault);
+            world.fabric.cut(host, other, fault);
+        }
+        Fault::SlowLink => {
+            world.recorder.fired(fault);
+            world.fabric.set_slow(host, other, true);
+        }
+        Fault::Reset | Fault::HalfOpen => {
+            let done = if fault == Fault::Reset {
+                world.fabric.reset(draw.number)
+            } else {
+                world.fabric.black_hole(draw.number)
+            };
+            if done {
+                world.recorder.fired(fault);
+                if fault == Fault::Reset {
+                    world.recorder.mattered(fault);
+                }
+            }
+        }
+        Fault::DeafPeer => {
+            world.recorder.fired(fault);
+            world.fabric.set_deaf(host, true);
+            let world = world.clone();
+            madsim::task::spawn(async move {
+                world.sleep_us(draw.for_us * 2).await;
+                world.fabric.set_deaf(host, false);
+            });
+        }
+        Fault::Garbled => {
+            if world.fabric.garble(draw.number) {
+                world.recorder.fired(fault);
+            }
+        }
+        Fault::Stranger => {
+            let world = world.clone();
+            madsim::task::spawn(async move {
+                // Links may be cut and processes paused, so the result is not checked here.
+                unknown_peer::call(
+                    &world,
+                    other,
+                    host,
+                    draw.number % unknown_peer::KINDS,
+                    draw.number,
+                )
+                .await;
+            });
+        }
+        Fault::Transfer => transfer(world, host),
+        _ => inject_on_machine(world, fault, draw),
+    }
+}
+
+fn separate(world: &World, fault: Fault, side: impl Fn(usize) -> bool) {
+    world.recorder.fired(fault);
+    for from in world.hosts() {
+        for to in world.hosts() {
+            if side(from) != side(to) {
+                world.fabric.cut(from, to, fault);
+            }
+        }
+    }
+}
+
+fn transfer(world: &Arc<World>, to: usize) {
+    let (Some(leader), Some(ids)) = (world.leader(), member_ids(world)) else { return };
+    world.recorder.fired(Fault::Transfer);
+    let world = world.clone();
+    madsim::task::spawn(async move {
+        let delays = world.plan.stream("transfer-line");
+        let channel = Channel::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
+        let request = pb::MoveLeaderRequest { target_id: ids[to].0 };
+        let response = MaintenanceClient::new(channel).move_leader(request).await;
+        world.recorder.note(|| format!("{leader} is asked to let {to} lead: {response:?}"));
+        if response.is_ok() && leader != to {
+            world.recorder.mattered(Fault::Transfer);
+        }
+    });
+}
+
+/// Injects a fault that keeps a machine `busy` until it runs the real member again.
+fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
+    let host = draw.host;
+    if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
+        return;
+    }
+    let impostor = matches!(fault, Fault::Wipe | Fault::ForeignPeer | Fault::OtherClusterDir);
+    if impostor && !is_known_to_all_peers(world, host) {
+        return;
+    }
+    world.recorder.fired(fault);
+    world.with(host, |machine| machine.busy = true);
+    let world = world.clone();
+    madsim::task::spawn(async move {
+        match fault {
+            Fault::Crash => crash(&world, draw).await,
+            Fault::CrashInWrite => crash_in_write(&world, draw).await,
+            Fault::Pause => pause(&world, draw).await,
+            Fault::Stop => stop(&world, draw).await,
+            Fault::SlowDisk => slow_disk(&world, draw).await,
+            Fault::DiskError => disk_error(&world, draw).await,
+            Fault::Wipe => wipe(&world, draw).await,
+            Fault::ForeignPeer => {
+                run_foreign_member(&world, host, draw.for_us + SECOND).await;
+                down_then_up(&world, host, draw.for_us / 4).await;
+            }
+            Fault::OtherClusterDir => foreign_data(&world, draw).await,
+            other => unreachable!("{other:?} is not a fault of one machine"),
+        }
+        world.with(host, |machine| machine.busy = false);
+    });
+}
+
+/// Returns whether every other member is running and knows this member's incarnation. Otherwise an
+/// impostor could not be detected (sim/findings.md, "Known gaps").
+fn is_known_to_all_peers(world: &World, host: usize) -> bool {
+    let name = format!("m{host}");
+    world.hosts().filter(|other| *other != host).all(|other| {
+        world.node(other).is_some_and(|node| {
+            node.members().iter().any(|m| m.name == name && m.incarnation.is_some())
+        })
+    })
+}
+
+async fn down_then_up(world: &Arc<World>, host: usize, for_us: u64) {
+    world.sleep_us(for_us).await;
+    if !world.recorder.is_broken() {
+        world.start(host, Role::Member);
+    }
+}
+
+async fn crash(world: &Arc<World>, draw: Draw) {
+    world.kill(draw.host, draw.number.is_multiple_of(2));
+    world.recorder.mattered(Fault::Crash);
+    down_then_up(world, draw.host, draw.for_us).await;
+}
+
+async fn crash_in_write(world: &Arc<World>, draw: Draw) {
+    let host = draw.host;
+    let disk = world.with(host, |machine| machine.disk.clone());
+    disk.set_crash_after(1 + draw.number % 60);
+    let until = world.recorder.now_us() + 4 * SECOND;
+    while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
+        world.sleep_us(POLL_US).await;
+    }
+    disk.clear_crash_after();
+    if world.with(host, |m| m.process.is_none()) {
+        down_then_up(world, host, draw.for_us).await;
+    }
+}
+
+async fn pause(world: &Arc<World>, draw: Draw) {
+    let sim_process = world.with(draw.host, |m| m.process.as_ref().map(|p| p.sim_process.clone()));
+    let Some(sim_process) = sim_process else { return };
+    sim_process.pause();
+    world.sleep_us(draw.for_us).await;
+    sim_process.resume();
+    world.recorder.mattered(Fault::Pause);
+}
+
+/// Stops the member gracefully, as SIGTERM does, checks that it exits in time, and restarts it.
+async fn stop(world: &Arc<World>, draw: Draw) {
+    let host = draw.host;
+    let running = world.with(host, |machine| {
+        machine.stopping = true;
+        machine.process.as_ref().and_then(|p| p.running.clone())
+    });
+    let Some(running) = running else { return };
+    running.stop();
+    if !wait_for_exit(world, host).await {
+        world
+            .violated(rule!("stop-hangs"), format!("machine {host} was asked to stop and did not"));
+        return;
+    }
+    world.recorder.mattered(Fault::Stop);
+    down_then_up(world, host, draw.for_us).await;
+}
+
+/// Waits for the process to exit, and returns false if it does not within `STOP_US`.
+async fn wait_for_exit(world: &Arc<World>, host: usize) -> bool {
+    let until = world.recorder.now_us() + STOP_US;
+    while world.with(host, |m| m.process.is_some()) {
+        if world.recorder.now_us() > until || world.recorder.is_broken() {
+            return false;
+        }
+        world.sleep_us(POLL_US).await;
+    }
+    true
+}
+
+async fn slow_disk(world: &Arc<World>, draw: Draw) {
+    let sim_process = world.with(draw.host, |m| m.process.as_ref().map(|p| p.sim_process.clone()));
+    let Some(sim_process) = sim_process else { return };
+    sim_process.slow_disk.store(true, std::sync::atomic::Ordering::Relaxed);
+    world.sleep_us(draw.for_us * 2).await;
+    sim_process.slow_disk.store(false, std::sync::atomic::Ordering::Relaxed);
+    world.recorder.mattered(Fault::SlowDisk);
+}
+
+/// Fails one write or sync. The member must exit and report the error.
+async fn disk_error(world: &Arc<World>, draw: Draw) {
+    let host = draw.host;
+    let disk = world.with(host, |machine| {
+        machine.sabotaged = Some(Fault::DiskError);
+        machine.disk.clone()
+    });
+    let op = [FaultOp::Write, FaultOp::Sync][(draw.number % 2) as usize];
+    disk.inject(DiskFault::nth(op, FaultKind::Io, 1 + draw.number / 2 % 10));
+    if wait_for_exit(world, host).await {
+        let end = world.with(host, |machine| machine.end.clone());
+        world.recorder.check(check_exit_reason(host, end.as_ref().map(|(_, text)| text.as_str())));
+        down_then_up(world, host, draw.for_us).await;
+    }
+    disk.clear_faults();
+    world.with(host, |machine| machine.sabotaged = None);
+}
+
+/// Checks that a member that exited after a disk failure reported the I/O error.
+fn check_exit_reason(host: usize, end: Option<&str>) -> Checked {
+    ensure!(
+        end.is_some_and(|text| text.contains("Input/output error")),
+        "silent-stop",
+        "machine {host} ended with {end:?}"
+    );
+    Ok(())
+}
+
+/// Checker self-test for `silent-stop`.
+pub fn self_check() {
+    control("silent-stop", |corrupt| {
+        check_exit_reason(
+            0,
+            Some(if corrupt { "Asked" } else { "sync of a file: Input/output error" }),
+        )
+    });
+}
+
+/// Returns whether the process on `host` has a leader. An impostor has no leader of its own, so
+/// having one means that a member of the real cluster has talked to it.
+fn has_leader(world: &World, host: usize) -> bool {
+    let led = world.with(host, |machine| {
+        let running = machine.process.as_ref()?.running.clone()?;
+        Some(running.handle.has_leader())
+    });
+    led == Some(true)
+}
+
+/// Restarts the member on an empty disk for a while, and then restores the original disk.
+///
+/// The wiped member must be refused and exit, and must receive no Raft messages. It accepts any
+/// peer that dials it, so the peers have to detect the wipe.
+async fn wipe(world: &Arc<World>, draw: Draw) {
+    let host = draw.host;
+    world.kill(host, true);
+    let empty = MemDisk::new(draw.number);
+    let own = world.with(host, |machine| std::mem::replace(&mut machine.disk, empty));
+    world.sleep_us(draw.for_us / 4).await;
+    world.start(host, Role::Wiped);
+    let mut is_detectable = true;
+    // Links may be cut, so the refusal may come only after they heal.
+    let until = world.recorder.now_us() + 2 * draw.for_us;
+    while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
+        // A peer that has just restarted may not have applied the entry with this member's
+        // incarnation yet.
+        is_detectable &= is_known_to_all_peers(world, host);
+        if is_detectable && has_leader(world, host) {
+            world.violated(
+                rule!("wiped-heard"),
+                format!("machine {host} was wiped and follows a leader"),
+            );
+        }
+        world.sleep_us(POLL_US).await;
+    }
+    if world.with(host, |m| m.process.is_none()) {
+        world.recorder.mattered(Fault::Wipe);
+    }
+    world.kill(host, true);
+    world.with(host, |machine| machine.disk = own);
+    down_then_up(world, host, draw.for_us / 4).await;
+}
+
+/// Runs a member of another cluster at the address of `host`, where it accepts and dials
+/// connections. Returns whether both sides logged a cluster ID mismatch.
+pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) -> bool {
+    let log_counts = &world.log_counts;
+    world.kill(host, false);
+    let empty = MemDisk::new(world.plan.seed);
+    let own = world.with(host, |machine| std::mem::replace(&mut machine.disk, empty));
+    let (by_it, by_us) = (log_counts.refused_by(host), log_counts.refused_by_others(host));
+    world.start(host, Role::Foreign);
+    world.sleep_us(for_us).await;
+    if has_leader(world, host) {
+        world.violated(
+            rule!("foreign-heard"),
+            format!("machine {host}: the other cluster has a leader"),
+        );
+    }
+    let both = log_counts.refused_by(host) > by_it && log_counts.refused_by_others(host) > by_us;
+    if both {
+        world.recorder.mattered(Fault::ForeignPeer);
+    }
+    world.kill(host, false);
+    world.with(host, |machine| machine.disk = own);
+    both
+}
+
+/// Starts the member on another cluster's data directory. If it can reach a peer named in its
+/// flags, it must exit with an error. Otherwise it runs, and the peers must ignore it.
+async fn foreign_data(world: &Arc<World>, draw: Draw) {
+    let host = draw.host;
+    world.kill(host, false);
+    let own = world.with(host, |m| std::mem::replace(&mut m.disk, MemDisk::new(draw.number)));
+    // Run a foreign member briefly, to bootstrap the other cluster's directory.
+    world.start(host, Role::Foreign);
+    world.sleep_us(100 * MS).await;
+    world.kill(host, false);
+    let bootstrapped = world.with(host, |machine| !machine.disk.files().is_empty());
+    world.start(host, Role::Misplaced);
+    if bootstrapped && wait_for_exit(world, host).await {
+        world.recorder.mattered(Fault::OtherClusterDir);
+    } else if bootstrapped && has_leader(world, host) {
+        world.violated(
+            rule!("foreign-heard"),
+            format!("machine {host} has a leader on another cluster's data"),
+        );
+    }
+    world.kill(host, false);
+    world.with(host, |machine| machine.disk = own);
+    down_then_up(world, host, draw.for_us / 4).await;
+}

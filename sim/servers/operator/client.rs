@@ -1,0 +1,203 @@
+//! The operator's requests: each is sent to one member after another until one answers.
+
+use super::model::{COUNT, Observed, keys_of};
+use crate::plan::SECOND;
+use crate::servers::rpc::Channel;
+use crate::servers::run_state::lock;
+use crate::servers::select::{First, race};
+use crate::servers::world::World;
+use bytes::Bytes;
+use quorate::api::errors;
+use quorate::api::proto::etcdserverpb::auth_client::AuthClient;
+use quorate::api::proto::etcdserverpb::kv_client::KvClient;
+use quorate::api::proto::etcdserverpb::maintenance_client::MaintenanceClient;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::{etcdserverpb as pb, quorate as own};
+use quorate::kv::types::ApiError;
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate_raft::types::prng::Prng;
+use std::sync::{Arc, Mutex};
+use tonic::Status;
+
+const ROOT: &str = "root";
+/// Timeout for one attempt. It is longer than a member waits for an unreachable keyspace.
+const ATTEMPT_US: u64 = 20 * SECOND;
+
+#[derive(Clone)]
+pub struct Client {
+    pub world: Arc<World>,
+    rng: Arc<Mutex<Prng>>,
+}
+
+impl Client {
+    pub fn new(world: Arc<World>, purpose: &str) -> Client {
+        let rng = Arc::new(Mutex::new(world.plan.stream(purpose)));
+        Client { world, rng }
+    }
+
+    pub fn draw(&self, below: u64) -> u64 {
+        lock(&self.rng).below(below)
+    }
+
+    pub fn any_host(&self) -> usize {
+        self.draw(self.world.plan.members as u64) as usize
+    }
+
+    pub fn channel(&self, host: usize) -> Channel {
+        Channel::new(self.world.clone(), host, self.rng.clone())
+    }
+
+    pub async fn attempt<T>(
+        &self,
+        request: impl Future<Output = Result<T, Status>>,
+    ) -> Result<T, Status> {
+        match race(request, self.world.sleep_us(ATTEMPT_US)).await {
+            First::A(answer) => answer,
+            First::B(()) => Err(Status::deadline_exceeded("no answer")),
+        }
+    }
+
+    /// Retries a request at random `hosts` until it succeeds, and returns the response and the
+    /// machine that gave it. The caller must enforce a timeout.
+    pub async fn retry<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        what: &str,
+        hosts: &[usize],
+        request: impl Fn(Channel) -> F,
+    ) -> (T, usize) {
+        loop {
+            let host = hosts[self.draw(hosts.len() as u64) as usize];
+            let answer = self.attempt(request(self.channel(host))).await;
+            self.world.recorder.event(0xe0, u64::from(answer.is_ok()), what.as_bytes());
+            match answer {
+                Ok(answer) => return (answer, host),
+                Err(status) => {
+                    self.world.recorder.note(|| format!("{what} at {host}: {}", status.message()));
+                    self.world.sleep_us(self.world.plan.tick_us).await;
+                }
+            }
+        }
+    }
+
+    pub async fn retry_anywhere<T, F: Future<Output = Result<T, Status>>>(
+        &self,
+        what: &str,
+        request: impl Fn(Channel) -> F,
+    ) -> (T, usize) {
+        self.retry(what, &self.world.hosts().collect::<Vec<_>>(), request).await
+    }
+
+    /// Reads every keyspace linearizably through `host`.
+    pub async fn observe(&self, host: usize) -> Vec<Observed> {
+        let list = |channel: Channel| async move {
+            // The list is served from local state, so first make the member catch up.
+            read(channel.clone(), false).await?;
+            KeyspacesClient::new(channel).list(own::KeyspaceListRequest::default()).await
+        };
+        let listed = self.retry("list", &[host], list).await.0.into_inner().keyspaces;
+        let default = own::Keyspace { name: DEFAULT_KEYSPACE.to_string(), ..Default::default() };
+        let named = listed.into_iter().filter(|it| it.name != DEFAULT_KEYSPACE);
+        let mut observed = Vec::new();
+        for keyspace in [default].into_iter().chain(named) {
+            let content = |channel: Channel| read(channel.within(&keyspace.name), false);
+            observed.push(Observed {
+                quota_bytes: keyspace.quota_bytes,
+                replicas: keyspace.placement.as_ref().map_or(0, |placement| placement.copies),
+                name: keyspace.name.clone(),
+                ..self.retry("read", &[host], content).await.0
+            });
+        }
+        observed
+    }
+}
+
+fn is(status: &Status, error: &ApiError) -> bool {
+    status.message() == errors::row(error).1
+}
+
+/// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
+pub fn done_or<T>(answer: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
+    answer.map(drop).or_else(|status| if is(&status, error) { Ok(()) } else { Err(status) })
+}
+
+/// Sends the request without a token, and again as root if auth is enabled. Also returns whether a
+/// token was needed.
+async fn as_root<T, F: Future<Output = Result<T, Status>>>(
+    channel: Channel,
+    request: impl Fn(Channel) -> F,
+) -> Result<(T, bool), Status> {
+    match request(channel.clone()).await {
+        Err(status) if is(&status, &ApiError::UserEmpty) => {
+            let root = pb::AuthenticateRequest { name: ROOT.into(), password: ROOT.into() };
+            let token =
+                AuthClient::new(channel.clone()).authenticate(root).await?.into_inner().token;
+            Ok((request(channel.with_token(Some(token))).await?, true))
+        }
+        answer => Ok((answer?, false)),
+    }
+}
+
+/// Reads all keys of the keyspace that the channel selects, or of the default keyspace.
+pub async fn read(channel: Channel, serializable: bool) -> Result<Observed, Status> {
+    let range = |channel| async move {
+        let (key, range_end) = ("\0".into(), "\0".into());
+        let all = pb::RangeRequest { key, range_end, serializable, ..Default::default() };
+        KvClient::new(channel).range(all).await
+    };
+    let (answer, has_auth) = as_root(channel, range).await?;
+    let pb::RangeResponse { header, kvs, .. } = answer.into_inner();
+    Ok(Observed {
+        name: DEFAULT_KEYSPACE.to_string(),
+        quota_bytes: 0,
+        replicas: 0,
+        has_auth,
+        revision: header.unwrap_or_default().revision,
+        rows: kvs.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision)).collect(),
+    })
+}
+
+/// Sends a keyspace's write `number` as an idempotent txn, and returns the revision after it.
+pub async fn write(channel: Channel, number: usize, value: Bytes) -> Result<i64, Status> {
+    use pb::request_op::Request::{RequestDeleteRange, RequestPut};
+    let (key, deleted) = keys_of(number);
+    let put = |key| RequestPut(pb::PutRequest { key, value: value.clone(), ..Default::default() });
+    let delete = |key| RequestDeleteRange(pb::DeleteRangeRequest { key, ..Default::default() });
+    let operations = [put(COUNT.into()), put(key)].into_iter().chain(deleted.map(delete));
+    let target_union = Some(pb::compare::TargetUnion::Version(number as i64));
+    let txn = pb::TxnRequest {
+        compare: vec![pb::Compare { key: COUNT.into(), target_union, ..Default::default() }],
+        success: operations.map(|it| pb::RequestOp { request: Some(it) }).collect(),
+        failure: Vec::new(),
+    };
+    let txn = &txn;
+    let send = |channel| async move { KvClient::new(channel).txn(txn.clone()).await };
+    Ok(as_root(channel, send).await?.0.into_inner().header.unwrap_or_default().revision)
+}
+
+pub async fn compact(channel: Channel, revision: i64) -> Result<(), Status> {
+    let request = pb::CompactionRequest { revision, physical: false };
+    let send = |channel| async move { KvClient::new(channel).compact(request).await };
+    done_or(as_root(channel, send).await, &ApiError::Compacted)
+}
+
+pub async fn enable_auth(channel: Channel) -> Result<(), Status> {
+    let mut auth = AuthClient::new(channel);
+    let steps = async {
+        let (name, password) = (ROOT.into(), ROOT.into());
+        let user = pb::AuthUserAddRequest { name, password, ..Default::default() };
+        done_or(auth.user_add(user).await, &ApiError::UserExists)?;
+        let grant = pb::AuthUserGrantRoleRequest { user: ROOT.into(), role: ROOT.into() };
+        auth.user_grant_role(grant).await?;
+        auth.auth_enable(pb::AuthEnableRequest {}).await
+    };
+    done_or(steps.await, &ApiError::UserEmpty)
+}
+
+pub async fn snapshot(channel: Channel) -> Result<Vec<u8>, Status> {
+    let mut chunks = MaintenanceClient::new(channel).snapshot(pb::SnapshotRequest {}).await?;
+    let mut file = Vec::new();
+    while let Some(chunk) = chunks.get_mut().message().await? {
+        file.extend(chunk.blob);
+    }
+    Ok(file)
+}

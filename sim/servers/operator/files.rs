@@ -1,0 +1,109 @@
+//! Steps that save backup files: snapshots, and copies of a member's files.
+
+use super::Operator;
+use super::client;
+use super::members::WAL_DIR;
+use super::model::Window;
+use crate::checkers::raft::Checked;
+use crate::plan::{MS, SECOND};
+use quorate_engine::io::{Disk, OpenMode};
+use std::path::{Path, PathBuf};
+
+const STORE: &str = "/data/member/snap/db";
+/// Maximum lag of a member's store file behind the leader: the checkpoint interval plus the
+/// replica's lag.
+const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
+const REPLICA_LAG_US_MAX: u64 = 500 * MS;
+const COPY_CHUNK_BYTES: usize = 32 << 10;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Snapshot,
+    SnapshotWithMemberDown,
+    /// A copy of `member/snap/db` from a running member.
+    StoreCopy,
+    /// A copy of the store and the WAL from a member that lost power.
+    DirectoryCopy,
+}
+
+#[derive(Clone)]
+pub struct SavedFile {
+    pub kind: Kind,
+    /// The period that the saved state must belong to.
+    pub window: Window,
+    /// The path and content of each file. The first file is the one passed to the restore.
+    pub contents: Vec<(PathBuf, Vec<u8>)>,
+}
+
+impl Operator {
+    fn keep(&mut self, kind: Kind, from_us: u64, contents: Vec<(PathBuf, Vec<u8>)>) {
+        let window = Window { from_us, to_us: self.now_us() };
+        self.files.push(SavedFile { kind, window, contents });
+    }
+
+    pub(super) async fn save_snapshot(&mut self) {
+        let from_us = self.now_us();
+        let (file, _) = self.client.retry_anywhere("snapshot", client::snapshot).await;
+        self.keep(Kind::Snapshot, from_us, vec![("/backup/snapshot.db".into(), file)]);
+    }
+
+    pub(super) async fn save_snapshot_with_member_down(&mut self) -> Checked {
+        let down = self.client.any_host();
+        let others: Vec<usize> = self.world.hosts().filter(|host| *host != down).collect();
+        if others.is_empty() {
+            return Ok(());
+        }
+        // A keyspace that loses its quorum is saved from its remaining replica, so let the replicas
+        // catch up first.
+        self.world.sleep_us(REPLICA_LAG_US_MAX).await;
+        let from_us = self.now_us() - REPLICA_LAG_US_MAX;
+        self.backup.end_coverage();
+        self.world.kill(down, false);
+        self.pause(0, 3 * SECOND).await;
+        let (file, _) = self.client.retry("snapshot", &others, client::snapshot).await;
+        self.keep(
+            Kind::SnapshotWithMemberDown,
+            from_us,
+            vec![("/backup/snapshot.db".into(), file)],
+        );
+        self.start(down).await?;
+        self.recover("a snapshot with a member down").await
+    }
+
+    /// Copies the store file a chunk at a time while the member writes to it, as `cp` does.
+    pub(super) async fn copy_store_file(&mut self) {
+        self.world.sleep_us(STORE_AGE_US_MAX).await;
+        let from_us = self.now_us() - STORE_AGE_US_MAX;
+        let disk = self.disk(self.client.any_host());
+        let file =
+            Disk::open(&disk, Path::new(STORE), OpenMode::Read).expect("a member has a store");
+        let pause_us = [MS, 20 * MS, 400 * MS][self.client.draw(3) as usize];
+        let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
+        // Stop pausing after the initial length, because the member may extend the file faster than
+        // it is read.
+        let len = file.len().expect("the disk works") as usize;
+        while let read @ 1.. = file.read_at(&mut chunk, copy.len() as u64).expect("the disk works")
+        {
+            copy.extend(&chunk[..read]);
+            if copy.len() < len {
+                self.world.sleep_us(pause_us).await;
+            }
+        }
+        self.keep(Kind::StoreCopy, from_us, vec![("/backup/db".into(), copy)]);
+    }
+
+    /// Saves the store and WAL of a member that was up to date when it lost power just now.
+    pub(super) fn copy_directory(&mut self, host: usize) {
+        let disk = self.disk(host);
+        let contents = |path: &Path| disk.contents(path).expect("the file was listed");
+        let mut copy = vec![("/backup/member/snap/db".into(), contents(Path::new(STORE)))];
+        for path in disk.files() {
+            let name =
+                path.strip_prefix("/data/member/wal").or_else(|_| path.strip_prefix(WAL_DIR));
+            copy.extend(
+                name.map(|name| (Path::new("/backup/member/wal").join(name), contents(&path))),
+            );
+        }
+        self.keep(Kind::DirectoryCopy, self.now_us() - REPLICA_LAG_US_MAX, copy);
+    }
+}

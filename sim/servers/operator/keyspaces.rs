@@ -1,0 +1,163 @@
+//! Steps that create, change and delete keyspaces, and the writer that each keyspace has.
+
+use super::Operator;
+use super::client::{self, Client};
+use super::model::{History, Keyspace, Span};
+use crate::checkers::raft::{Checked, ensure};
+use crate::plan::MS;
+use crate::servers::rpc::Channel;
+use crate::servers::run_state::lock;
+use bytes::Bytes;
+use madsim::task::JoinHandle;
+use quorate::api::proto::quorate as own;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+
+/// Keyspace names. There are few, so that names get reused.
+const NAMES: [&str; 3] = ["shop", "mail", "team"];
+
+pub struct Writer {
+    is_stopping: Arc<AtomicBool>,
+    task: JoinHandle<()>,
+}
+
+/// Writes to keyspace `index` of the newest history until it is stopped.
+async fn write_steadily(
+    client: Client,
+    histories: Arc<Mutex<Vec<History>>>,
+    index: usize,
+    is_stopping: Arc<AtomicBool>,
+) -> Checked {
+    let world = &client.world;
+    let history = lock(&histories).len() - 1;
+    let Keyspace { name, replicas, .. } = lock(&histories)[history].keyspaces[index].clone();
+    let pause_us_max = [150 * MS, 600 * MS, 3_000 * MS][client.draw(3) as usize];
+    loop {
+        world.sleep_us(client.draw(pause_us_max)).await;
+        if is_stopping.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let sent_us = world.recorder.now_us();
+        let value = Bytes::from(format!("{name} at {sent_us};").repeat(1 << client.draw(4)));
+        let number = {
+            let writes = &mut lock(&histories)[history].keyspaces[index].writes;
+            writes.push((value.clone(), Span::sent(sent_us)));
+            writes.len() - 1
+        };
+        let write = |channel: Channel| client::write(channel.within(&name), number, value.clone());
+        let (revision, host) = client.retry_anywhere("write", write).await;
+        lock(&histories)[history].keyspaces[index].writes[number].1.acked_us =
+            Some(world.recorder.now_us());
+        ensure!(
+            revision == number as i64 + 2,
+            "operator-state",
+            "write {number} to {name} is answered at revision {revision} by member {host}"
+        );
+        // With two replicas, a member without one relays to either, and the other may lag.
+        if replicas < 2 {
+            world.note_served(host, &name, |served| served.revision = revision);
+        }
+    }
+}
+
+impl Operator {
+    pub(super) fn start_writer(&mut self, index: usize) {
+        let purpose = format!("writer-{}-{index}", lock(&self.histories).len());
+        let (client, is_stopping) = (Client::new(self.world.clone(), &purpose), Arc::default());
+        let writes =
+            write_steadily(client, self.histories.clone(), index, Arc::clone(&is_stopping));
+        let recorder = self.world.recorder.clone();
+        let task = madsim::task::spawn(async move { recorder.check(writes.await) });
+        self.writers.insert(index, Writer { is_stopping, task });
+    }
+
+    pub(super) fn abort_writers(&mut self) {
+        std::mem::take(&mut self.writers).values().for_each(|writer| writer.task.abort());
+    }
+
+    /// Returns the index and record of a random existing keyspace. The default keyspace is eligible
+    /// only if `or_default` is set.
+    fn any_keyspace(&self, or_default: bool) -> Option<(usize, Keyspace)> {
+        let indexes: Vec<usize> =
+            self.writers.keys().copied().filter(|index| or_default || *index > 0).collect();
+        let index = *indexes.get(self.client.draw(indexes.len().max(1) as u64) as usize)?;
+        Some((index, self.with_history(|history| history.keyspaces[index].clone())))
+    }
+
+    pub(super) async fn create_keyspace(&mut self) {
+        let name = NAMES[self.client.draw(NAMES.len() as u64) as usize];
+        let exists = |it: &Keyspace| it.name == name && it.deleted.is_none();
+        if self.with_history(|history| history.keyspaces.iter().any(exists)) {
+            return;
+        }
+        let mut keyspace = Keyspace::new(name, Span::sent(self.now_us()));
+        keyspace.replicas = self.client.draw(3).min(self.world.plan.members as u64);
+        keyspace.quota_bytes = self.client.draw(3) * (50 << 20);
+        let request = own::KeyspaceCreateRequest {
+            name: name.to_string(),
+            quota_bytes: keyspace.quota_bytes,
+            copies: keyspace.replicas,
+            ..Default::default()
+        };
+        let request = &request;
+        let create =
+            |channel| async move { KeyspacesClient::new(channel).create(request.clone()).await };
+        self.client.retry_anywhere("create", create).await;
+        keyspace.created.acked_us = Some(self.now_us());
+        let index = self.with_history(|history| {
+            history.keyspaces.push(keyspace);
+            history.keyspaces.len() - 1
+        });
+        self.start_writer(index);
+    }
+
+    pub(super) async fn delete_keyspace(&mut self) {
+        let Some((index, Keyspace { name, .. })) = self.any_keyspace(false) else { return };
+        let writer = self.writers.remove(&index).expect("each keyspace has a writer");
+        writer.is_stopping.store(true, Ordering::Relaxed);
+        writer.task.await.expect("a writer does not panic");
+        for host in self.world.hosts() {
+            self.world.with(host, |machine| machine.served.remove(&name));
+        }
+        let sent_us = self.now_us();
+        let request = &own::KeyspaceDeleteRequest { name, now: true, ..Default::default() };
+        let delete =
+            |channel| async move { KeyspacesClient::new(channel).delete(request.clone()).await };
+        self.client.retry_anywhere("delete", delete).await;
+        let deleted = Span { sent_us, acked_us: Some(self.now_us()) };
+        self.with_history(|history| history.keyspaces[index].deleted = Some(deleted));
+        // Make every member apply the deletion. Otherwise it could route writes for a new keyspace
+        // of the same name to the old one.
+        for host in self.world.hosts() {
+            self.client.retry("read", &[host], |channel| client::read(channel, false)).await;
+        }
+    }
+
+    /// Enables auth in a named keyspace, and then crashes the member that acknowledged the change.
+    pub(super) async fn enable_auth(&mut self) -> Checked {
+        let unlocked = |(_, it): &(usize, Keyspace)| it.auth_enabled.is_none();
+        let Some((index, keyspace)) = self.any_keyspace(false).filter(unlocked) else {
+            return Ok(());
+        };
+        let sent_us = self.now_us();
+        let enable = |channel: Channel| client::enable_auth(channel.within(&keyspace.name));
+        let ((), host) = self.client.retry_anywhere("enable auth", enable).await;
+        let enabled = Span { sent_us, acked_us: Some(self.now_us()) };
+        self.with_history(|history| history.keyspaces[index].auth_enabled = Some(enabled));
+        if keyspace.replicas < 2 {
+            self.world.note_served(host, &keyspace.name, |served| served.has_auth = true);
+        }
+        self.crash_members(&[host]).await
+    }
+
+    pub(super) async fn compact(&mut self) {
+        let Some((_, Keyspace { name, writes, .. })) = self.any_keyspace(true) else { return };
+        let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
+        let compact = |channel: Channel| client::compact(channel.within(&name), revision);
+        self.client.retry_anywhere("compact", compact).await;
+        // A backup that had not reached the compact revision restarts from a new snapshot.
+        self.backup.end_coverage();
+        self.backup.begin_coverage();
+    }
+}

@@ -1,0 +1,211 @@
+//! Steps that crash, stop, start and replace members.
+
+use super::Operator;
+use super::client::{self, done_or};
+use super::restore::{Files, is_unchanged, is_usable};
+use crate::checkers::raft::{Checked, Violation};
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND};
+use crate::servers::net::address;
+use crate::servers::rpc::Channel;
+use crate::servers::world::Role;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
+use quorate::api::proto::quorate as own;
+use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::kv::types::ApiError;
+use quorate_engine::io::MemDisk;
+
+const POLL_US: u64 = 5 * MS;
+pub const WAL_DIR: &str = "/elsewhere/wal";
+
+impl Operator {
+    pub(super) fn disk(&self, host: usize) -> MemDisk {
+        self.world.with(host, |machine| machine.disk.clone())
+    }
+
+    /// Gives a stopped machine an empty disk.
+    pub(super) fn wipe(&self, host: usize) {
+        let disk = MemDisk::new(self.client.draw(u64::MAX));
+        self.world.with(host, |machine| {
+            machine.disk = disk;
+            machine.served.clear();
+            machine.flags.retain(|flag, _| *flag == "initial-cluster-token");
+        });
+    }
+
+    async fn wait_for_exit(&self, host: usize) {
+        while self.world.with(host, |machine| machine.process.is_some()) {
+            self.world.sleep_us(POLL_US).await;
+        }
+    }
+
+    /// Starts the member, and returns whether it accepts requests. A refused start must leave the
+    /// disk unchanged.
+    pub(super) async fn try_start(&self, host: usize) -> Result<bool, Violation> {
+        let before = Files::of(&self.disk(host));
+        self.world.start(host, Role::Operated);
+        while self.world.front(host).is_none() {
+            if self.world.with(host, |machine| machine.process.is_none()) {
+                let end = self.world.with(host, |machine| machine.end.clone());
+                is_unchanged(&format!("the start of {host} ({end:?})"), &before, &self.disk(host))?;
+                return Ok(false);
+            }
+            self.world.sleep_us(POLL_US).await;
+        }
+        Ok(true)
+    }
+
+    /// Starts the member with the correct flags, and checks that the start succeeds.
+    pub(super) async fn start(&self, host: usize) -> Checked {
+        let has_started = self.try_start(host).await?;
+        let end = self.world.with(host, |machine| machine.end.clone());
+        is_usable(&format!("the directory of member {host}"), has_started, &end)
+    }
+
+    /// Starts a member for the first time. The power may fail at a random write before it serves,
+    /// in which case it is started again.
+    pub(super) async fn start_and_maybe_lose_power(&self, host: usize) -> Checked {
+        if self.chance(2) {
+            let disk = self.disk(host);
+            disk.set_crash_after(1 + self.client.draw(60));
+            self.world.start(host, Role::Operated);
+            let has_process = || self.world.with(host, |machine| machine.process.is_some());
+            while has_process() && self.world.front(host).is_none() {
+                self.world.sleep_us(POLL_US).await;
+            }
+            disk.clear_crash_after();
+            if has_process() {
+                return Ok(());
+            }
+        }
+        self.start(host).await
+    }
+
+    /// Starts the member with one wrong flag, and then with the correct flags if that start is
+    /// refused.
+    pub(super) async fn start_carelessly(&self, host: usize) -> Checked {
+        let right = self.world.with(host, |machine| machine.flags.clone());
+        let mut wrong = right.clone();
+        match self.client.draw(4) {
+            0 => drop(wrong.insert("initial-cluster-token", "mistyped".to_string())),
+            1 => drop(wrong.insert("initial-cluster-state", "existing".to_string())),
+            _ if wrong.remove("wal-dir").is_some() => {}
+            _ => drop(wrong.insert("wal-dir", WAL_DIR.to_string())),
+        }
+        self.world.recorder.fired(Fault::WrongFlags);
+        self.world.recorder.note(|| format!("{host} is started with {wrong:?}"));
+        let wal_dir = wrong.get("wal-dir").cloned();
+        self.world.with(host, |machine| machine.flags = wrong);
+        let has_started = self.try_start(host).await?;
+        self.world.with(host, |machine| machine.flags = right);
+        if !has_started {
+            self.world.recorder.mattered(Fault::WrongFlags);
+            return self.start(host).await;
+        }
+        // Keep this start's `--wal-dir`, because the WAL is now in that directory.
+        self.world.with(host, |machine| {
+            machine.flags.remove("wal-dir");
+            machine.flags.extend(wal_dir.map(|dir| ("wal-dir", dir)));
+        });
+        Ok(())
+    }
+
+    pub(super) async fn crash(&mut self) -> Checked {
+        match self.chance(2) {
+            true => self.crash_members(&[self.client.any_host()]).await,
+            false => self.crash_members(&self.world.hosts().collect::<Vec<_>>()).await,
+        }
+    }
+
+    pub(super) async fn crash_members(&mut self, hosts: &[usize]) -> Checked {
+        self.backup.end_coverage();
+        hosts.iter().for_each(|host| self.world.kill(*host, self.chance(2)));
+        for &host in hosts {
+            self.pause(MS, SECOND).await;
+            self.start(host).await?;
+        }
+        self.recover("a crash").await
+    }
+
+    /// Stops all members gracefully, and checks that the first to restart serves serializable reads
+    /// without a quorum.
+    pub(super) async fn stop_all_and_start_one(&mut self) -> Checked {
+        self.check_cluster("the previous step").await?;
+        self.backup.end_coverage();
+        for host in self.world.hosts() {
+            let running = self.world.with(host, |it| it.process.as_ref()?.running.clone());
+            running.iter().for_each(|running| running.stop());
+            self.pause(0, 300 * MS).await;
+        }
+        for host in self.world.hosts() {
+            self.wait_for_exit(host).await;
+        }
+        let first = self.client.any_host();
+        self.start(first).await?;
+        let read = client::read(self.client.channel(first), true).await;
+        is_usable(&format!("member {first} after a graceful stop"), read.is_ok(), &read.err())?;
+        for host in self.world.hosts().filter(|host| *host != first) {
+            self.start(host).await?;
+        }
+        self.recover("a graceful stop").await
+    }
+
+    pub(super) async fn start_with_wrong_flags(&mut self) -> Checked {
+        let host = self.client.any_host();
+        self.backup.end_coverage();
+        self.world.kill(host, self.chance(2));
+        self.start_carelessly(host).await?;
+        self.recover("a start with a wrong flag").await
+    }
+
+    /// Removes a member, and lets its machine join again with an empty disk.
+    pub(super) async fn replace_member(&mut self) -> Checked {
+        let host = self.client.any_host();
+        let others: Vec<usize> = self.world.hosts().filter(|other| *other != host).collect();
+        let Some(node) = self.world.node(host).filter(|_| !others.is_empty()) else {
+            return Ok(());
+        };
+        self.backup.end_coverage();
+        let id = node.member_id().0;
+        let remove = |channel: Channel| async move {
+            // Drain the member first, because it may hold a keyspace's last replica.
+            let drain = own::SitesRequest { member: id, drained: Some(true), zone: None };
+            done_or(
+                KeyspacesClient::new(channel.clone()).sites(drain).await,
+                &ApiError::MemberNotFound,
+            )?;
+            let answer =
+                ClusterClient::new(channel).member_remove(pb::MemberRemoveRequest { id }).await;
+            done_or(answer, &ApiError::MemberNotFound)
+        };
+        self.client.retry("remove", &others, remove).await;
+        self.world.kill(host, false);
+        let served = self.world.with(host, |machine| machine.served.clone());
+        self.wipe(host);
+        let add = |channel| async move {
+            let peer_ur_ls = vec![format!("http://{}", address(host))];
+            let request = pb::MemberAddRequest { peer_ur_ls, is_learner: false };
+            done_or(ClusterClient::new(channel).member_add(request).await, &ApiError::PeerUrlExists)
+        };
+        self.client.retry("add", &others, add).await;
+        for &other in &others {
+            self.client.retry("read", &[other], |channel| client::read(channel, false)).await;
+        }
+        self.world.with(host, |machine| {
+            machine.flags.insert("initial-cluster-state", "existing".to_string());
+            // The new member must serve nothing older than what was acknowledged before it joined.
+            machine.served = served;
+        });
+        self.start_and_maybe_lose_power(host).await?;
+        self.recover("a join").await
+    }
+
+    /// Ends a disturbance: checks that the cluster has lost nothing, and expects backup coverage
+    /// from now on.
+    pub(super) async fn recover(&mut self, from: &str) -> Checked {
+        self.check_cluster(from).await?;
+        self.backup.begin_coverage();
+        Ok(())
+    }
+}

@@ -1,0 +1,186 @@
+//! An operator who runs a cluster through backups, crashes, total losses and restores, with right
+//! and wrong flags, while clients write to several keyspaces.
+//!
+//! The invariant is that each step either yields exactly the state that it reports, or fails with
+//! an error and destroys nothing. The operator has its own cluster, which starts after the seed's
+//! first cluster has ended.
+//!
+//! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`,
+//! `files`, `continuous` and `restore` have the steps.
+
+mod client;
+mod continuous;
+mod etcd_tool;
+mod files;
+mod keyspaces;
+mod members;
+mod model;
+mod restore;
+
+use super::run_state::lock;
+use super::select::{First, race};
+use super::world::World;
+use crate::checkers::raft::{Checked, broken};
+use crate::faults::Fault;
+use crate::plan::{MS, Plan, SECOND};
+use client::Client;
+use model::{History, Window, check_state};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+const STEPS: usize = 14;
+/// Timeout for one step. No step takes this long while the network and disks work.
+const STEP_US_MAX: u64 = 120 * SECOND;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Wait,
+    CreateGroup,
+    DeleteKeyspace,
+    EnableAuth,
+    Compact,
+    Crash,
+    StopAllAndStartOne,
+    StartWithWrongFlags,
+    ReplaceMember,
+    SaveSnapshot,
+    SaveSnapshotWithMemberDown,
+    CopyStoreFile,
+    InterruptBackup,
+    LoseAllAndRestore,
+    LoseAllAndRecreate,
+    /// Restores every backup into a scratch directory. Always the last step.
+    TestBackups,
+}
+
+const WEIGHTS: &[(Step, usize)] = &[
+    (Step::Wait, 5),
+    (Step::CreateGroup, 3),
+    (Step::DeleteKeyspace, 1),
+    (Step::EnableAuth, 1),
+    (Step::Compact, 1),
+    (Step::Crash, 2),
+    (Step::StopAllAndStartOne, 1),
+    (Step::StartWithWrongFlags, 1),
+    (Step::ReplaceMember, 1),
+    (Step::SaveSnapshot, 2),
+    (Step::SaveSnapshotWithMemberDown, 1),
+    (Step::CopyStoreFile, 2),
+    (Step::InterruptBackup, 2),
+    (Step::LoseAllAndRestore, 3),
+    (Step::LoseAllAndRecreate, 1),
+];
+
+/// Derives the operator's plan: the seed's limits, one or three members, and no faults except those
+/// that the operator causes.
+pub fn plan(seed_plan: &Plan) -> Plan {
+    let mut plan = seed_plan.clone();
+    plan.members = if plan.stream("operator-size").chance(1, 3) { 1 } else { 3 };
+    plan.faults.clear();
+    plan.tick_us = 100 * MS;
+    plan.delay.tail_one_in = 0;
+    plan.sync_us = plan.sync_us.min(MS);
+    plan
+}
+
+pub fn self_check() {
+    model::self_check();
+    restore::self_check();
+}
+
+struct Operator {
+    world: Arc<World>,
+    client: Client,
+    /// The history of each cluster so far. The last one belongs to the running cluster.
+    histories: Arc<Mutex<Vec<History>>>,
+    /// Each keyspace's writer, by the keyspace's index in the running cluster's history.
+    writers: BTreeMap<usize, keyspaces::Writer>,
+    files: Vec<files::SavedFile>,
+    backup: continuous::Backup,
+}
+
+pub async fn run(world: Arc<World>) -> Checked {
+    world.recorder.fired(Fault::Operator);
+    let client = Client::new(world.clone(), "operator");
+    let mut operator = Operator {
+        backup: continuous::Backup::new(&client),
+        world: world.clone(),
+        client,
+        histories: Arc::default(),
+        writers: BTreeMap::new(),
+        files: Vec::new(),
+    };
+    let deck: Vec<Step> =
+        WEIGHTS.iter().flat_map(|&(step, weight)| std::iter::repeat_n(step, weight)).collect();
+    let drawn = (0..STEPS).map(|_| deck[operator.client.draw(deck.len() as u64) as usize]);
+    let first = [Step::LoseAllAndRecreate, Step::CreateGroup];
+    let steps: Vec<Step> = first.into_iter().chain(drawn).chain([Step::TestBackups]).collect();
+    let mut checked = Ok(());
+    for step in steps {
+        world.recorder.event(0xe1, step as u64, &[]);
+        world.recorder.note(|| format!("operator: {step:?}"));
+        checked = match race(operator.step(step), world.sleep_us(STEP_US_MAX)).await {
+            First::A(checked) => checked,
+            First::B(()) => broken!("no-service", format!("{step:?} hangs\n  {}", world.states())),
+        };
+        if checked.is_err() || world.recorder.is_broken() {
+            break;
+        }
+    }
+    operator.abort_writers();
+    operator.backup.kill();
+    checked
+}
+
+impl Operator {
+    async fn step(&mut self, step: Step) -> Checked {
+        match step {
+            Step::Wait => self.pause(SECOND, 6 * SECOND).await,
+            Step::CreateGroup => self.create_keyspace().await,
+            Step::DeleteKeyspace => self.delete_keyspace().await,
+            Step::EnableAuth => self.enable_auth().await?,
+            Step::Compact => self.compact().await,
+            Step::Crash => self.crash().await?,
+            Step::StopAllAndStartOne => self.stop_all_and_start_one().await?,
+            Step::StartWithWrongFlags => self.start_with_wrong_flags().await?,
+            Step::ReplaceMember => self.replace_member().await?,
+            Step::SaveSnapshot => self.save_snapshot().await,
+            Step::SaveSnapshotWithMemberDown => self.save_snapshot_with_member_down().await?,
+            Step::CopyStoreFile => self.copy_store_file().await,
+            Step::InterruptBackup => self.interrupt_backup().await,
+            Step::LoseAllAndRestore => self.lose_all_and_restore().await?,
+            Step::LoseAllAndRecreate => self.lose_all_and_recreate().await?,
+            Step::TestBackups => self.test_backups().await?,
+        }
+        Ok(())
+    }
+
+    fn now_us(&self) -> u64 {
+        self.world.recorder.now_us()
+    }
+
+    fn chance(&self, one_in: u64) -> bool {
+        self.client.draw(one_in) == 0
+    }
+
+    async fn pause(&self, least_us: u64, most_us: u64) {
+        self.world.sleep_us(least_us + self.client.draw(most_us - least_us)).await;
+    }
+
+    fn with_history<T>(&self, change: impl FnOnce(&mut History) -> T) -> T {
+        change(lock(&self.histories).last_mut().expect("the first step creates a cluster"))
+    }
+
+    /// Waits until every member serves every keyspace, and checks what each serves.
+    async fn check_cluster(&self, step: &str) -> Checked {
+        for host in self.world.hosts() {
+            let from_us = self.now_us();
+            let observed = self.client.observe(host).await;
+            let window = Window { from_us, to_us: self.now_us() };
+            let histories = lock(&self.histories);
+            let running = &histories[histories.len() - 1..];
+            check_state(&format!("member {host} after {step}"), running, window, &observed, &[])?;
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,362 @@
+//! Steps that lose the cluster and bring it back, and that test backups by restoring them.
+
+use super::Operator;
+use super::continuous::Point;
+use super::files::{Kind, SavedFile};
+use super::members::WAL_DIR;
+use super::model::{History, Keyspace, Observed, Span, Window, check_state};
+use super::{client, etcd_tool};
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, Violation, ensure};
+use crate::faults::Fault;
+use crate::plan::{MS, SECOND, everything};
+use crate::servers::net::address;
+use crate::servers::run_state::lock;
+use quorate::backup::{self, RestoreOptions, RestoreReport};
+use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use quorate::kv::types::{GroupId, Incarnation, Member};
+use quorate::member::{RestoreConfig, RestoreError};
+use quorate_engine::cluster::membership;
+use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_storage::btree::{Store, StoreOptions, TreeKind};
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// How long to monitor a member that was restored from a different backup than its peers.
+const ODD_MEMBER_US: u64 = 8 * SECOND;
+
+/// The contents of all files on a disk.
+#[derive(PartialEq, Eq)]
+pub struct Files(BTreeMap<PathBuf, Option<Vec<u8>>>);
+
+impl Files {
+    pub fn of(disk: &MemDisk) -> Files {
+        Files(disk.files().into_iter().map(|path| (path.clone(), disk.contents(path))).collect())
+    }
+}
+
+pub fn is_unchanged(what: &str, before: &Files, disk: &MemDisk) -> Checked {
+    let after = Files::of(disk);
+    let differs = |path: &&PathBuf| before.0.get(*path) != after.0.get(*path);
+    let changed: Vec<&PathBuf> = before.0.keys().chain(after.0.keys()).filter(differs).collect();
+    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed and changed {changed:?}");
+    Ok(())
+}
+
+pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
+    ensure!(is_accepted, "operator-refused", "{what} is refused: {error:?}");
+    Ok(())
+}
+
+/// Checker self-tests.
+pub fn self_check() {
+    control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
+    control("refusal-destroys", |corrupt| {
+        let disk = MemDisk::new(1);
+        put_file(&disk, Path::new("/data/db"), b"precious");
+        let before = Files::of(&disk);
+        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
+        is_unchanged("a start", &before, &disk)
+    });
+}
+
+pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
+    let directory = path.parent().expect("an absolute path");
+    let written = disk.create_dir_all(directory).and_then(|()| {
+        let file = Disk::open(disk, path, OpenMode::CreateNew)?;
+        file.write_at(&[contents], 0)?;
+        file.sync_data()?;
+        disk.sync_dir(directory)
+    });
+    written.expect("the disk works");
+}
+
+/// A backup that the operator can restore from.
+#[derive(Clone)]
+enum Source {
+    File(SavedFile),
+    Continuous(Point),
+}
+
+/// The report of a successful restore, with the period that its state must belong to.
+pub struct Restored {
+    pub what: String,
+    pub window: Window,
+    pub report: RestoreReport,
+}
+
+/// Reads the keyspaces of a restored store, without starting a member on it.
+fn observe_store(disk: &MemDisk) -> Vec<Observed> {
+    let path = Path::new("/data/member/snap/db");
+    let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
+    let store = store.expect("a restored store opens");
+    let root =
+        ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE))).expect("it has a root");
+    let observe = |group: GroupId| {
+        let view = quorate::kv::mvcc::Keyspace::open(group, &store).expect("it is listed").view();
+        let rows = view.range(&everything()).expect("it can be read").kvs;
+        let listed = root.catalogue.groups.get(&group);
+        Observed {
+            name: listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string(),
+            quota_bytes: listed.map_or(0, |it| it.keyspace.quota_bytes),
+            replicas: root.catalogue.placement(group).map_or(0, |it| it.copies),
+            has_auth: view.auth().is_enabled(),
+            revision: view.revision(),
+            rows: rows.into_iter().map(|kv| (kv.key, kv.value, kv.mod_revision)).collect(),
+        }
+    };
+    [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied()).map(observe).collect()
+}
+
+impl Operator {
+    pub(super) fn restore_config(&self, host: usize, wal_dir: Option<&str>) -> RestoreConfig {
+        let token = self.world.with(host, |machine| machine.flags["initial-cluster-token"].clone());
+        let member = |host| {
+            let peer_urls = vec![format!("http://{}", address(host))];
+            let id = membership::member_id(&peer_urls, &token, None);
+            Member { id, name: format!("m{host}"), peer_urls, ..Member::default() }
+        };
+        let members = self.world.hosts().map(member).collect();
+        let incarnation = Incarnation(self.client.draw(u64::MAX) | 1);
+        let mut config = RestoreConfig::new("/data", members, member(host).id, incarnation);
+        config.wal_dir = wal_dir.map(PathBuf::from);
+        config.wal.segment_bytes = self.world.plan.segment_bytes;
+        config
+    }
+
+    /// Restores a saved file onto `disk`. Returns `None` if the file is refused for a valid reason.
+    fn restore_file(
+        &self,
+        file: &SavedFile,
+        disk: &MemDisk,
+        config: &RestoreConfig,
+    ) -> Result<Option<Restored>, Violation> {
+        let what = format!("a restore from {:?}", file.kind);
+        file.contents.iter().for_each(|(path, contents)| put_file(disk, path, contents));
+        let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
+        let restore = |allow_incomplete| {
+            let skip_hash_check = matches!(file.kind, Kind::StoreCopy | Kind::DirectoryCopy);
+            let options =
+                RestoreOptions { skip_hash_check, allow_incomplete, ..Default::default() };
+            backup::restore_file(&shared, &file.contents[0].0, &options, config)
+        };
+        let mut outcome = restore(false);
+        if let Ok(report) = &outcome {
+            let missing = &report.missing;
+            ensure!(missing.is_empty(), "operator-state", "{what} succeeds without {missing:?}");
+        }
+        if file.kind != Kind::Snapshot && matches!(outcome, Err(RestoreError::Incomplete { .. })) {
+            is_unchanged(&what, &before, disk)?;
+            outcome = restore(true);
+        }
+        let report = match outcome {
+            Ok(report) => report,
+            Err(error) => {
+                is_unchanged(&what, &before, disk)?;
+                let is_torn = matches!(error, RestoreError::SourceDamaged { .. });
+                is_usable(&what, is_torn && file.kind == Kind::StoreCopy, &error)?;
+                return Ok(None);
+            }
+        };
+        let restored = Files::of(disk);
+        ensure!(restore(true).is_err(), "operator-state", "{what} overwrites a restored member");
+        is_unchanged(&format!("{what}, repeated,"), &restored, disk)?;
+        Ok(Some(Restored { what, window: file.window, report }))
+    }
+
+    /// Restores onto `disk` and checks the result. Returns the new cluster's keyspaces, or `None`
+    /// if the restore is refused.
+    async fn restore(
+        &self,
+        source: &Source,
+        disk: &MemDisk,
+        config: &RestoreConfig,
+    ) -> Result<Option<Vec<Keyspace>>, Violation> {
+        let restored = match source {
+            Source::File(file) => self.restore_file(file, disk, config)?,
+            Source::Continuous(point) => self.backup.restore(point, disk, config).await?,
+        };
+        let Some(Restored { what, window, report }) = restored else { return Ok(None) };
+        let observed = observe_store(disk);
+        let found: Vec<i64> = observed.iter().map(|it| it.revision).collect();
+        let reported: Vec<i64> = report.keyspaces.iter().map(|it| it.revision).collect();
+        ensure!(found == reported, "operator-state", "{what} yields {found:?} and says {report:?}");
+        let missing: Vec<String> = report.missing.into_iter().map(|it| it.name).collect();
+        self.world.recorder.mattered(Fault::Operator);
+        check_state(&what, &lock(&self.histories), window, &observed, &missing).map(Some)
+    }
+
+    fn any_source(&self) -> Option<Source> {
+        match self.files.get(self.client.draw(self.files.len() as u64 + 1) as usize) {
+            Some(file) if !self.chance(3) => Some(Source::File(file.clone())),
+            _ => self.backup.any_point().map(Source::Continuous),
+        }
+    }
+
+    /// Cuts the power everywhere and empties every disk. Half of the time the next cluster gets the
+    /// same ID.
+    async fn lose_all(&mut self) {
+        self.abort_writers();
+        self.backup.end_coverage();
+        self.world.hosts().for_each(|host| self.world.kill(host, true));
+        let count = lock(&self.histories).len();
+        if count > 0 {
+            let now_us = self.now_us();
+            self.with_history(|history| history.ended_us = Some(now_us));
+            self.copy_directory(self.client.any_host());
+        }
+        let token = (count == 0 || self.chance(2)).then(|| format!("cluster-{count}"));
+        for host in self.world.hosts() {
+            self.wipe(host);
+            let token = token.clone().map(|token| ("initial-cluster-token", token));
+            self.world.with(host, |machine| machine.flags.extend(token));
+        }
+        self.pause(10 * MS, 2 * SECOND).await;
+    }
+
+    fn begin_history(&mut self, keyspaces: Vec<Keyspace>) {
+        lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
+    }
+
+    /// Checks the new cluster, and restarts the writers and the backup. With `is_backup_late`, the
+    /// cluster gets time to overtake the old cluster's revisions before the backup sees it.
+    async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
+        self.check_cluster(from).await?;
+        (0..self.with_history(|history| history.keyspaces.len()))
+            .for_each(|it| self.start_writer(it));
+        self.pause(SECOND, if is_backup_late { 8 * SECOND } else { 2 * SECOND }).await;
+        self.backup.start();
+        self.backup.begin_coverage();
+        Ok(())
+    }
+
+    fn maybe_kill_backup(&mut self) -> bool {
+        let kills = self.chance(2);
+        if kills {
+            self.backup.kill();
+        }
+        kills
+    }
+
+    pub(super) async fn lose_all_and_recreate(&mut self) -> Checked {
+        self.settle().await;
+        self.lose_all().await;
+        self.recreate().await
+    }
+
+    async fn recreate(&mut self) -> Checked {
+        let is_backup_late = self.maybe_kill_backup();
+        self.begin_history(vec![Keyspace::new(DEFAULT_KEYSPACE, Span::INITIAL)]);
+        for host in self.world.hosts() {
+            self.wipe(host);
+            self.start_and_maybe_lose_power(host).await?;
+        }
+        self.resume("its creation", is_backup_late).await
+    }
+
+    /// Lets every replica catch up, so that any member's files are a recent backup.
+    async fn settle(&self) {
+        self.world.sleep_us(SECOND).await;
+    }
+
+    pub(super) async fn lose_all_and_restore(&mut self) -> Checked {
+        self.settle().await;
+        self.lose_all().await;
+        let Some(source) = self.any_source() else { return self.recreate().await };
+        let other = self.any_source().filter(|_| self.chance(2));
+        // Stop the backup first, as the manual requires: a running process may still add to the
+        // backup, or retract its last two seconds.
+        if [Some(&source), other.as_ref()]
+            .iter()
+            .any(|it| matches!(it, Some(Source::Continuous(_))))
+        {
+            self.backup.kill();
+        }
+        let hosts: Vec<usize> = self.world.hosts().collect();
+        let odd = (hosts.len() > 1 && self.chance(3)).then(|| self.client.any_host());
+        let mut keyspaces = None;
+        for &host in hosts.iter().filter(|host| Some(**host) != odd) {
+            keyspaces = self.restore_member(&source, host).await?;
+        }
+        let Some(keyspaces) = keyspaces else { return self.recreate().await };
+        let is_backup_late = self.maybe_kill_backup();
+        if let Some((odd, other)) = odd.zip(other) {
+            self.restore_member(&other, odd).await?;
+        }
+        self.begin_history(keyspaces);
+        for &host in &hosts {
+            match self.client.draw(4) {
+                _ if Some(host) == odd => drop(self.try_start(host).await?),
+                0 | 1 => self.start_carelessly(host).await?,
+                _ => self.start_and_maybe_lose_power(host).await?,
+            }
+        }
+        if let Some(odd) = odd
+            && !self.is_accepted_by_its_peers(odd).await?
+        {
+            self.world.kill(odd, false);
+            self.wipe(odd);
+            self.restore_member(&source, odd).await?;
+            self.start(odd).await?;
+        }
+        self.resume("a restore", is_backup_late).await
+    }
+
+    async fn restore_member(
+        &self,
+        source: &Source,
+        host: usize,
+    ) -> Result<Option<Vec<Keyspace>>, Violation> {
+        let wal_dir = self.chance(3).then_some(WAL_DIR);
+        let (disk, config) = (self.disk(host), self.restore_config(host, wal_dir));
+        let restored = match source {
+            Source::File(file) if file.kind == Kind::Snapshot && self.chance(2) => {
+                self.world.recorder.fired(Fault::Takeover);
+                self.world.recorder.mattered(Fault::Takeover);
+                etcd_tool::restore(&file.contents[0].1, &disk, &config);
+                // The takeover must yield the same state as Quorate's own restore.
+                self.restore(source, &MemDisk::new(1), &config).await?
+            }
+            _ => self.restore(source, &disk, &config).await?,
+        };
+        let flag = wal_dir.map(|dir| ("wal-dir", dir.to_string()));
+        self.world.with(host, |machine| machine.flags.extend(flag));
+        Ok(restored)
+    }
+
+    /// Returns whether a member that was left empty, or restored from another backup, serves reads.
+    /// If it does, it must have its peers' state.
+    async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
+        self.world.recorder.fired(Fault::MixedRestore);
+        let from_us = self.now_us();
+        while self.now_us() < from_us + ODD_MEMBER_US {
+            if client::read(self.client.channel(host), true).await.is_ok() {
+                return self.check_cluster("a restore from two backups").await.map(|()| true);
+            }
+            self.world.sleep_us(100 * MS).await;
+        }
+        self.world.recorder.mattered(Fault::MixedRestore);
+        Ok(false)
+    }
+
+    pub(super) async fn test_backups(&mut self) -> Checked {
+        self.pause(3 * SECOND, 8 * SECOND).await;
+        self.backup.end_coverage();
+        self.abort_writers();
+        self.backup.stop().await;
+        self.backup.remove_latency();
+        self.backup.check_verify(&self.restore_config(0, None)).await?;
+        let mut sources: Vec<Source> = self.files.iter().cloned().map(Source::File).collect();
+        sources.extend(self.backup.covered_points().into_iter().map(Source::Continuous));
+        for _ in 0..4 {
+            sources.extend(self.backup.any_point().map(Source::Continuous));
+        }
+        for source in sources {
+            self.restore(&source, &MemDisk::new(1), &self.restore_config(0, None)).await?;
+        }
+        Ok(())
+    }
+}

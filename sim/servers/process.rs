@@ -1,0 +1,184 @@
+//! A simulated process, and the `Io` that it is given.
+//!
+//! Each process is a separate madsim node. madsim runs the destructors of a killed node's tasks at
+//! some later time, so disk and network operations from a dead process are ignored.
+
+use super::clock::{SimClock, Sleep};
+use super::disk::SimDisk;
+use super::net::{Fabric, SimNet};
+use super::run_state::{Recorder, lock};
+use crate::plan::Plan;
+use madsim::runtime::{Handle, NodeHandle};
+use quorate_engine::io::{BoxFuture, Entropy, Io, MemDisk, TaskHandle, TaskKind, Tasks, tasks};
+use quorate_raft::types::prng::Prng;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll};
+
+/// The latencies of disk operations.
+#[derive(Clone, Copy, Debug)]
+pub struct Costs {
+    pub write_us: u64,
+    pub sync_us: u64,
+}
+
+/// A slow disk multiplies each latency by this factor, and then adds `SLOW_MORE_US`.
+const SLOW_TIMES: u64 = 30;
+const SLOW_MORE_US: u64 = 20_000;
+/// Minimum accumulated disk latency for which a task sleeps. Less is not worth a timer.
+const DEBT_MIN_US: u64 = 100;
+
+/// One process, from its start until it exits or is killed.
+pub struct SimProcess {
+    pub number: u64,
+    pub host: usize,
+    pub costs: Costs,
+    recorder: Arc<Recorder>,
+    node: NodeHandle,
+    dead: AtomicBool,
+    debt_us: AtomicU64,
+    pub slow_disk: AtomicBool,
+    /// Notifies the world that the power failed during a disk operation. It is called at most once.
+    power: Box<dyn Fn() + Send + Sync>,
+}
+
+impl SimProcess {
+    pub fn new(
+        number: u64,
+        host: usize,
+        costs: Costs,
+        recorder: Arc<Recorder>,
+        node: NodeHandle,
+        power: Box<dyn Fn() + Send + Sync>,
+    ) -> Arc<SimProcess> {
+        Arc::new(SimProcess {
+            number,
+            host,
+            costs,
+            recorder,
+            node,
+            dead: AtomicBool::new(false),
+            debt_us: AtomicU64::new(0),
+            slow_disk: AtomicBool::new(false),
+            power,
+        })
+    }
+
+    pub fn is_dead(&self) -> bool {
+        self.dead.load(Ordering::Relaxed)
+    }
+
+    /// Kills the process immediately. Returns false if it was already dead.
+    pub fn kill(&self) -> bool {
+        let first = !self.dead.swap(true, Ordering::Relaxed);
+        if first {
+            Handle::current().kill(self.node.id());
+        }
+        first
+    }
+
+    pub fn power_failed(&self) {
+        if self.kill() {
+            (self.power)();
+        }
+    }
+
+    pub fn pause(&self) {
+        Handle::current().pause(self.node.id());
+    }
+    pub fn resume(&self) {
+        if !self.is_dead() {
+            Handle::current().resume(self.node.id());
+        }
+    }
+
+    pub fn charge_us(&self, us: u64) {
+        let slow = self.slow_disk.load(Ordering::Relaxed);
+        let us = if slow { us * SLOW_TIMES + SLOW_MORE_US } else { us };
+        self.debt_us.fetch_add(us, Ordering::Relaxed);
+    }
+
+    pub fn trace(&self, kind: u64, number: u64, what: &[u8]) {
+        self.recorder.event(kind, self.number << 32 | number & 0xffff_ffff, what);
+    }
+
+    pub fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        drop(self.node.spawn(task));
+    }
+}
+
+/// Builds the simulated `Io` for one process.
+pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, plan: &Plan) -> Io {
+    let purpose = format!("entropy-{}", sim_process.number);
+    Io {
+        disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
+        clock: Arc::new(SimClock::new(
+            sim_process.recorder.wheel.clone(),
+            &sim_process.recorder,
+            plan,
+            sim_process.number,
+        )),
+        net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
+        tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
+        entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
+    }
+}
+
+struct SimEntropy(Mutex<Prng>);
+
+impl Entropy for SimEntropy {
+    fn u64(&self) -> u64 {
+        lock(&self.0).next_u64()
+    }
+}
+
+struct SimTasks {
+    sim_process: Arc<SimProcess>,
+}
+
+impl Tasks for SimTasks {
+    fn spawn(&self, _name: &'static str, kind: TaskKind, task: BoxFuture<()>) -> TaskHandle {
+        let (task, handle) = tasks::supervise(task);
+        match kind {
+            TaskKind::Shared => self.sim_process.spawn(task),
+            TaskKind::Dedicated => {
+                self.sim_process.spawn(DedicatedTask {
+                    sim_process: self.sim_process.clone(),
+                    task,
+                    sleep: None,
+                });
+            }
+        }
+        handle
+    }
+}
+
+/// A task that has its own thread in production. After each poll it sleeps for the latency of the
+/// disk operations that it performed.
+struct DedicatedTask {
+    sim_process: Arc<SimProcess>,
+    task: BoxFuture<()>,
+    sleep: Option<Sleep>,
+}
+
+impl Future for DedicatedTask {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            if let Some(sleep) = &mut self.sleep {
+                std::task::ready!(Pin::new(sleep).poll(cx));
+                self.sleep = None;
+            }
+            self.sim_process.debt_us.store(0, Ordering::Relaxed);
+            let polled = self.task.as_mut().poll(cx);
+            let debt = self.sim_process.debt_us.swap(0, Ordering::Relaxed);
+            if polled.is_ready() || debt < DEBT_MIN_US {
+                return polled;
+            }
+            self.sleep = Some(self.sim_process.recorder.wheel.sleep_us(debt));
+        }
+    }
+}

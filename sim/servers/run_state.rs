@@ -1,0 +1,100 @@
+//! The record of one run, shared by all of its tasks: the trace, the fault counters and the first
+//! violation.
+
+use super::clock::Wheel;
+use crate::checkers::raft::{Checked, Violation};
+use crate::faults::{Counters, Fault};
+use crate::trace::{EMPTY_HASH, fold, hash_bytes};
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex};
+
+/// A seed runs on one thread, so its locks are never contended. Poisoning is ignored, because a
+/// panic ends the seed anyway.
+pub use crate::runner::lock;
+
+/// Maximum number of lines kept for a failure report.
+const LINES_MAX: usize = 8_000;
+
+/// The trace hash and, in verbose runs, the text lines. The `members` tier's `Trace` does not fit
+/// here, because it draws timelines from internal state and is not `Send`.
+struct Trace {
+    hash: u64,
+    events: u64,
+    lines: Option<VecDeque<String>>,
+}
+
+pub struct Recorder {
+    pub wheel: Arc<Wheel>,
+    trace: Mutex<Trace>,
+    counters: Mutex<Counters>,
+    broken: Mutex<Option<Violation>>,
+}
+
+impl Recorder {
+    pub fn new(wheel: Arc<Wheel>, verbose: bool) -> Arc<Recorder> {
+        Arc::new(Recorder {
+            wheel,
+            trace: Mutex::new(Trace {
+                hash: EMPTY_HASH,
+                events: 0,
+                lines: verbose.then(VecDeque::new),
+            }),
+            counters: Mutex::default(),
+            broken: Mutex::new(None),
+        })
+    }
+
+    pub fn now_us(&self) -> u64 {
+        self.wheel.now_us()
+    }
+
+    /// Mixes an event into the trace hash: its time, kind, actor and payload.
+    pub fn event(&self, kind: u64, who: u64, what: &[u8]) {
+        let mut trace = lock(&self.trace);
+        trace.events += 1;
+        for word in [self.wheel.now(), kind, who, hash_bytes(what)] {
+            trace.hash = fold(trace.hash, word);
+        }
+    }
+
+    pub fn note(&self, line: impl FnOnce() -> String) {
+        if let Some(lines) = &mut lock(&self.trace).lines {
+            if lines.len() == LINES_MAX {
+                lines.pop_front();
+            }
+            lines.push_back(format!("{:>12.6} {}", self.now_us() as f64 / 1e6, line()));
+        }
+    }
+
+    pub fn fired(&self, fault: Fault) {
+        lock(&self.counters).fired(fault);
+    }
+    pub fn mattered(&self, fault: Fault) {
+        lock(&self.counters).mattered(fault);
+    }
+
+    /// Records the first violation. The run ends soon afterward.
+    pub fn check(&self, checked: Checked) {
+        if let Err(violation) = checked {
+            self.note(|| format!("violated [{}]: {}", violation.rule, violation.detail));
+            lock(&self.broken).get_or_insert(violation);
+        }
+    }
+    pub fn is_broken(&self) -> bool {
+        lock(&self.broken).is_some()
+    }
+    pub fn take_violation(&self) -> Option<Violation> {
+        lock(&self.broken).take()
+    }
+
+    pub fn counters(&self) -> Counters {
+        lock(&self.counters).clone()
+    }
+    pub fn trace_hash(&self) -> (u64, u64) {
+        let trace = lock(&self.trace);
+        (trace.hash, trace.events)
+    }
+    pub fn take_lines(&self) -> Vec<String> {
+        lock(&self.trace).lines.take().map(Vec::from).unwrap_or_default()
+    }
+}

@@ -1,0 +1,93 @@
+//! Keepers: clients that send each keepalive at about the time when the lease would expire.
+//!
+//! Lease bugs appear at that moment: a keepalive races with the revoke, an old leader expires a
+//! lease that its successor has renewed, or a new leader has missed a renewal. A keeper therefore
+//! holds a few short leases, lets some expire, and retries immediately if it gets no response.
+
+use super::{Client, LEASES_EACH};
+use crate::checkers::history::{Answer, Call};
+use crate::plan::{MS, Plan, SECOND};
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{Command, GroupId, LeaseId};
+
+/// Maximum number of leases that a keeper holds at a time.
+const LEASES_MAX: usize = 4;
+/// Interval at which a leader scans for expired leases. A keepalive aimed at an expiry may be sent
+/// anywhere within that interval.
+const SCAN_US: u64 = 500 * MS;
+
+#[derive(Clone, Debug)]
+struct Kept {
+    id: LeaseId,
+    /// When to send the next keepalive.
+    due_us: u64,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Keeper {
+    group: GroupId,
+    leases: Vec<Kept>,
+}
+
+impl Client {
+    pub fn keeper(plan: &Plan, id: u64) -> Client {
+        let mut client = Client::new(plan, id);
+        let group = GroupId(1 + client.rng.below(plan.groups));
+        client.keeper = Some(Keeper { group, leases: Vec::new() });
+        client
+    }
+
+    /// Returns the pause until the client's next call.
+    pub fn pause_us(&mut self, plan: &Plan, now_us: u64) -> u64 {
+        let Some(keeper) = &self.keeper else { return self.think_us(plan) };
+        let next = keeper.leases.iter().map(|kept| kept.due_us).min();
+        let wants_more = keeper.leases.len() < LEASES_MAX;
+        let due = next.map_or(0, |at| at.saturating_sub(now_us));
+        let soon = 1 + self.rng.below(2 * plan.think_us);
+        if wants_more { due.min(soon + SECOND / 5) } else { due }.max(self.rng.between(1, 5 * MS))
+    }
+
+    pub(super) fn keeper_call(&mut self, groups: &[GroupId]) -> Option<(GroupId, Call)> {
+        let (id, nth) = (self.id, self.nth);
+        let (grants, ttl_seconds) = (self.rng.chance(1, 3), self.rng.between(1, 2) as i64);
+        let keeper = self.keeper.as_mut()?;
+        if !groups.contains(&keeper.group) {
+            *keeper = Keeper { group: groups[0], leases: Vec::new() };
+        }
+        let next = keeper.leases.iter().min_by_key(|kept| kept.due_us);
+        let call = match next {
+            Some(kept) if !grants || keeper.leases.len() >= LEASES_MAX => Call::KeepAlive(kept.id),
+            _ => {
+                let id = LeaseId((id * LEASES_EACH + nth) as i64);
+                Call::Write(Command::LeaseGrant { id, ttl_seconds })
+            }
+        };
+        Some((keeper.group, call))
+    }
+
+    /// Schedules the next keepalive for a live lease near its expiry, or forgets a lease that is
+    /// gone.
+    pub(super) fn keeper_answered(&mut self, began_us: u64, call: &Call, answer: &Answer) {
+        let (keeps, late) = (self.rng.chance(2, 3), self.rng.chance(2, 3));
+        let (before, after) = (self.rng.below(SCAN_US), self.rng.below(SCAN_US + 100 * MS));
+        let Some(keeper) = &mut self.keeper else { return };
+        let (id, ttl_seconds) = match (call, answer) {
+            (_, Answer::Wrote { reply: Ok(Reply::LeaseGrant { id, ttl_seconds }), .. }) => {
+                if !keeps || keeper.leases.len() >= LEASES_MAX {
+                    return;
+                }
+                (*id, *ttl_seconds)
+            }
+            (Call::KeepAlive(id), Answer::KeptAlive { ttl_seconds }) => (*id, *ttl_seconds),
+            _ => return,
+        };
+        keeper.leases.retain(|kept| kept.id != id);
+        if let Ok(ttl) = u64::try_from(ttl_seconds)
+            && ttl > 0
+        {
+            let end_us = began_us + ttl * SECOND;
+            let due_us = if late { end_us + after } else { end_us.saturating_sub(before) };
+            keeper.leases.push(Kept { id, due_us });
+        }
+    }
+}

@@ -1,0 +1,334 @@
+//! Authenticates and authorizes calls before they reach the core, as the API does in production.
+//!
+//! The checks are the API's, in the same order. Each runs against the member's applied state, and
+//! its result is compared with the model's users at that index.
+
+use super::World;
+use super::live_member::Live;
+use super::slot::{Held, Step};
+use crate::checkers::history::{Answer, Call, CallId, RequiredPermission};
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::model::{Access, Verdict};
+use crate::checkers::raft::{Checked, Violation};
+use crate::plan::auth::Credential;
+use quorate::kv::auth::Need;
+use quorate::kv::mvcc::ReadError;
+use quorate::kv::types::auth::{AuthCommand, Caller};
+use quorate::kv::types::command::AlarmAction;
+use quorate::kv::types::{ApiError, Command, GroupId, LogIndex, Phase, StorageError};
+use quorate::kv::{Action, KvAction};
+use quorate_engine::core::action::Token;
+use std::rc::Rc;
+
+/// One in this many lease TTL calls also asks for the lease's keys.
+const KEYS_ONE_IN: u64 = 2;
+
+/// The result of resolving a credential on a member.
+enum AuthOutcome {
+    Is(Option<Caller>),
+    Refused(ApiError),
+    /// The member has not yet applied the entry that created the token.
+    NotYet,
+}
+
+/// Returns the permission that a call needs before it reaches the core. Reads are checked when they
+/// are served.
+fn required_permission(call: CallId, what: &Call) -> RequiredPermission {
+    match what {
+        Call::Write(command) => match command {
+            Command::Auth(AuthCommand::Authenticate { .. }) => RequiredPermission::Nothing,
+            Command::Auth(_) | Command::Compact(_) => RequiredPermission::Root,
+            Command::LeaseGrant { .. } | Command::LeaseRevoke { .. } => RequiredPermission::Known,
+            Command::Alarm(alarm) if alarm.action == AlarmAction::Get => RequiredPermission::Known,
+            Command::Alarm(_) => RequiredPermission::Root,
+            _ => RequiredPermission::Nothing,
+        },
+        Call::KeepAlive(id) => RequiredPermission::Lease(*id, Access::Write),
+        Call::LeaseTtl(id) if call.is_multiple_of(KEYS_ONE_IN) => {
+            RequiredPermission::Lease(*id, Access::Read)
+        }
+        Call::LeaseTtl(_) => RequiredPermission::Known,
+        Call::Range(_) | Call::ReadTxn(_) | Call::Leases => RequiredPermission::Nothing,
+    }
+}
+
+/// Returns the permission that a read needs.
+fn read_permission(what: &Call) -> RequiredPermission {
+    match what {
+        Call::Range(request) => RequiredPermission::Read(request.range.clone()),
+        Call::ReadTxn(txn) => RequiredPermission::ReadTxn(txn.clone()),
+        Call::Leases => RequiredPermission::Leases,
+        _ => RequiredPermission::Nothing,
+    }
+}
+
+/// Returns the caller to record with `command` in the Raft log. Some commands are authorized
+/// beforehand and are proposed without a caller.
+fn logged_caller(command: &Command, caller: Option<Caller>) -> Option<Caller> {
+    match command {
+        Command::LeaseGrant { .. }
+        | Command::Alarm(_)
+        | Command::Auth(AuthCommand::Authenticate { .. }) => None,
+        _ => caller,
+    }
+}
+
+/// Returns whether the call reaches the Raft log or a read barrier regardless of its permissions.
+pub(super) fn always_reaches_core(credential: &Credential, what: &Call) -> bool {
+    !matches!(credential, Credential::Token(_))
+        && match what {
+            Call::Range(_) | Call::ReadTxn(_) => true,
+            Call::Write(command) => {
+                matches!(command, Command::Put(_) | Command::DeleteRange(_) | Command::Txn(_))
+            }
+            _ => false,
+        }
+}
+
+impl Live {
+    /// Checks `demand` against this member's applied state, using the product's checks as the API's
+    /// services do.
+    fn permits(
+        &self,
+        group: GroupId,
+        caller: Option<&Caller>,
+        demand: &RequiredPermission,
+    ) -> Result<Verdict, StorageError> {
+        let Some(view) = self.view(group) else { return Ok(Ok(())) };
+        let auth = view.auth();
+        let keys = |id| Ok(view.lease(id, true)?.map(|info| info.keys).unwrap_or_default());
+        let lease = |id, need| match auth.check_authenticated(caller) {
+            Ok(()) => auth.check_lease(caller, need, || keys(id)),
+            refused => Ok(refused),
+        };
+        match demand {
+            RequiredPermission::Nothing => Ok(Ok(())),
+            RequiredPermission::Known => Ok(auth.check_authenticated(caller)),
+            RequiredPermission::Root => Ok(auth.check_admin(caller)),
+            RequiredPermission::Read(range) => Ok(auth.check_range(caller, Need::Read, range)),
+            RequiredPermission::ReadTxn(txn) => match view.permits_txn(caller, txn) {
+                Ok(()) => Ok(Ok(())),
+                Err(ReadError::Api(error)) => Ok(Err(error)),
+                Err(ReadError::Storage(error)) => Err(error),
+            },
+            RequiredPermission::Lease(id, Access::Read) => lease(*id, Need::Read),
+            RequiredPermission::Lease(id, Access::Write) => lease(*id, Need::Write),
+            RequiredPermission::Leases => match auth.check_admin(caller) {
+                Err(error) if caller.is_none() => Ok(Err(error)),
+                Err(_) => {
+                    for info in view.leases()? {
+                        if let Err(error) = lease(info.id, Need::Read)? {
+                            return Ok(Err(error));
+                        }
+                    }
+                    Ok(Ok(()))
+                }
+                Ok(()) => Ok(Ok(())),
+            },
+        }
+    }
+}
+
+impl World {
+    fn who(&mut self, m: usize, group: GroupId, by: &Credential) -> Result<AuthOutcome, Violation> {
+        if !self.plan.auth.on {
+            return Ok(AuthOutcome::Is(None));
+        }
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let live = self.live(m);
+        let Some(auth) = live.auth(group).filter(|auth| auth.is_enabled()) else {
+            return Ok(AuthOutcome::Is(None));
+        };
+        let current_caller =
+            |user| AuthOutcome::Is(Some(Caller { user, auth_revision: auth.revision() }));
+        let token = match by {
+            Credential::Nobody => return Ok(AuthOutcome::Is(None)),
+            Credential::Certificate(name) => return Ok(current_caller(name.clone())),
+            Credential::Signed(caller) => return Ok(AuthOutcome::Is(Some(caller.clone()))),
+            Credential::Token(token) => token,
+        };
+        let (at, user) = live.token_user(group, token, now_ms);
+        let index = token.split_once('.').and_then(|(_, index)| index.parse().ok());
+        match user {
+            Some(user) => {
+                self.checkers.history.check_token(group, at, token, &user)?;
+                Ok(current_caller(user))
+            }
+            None if index.is_some_and(|index| at < LogIndex(index)) => Ok(AuthOutcome::NotYet),
+            None => Ok(AuthOutcome::Refused(ApiError::InvalidAuthToken)),
+        }
+    }
+
+    /// Returns the caller that a certificate names, with the member's current auth revision.
+    pub(super) fn certificate_caller(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        by: &Credential,
+    ) -> Option<Caller> {
+        let auth = self.live(m).auth(group).filter(|auth| auth.is_enabled())?;
+        match by {
+            Credential::Certificate(user) => {
+                Some(Caller { user: user.clone(), auth_revision: auth.revision() })
+            }
+            _ => None,
+        }
+    }
+
+    /// Authenticates, authorizes and dispatches a call. `waited` is true if the call has already
+    /// passed a read barrier.
+    pub(super) fn admit(
+        &mut self,
+        m: usize,
+        call: CallId,
+        group: GroupId,
+        what: &Rc<Call>,
+        by: Credential,
+        waited: bool,
+    ) -> Checked {
+        let token = Token(call);
+        let live = self.live(m);
+        if group != GroupId::ROOT && live.has_state(group) && live.applied(group) == LogIndex::ZERO
+        {
+            return self.refuse(call, ApiError::KeyspaceElsewhere, true);
+        }
+        let caller = match self.who(m, group, &by)? {
+            AuthOutcome::Is(caller) => caller,
+            AuthOutcome::NotYet if !waited => {
+                let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
+                self.slots[m].reads.insert(call, held);
+                return self.act(m, Action::Read { group, token });
+            }
+            AuthOutcome::NotYet => return self.refuse(call, ApiError::InvalidAuthToken, true),
+            AuthOutcome::Refused(error) => return self.refuse(call, error, true),
+        };
+        let demand = required_permission(call, what);
+        if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
+            // The lease may have gained a key that the caller cannot access, so wait for a read
+            // barrier first.
+            if !waited {
+                let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
+                self.slots[m].reads.insert(call, held);
+                return self.act(m, Action::Read { group, token });
+            }
+            let applied = self.live(m).applied(group);
+            self.checkers.history.read_from(call, applied)?;
+        }
+        if let Err(error) = self.permits(m, group, caller.as_ref(), &demand)? {
+            return self.refuse(call, error, true);
+        }
+        if self.slots[m].live.is_none() {
+            return Ok(());
+        }
+        let phase = self.live(m).root().catalogue.phase(group);
+        let is_closed = phase != Phase::Serving || is_corrupted("suspended-served");
+        if is_closed && !what.is_serializable() {
+            self.service.closed.insert(call);
+        }
+        match &**what {
+            Call::Write(command) => {
+                let caller = logged_caller(command, caller);
+                self.checkers.history.set_caller(call, caller.clone());
+                let command = command.clone();
+                self.act(
+                    m,
+                    Action::Propose {
+                        group,
+                        token,
+                        command: quorate::kv::Request { caller, command },
+                    },
+                )
+            }
+            Call::KeepAlive(lease) => self.act(
+                m,
+                Action::Extension(KvAction::Lease { group, token, lease: *lease, renew: true }),
+            ),
+            Call::LeaseTtl(lease) => self.act(
+                m,
+                Action::Extension(KvAction::Lease { group, token, lease: *lease, renew: false }),
+            ),
+            read if read.is_serializable() => self.read_now(m, call, group, what, caller),
+            _ => {
+                let held = Held { group, what: what.clone(), step: Step::Read(caller) };
+                self.slots[m].reads.insert(call, held);
+                self.act(m, Action::Read { group, token })
+            }
+        }
+    }
+
+    fn is_auth_enabled(&mut self, m: usize, group: GroupId) -> bool {
+        self.plan.auth.on
+            && self.live(m).has_state(group)
+            && self.live(m).auth(group).is_some_and(|auth| auth.is_enabled())
+    }
+
+    /// Checks `demand` on member `m`, and compares the result with the model at the member's
+    /// applied index.
+    pub(super) fn permits(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        caller: Option<&Caller>,
+        demand: &RequiredPermission,
+    ) -> Result<Verdict, Violation> {
+        // Without the group there are no users. The next step of the call reports that the group is
+        // gone.
+        if !self.plan.auth.on || !self.live(m).has_state(group) {
+            return Ok(Ok(()));
+        }
+        let live = self.live(m);
+        let applied = live.applied(group);
+        let counts = live.auth(group).is_some_and(|auth| auth.is_enabled());
+        let verdict = match live.permits(group, caller, demand) {
+            Ok(verdict) => verdict,
+            Err(error) => {
+                self.storage_error(m, "keys of a lease", &error)?;
+                return Ok(Err(ApiError::Stopped));
+            }
+        };
+        self.checkers.history.permitted(group, applied, caller, demand, &verdict)?;
+        if counts && !matches!(demand, RequiredPermission::Nothing) {
+            self.checkers.sampled.permitted += u64::from(verdict.is_ok());
+            self.checkers.sampled.denied += u64::from(verdict.is_err());
+        }
+        Ok(verdict)
+    }
+
+    /// Fails the call with `error`. `never` guarantees that the call will not take effect later.
+    pub(super) fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
+        self.answer(call, Answer::Failed { error, never });
+        Ok(())
+    }
+
+    /// Serves a read from the member's latest applied state, on behalf of `caller`.
+    pub(super) fn read_now(
+        &mut self,
+        m: usize,
+        call: CallId,
+        group: GroupId,
+        what: &Call,
+        caller: Option<Caller>,
+    ) -> Checked {
+        let applied = self.live(m).applied(group);
+        // The applier may have destroyed the group before the core knows of it. The read then
+        // reports this.
+        if self.live(m).has_state(group) {
+            self.checkers.history.read_from(call, applied)?;
+        }
+        if let Err(error) = self.permits(m, group, caller.as_ref(), &read_permission(what))? {
+            return self.refuse(call, error, false);
+        }
+        if !matches!(what, Call::Leases) {
+            return self.begin_read(m, call, group, what, caller);
+        }
+        match self.live(m).read_all_leases(group) {
+            Ok(answer) => {
+                self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
+                self.check_lease_list(m, group, &answer)?;
+                self.answer(call, answer);
+            }
+            Err(error) => return self.storage_error(m, "read", &error),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,305 @@
+//! The life of a client call, from its start to its response.
+
+use super::World;
+use super::auth::always_reaches_core;
+use super::event::Event;
+use super::slot::{Condition, Held, Step};
+use crate::checkers::history::{Answer, Call, CallId, is_refusal};
+use crate::checkers::raft::{Checked, ensure};
+use crate::plan::auth::Credential;
+use crate::workload::Open;
+use bytes::Bytes;
+use quorate::kv::types::{ApiError, Command, GroupId};
+use quorate::kv::{Action, Answer as CoreAnswer, Committed, KvAnswer};
+use quorate_engine::core::action::Token;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use std::sync::Arc;
+
+/// A member handles one in this many of the calls that arrive after their client has given up.
+const LATE_CALLS_ONE_IN: u64 = 8;
+
+/// Returns whether the call is a put that can fail only because of an alarm or unavailability.
+fn is_plain_write(call: &Call) -> bool {
+    match call {
+        Call::Write(Command::Put(put)) => {
+            put.lease.is_none() && !put.ignore_lease && !put.ignore_value
+        }
+        _ => false,
+    }
+}
+
+/// The state shared by all clients' calls.
+#[derive(Default)]
+pub struct Calls {
+    /// The client that made each call.
+    pub(super) of: BTreeMap<CallId, usize>,
+    /// Whether clients have stopped starting new calls.
+    pub are_stopped: bool,
+    /// For the canary run: corrupts the revision in the response to the next successful write.
+    pub(super) corrupts_next_reply: bool,
+}
+
+impl World {
+    pub(super) fn ask(&mut self, c: usize) {
+        if self.calls.are_stopped {
+            return;
+        }
+        if let Some((group, call)) = self.next_call(c) {
+            self.clients[c].before_send(group, &call, &mut self.checkers.promises);
+            self.start_call(c, group, call);
+            // Start one call per event, so that replaying a tape produces the same events.
+            if self.clients[c].open.len() < self.plan.pipeline {
+                self.think_and_call(c);
+            } else {
+                self.clients[c].waits = true;
+            }
+        }
+    }
+
+    pub fn start_call(&mut self, c: usize, group: GroupId, call: Call) {
+        self.start_call_with_timeout(c, group, call, self.plan.timeout_us);
+    }
+
+    /// Starts a call that times out after `time_limit_us` instead of the plan's timeout.
+    pub fn start_call_with_timeout(
+        &mut self,
+        c: usize,
+        group: GroupId,
+        call: Call,
+        time_limit_us: u64,
+    ) -> CallId {
+        let m = self.relayed(self.clients[c].member, group);
+        self.clients[c].member = m;
+        let plan = self.plan.clone();
+        let by = self.clients[c].credential(&plan, group, &call);
+        let id = self.checkers.history.begin(self.now_us, group, call.clone());
+        let what = Rc::new(call);
+        self.calls.of.insert(id, c);
+        let open =
+            Open { group, member: m, began_us: self.now_us, call: Arc::new(Call::clone(&what)) };
+        self.clients[c].open.insert(id, open);
+        let due = self.service.began_us + self.plan.election_us() * 9;
+        let in_time = self.now_us + self.plan.timeout_us < self.service.ends_us;
+        // Calls that auth may reject do not count toward the liveness check.
+        let let_in = !self.plan.auth.on || always_reaches_core(&by, &what);
+        let asks = let_in && !what.is_serializable();
+        if self.service.phase.is_some() && self.now_us >= due && in_time && asks {
+            self.service.asked.insert(group);
+            if is_plain_write(&what) && self.is_full_member(m) && self.slots[m].live.is_some() {
+                self.service.asked_write.insert(group);
+            }
+        }
+        self.report.trace.call(self.now_us, c, m, group, id, &what);
+        if by != Credential::Nobody {
+            self.report.trace.note(self.now_us, || format!("call {id} is made by {by:?}"));
+        }
+        self.after(time_limit_us, Event::GiveUp { c, call: id });
+        let slot = &self.slots[m];
+        if slot.live.is_none() || slot.condition != Condition::Up {
+            self.after(300, Event::GiveUp { c, call: id });
+            return id;
+        }
+        let p = slot.process;
+        let delay = self.decisions.noise.between(20, 800);
+        self.after(delay, Event::Request { m, p, call: id, group, what, by });
+        id
+    }
+
+    pub(super) fn request(
+        &mut self,
+        m: usize,
+        call: CallId,
+        group: GroupId,
+        what: &Rc<Call>,
+        by: Credential,
+    ) -> Checked {
+        // A process that was paused for minutes finds calls that were abandoned long ago, each
+        // followed by its cancellation, so most of them have no effect. Without this, a long freeze
+        // leaves a backlog that outlasts any liveness bound.
+        let given_up = self.calls.of.get(&call).is_none_or(|c| !self.clients[*c].waits_for(call));
+        if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
+            return Ok(());
+        }
+        self.report.trace.word(call);
+        self.report.trace.call_arrives(self.now_us, call);
+        self.admit(m, call, group, what, by, false)
+    }
+
+    pub(super) fn answered(
+        &mut self,
+        m: usize,
+        token: Token,
+        result: Result<CoreAnswer, ApiError>,
+    ) -> Checked {
+        let call = token.0;
+        self.on_change_response(token, &result);
+        let read = self.slots[m].reads.remove(&call);
+        match (result, read) {
+            (Ok(CoreAnswer::Barrier { .. }), Some(Held { group, what, step })) => {
+                return match step {
+                    Step::Authorize(by) => self.admit(m, call, group, &what, by, true),
+                    Step::Read(caller) => self.read_now(m, call, group, &what, caller),
+                };
+            }
+            (
+                Ok(CoreAnswer::Applied {
+                    response: Committed { reply, late, revision },
+                    index,
+                    ..
+                }),
+                _,
+            ) => {
+                let spoil = std::mem::take(&mut self.calls.corrupts_next_reply);
+                let revision = revision + i64::from(spoil);
+                let answer = Answer::Wrote { reply: Ok(reply), revision, index };
+                if !late.is_empty() {
+                    return self.read_late(m, call, answer, late);
+                }
+                self.answer(call, answer);
+            }
+            (Ok(CoreAnswer::Extension(KvAnswer::KeptAlive { ttl_seconds })), _) => {
+                self.answer(call, Answer::KeptAlive { ttl_seconds });
+            }
+            (
+                Ok(CoreAnswer::Extension(KvAnswer::LeaseTtl {
+                    granted_seconds,
+                    remaining_seconds,
+                })),
+                _,
+            ) => {
+                let answer = Answer::LeaseTtl { granted_seconds, remaining_seconds };
+                self.answer(call, answer);
+            }
+            (Ok(other), _) => self.note(|| format!("{m} answers call {call}: {other:?}")),
+            (Err(error), _) => {
+                let never = super::live_member::is_never(&error);
+                self.answer(call, Answer::Failed { error, never });
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the group of a call that is still open.
+    pub(super) fn group_of_call(&self, call: CallId) -> Option<GroupId> {
+        let client = *self.calls.of.get(&call)?;
+        self.clients[client].open.get(&call).map(|open| open.group)
+    }
+
+    pub(super) fn answer(&mut self, call: CallId, answer: Answer) {
+        let Some(&c) = self.calls.of.get(&call) else { return };
+        self.report.trace.call_leaves(self.now_us, call);
+        let delay = self.decisions.noise.between(20, 800);
+        self.after(delay, Event::Reply { c, call, answer: Box::new(answer) });
+    }
+
+    pub(super) fn reply(&mut self, c: usize, call: CallId, answer: Answer) -> Checked {
+        let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
+        let group = open.group;
+        self.report.trace.word(call);
+        self.report.trace.call_ends(self.now_us, call, &answer);
+        ensure!(
+            !self.service.closed.remove(&call) || matches!(answer, Answer::Failed { .. }),
+            "suspended-served",
+            "group {group} was suspended, and its member knew it: {answer:?}"
+        );
+        let began_in_time = open.began_us >= self.service.began_us;
+        let served = match &answer {
+            Answer::Failed { error, never } => is_refusal(error) && !never,
+            _ => true,
+        };
+        if served && began_in_time && !open.call.is_serializable() {
+            *self.service.acks.entry(group).or_default() += 1;
+            if matches!(*open.call, Call::Write(_)) {
+                self.service.wrote.insert(group);
+            }
+        }
+        if let Call::Write(Command::Put(put)) = &*open.call {
+            self.record_probe(group, &put.value, (false, true));
+        }
+        self.clients[c].record_answer(group, &answer);
+        let plan = self.plan.clone();
+        self.clients[c].update_auth_state(&plan, group, &open.call, &answer);
+        self.clients[c].advance_program(
+            open.began_us,
+            self.now_us,
+            &open.call,
+            &answer,
+            &mut self.checkers.promises,
+        )?;
+        if matches!(answer, Answer::Failed { never: false, .. }) {
+            self.clients[c].try_again(group, &open.call);
+        }
+        if matches!(answer, Answer::Failed { .. }) {
+            self.move_on(c);
+        }
+        self.checkers.history.end(self.now_us, call, answer)?;
+        if std::mem::take(&mut self.clients[c].waits) {
+            self.think_and_call(c);
+        }
+        Ok(())
+    }
+
+    /// Records that a liveness probe was committed or answered, as `news` says. A probe counts as a
+    /// write once both have happened (`Service::probes`).
+    pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
+        let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
+        *probe = (probe.0 | news.0, probe.1 | news.1);
+        if *probe == (true, true) {
+            self.service.wrote.insert(group);
+        }
+    }
+
+    pub fn give_up(&mut self, c: usize, call: CallId) -> Checked {
+        let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
+        self.report.trace.call_given_up(self.now_us, call);
+        self.checkers.history.abandon(call);
+        self.clients[c].try_again(open.group, &open.call);
+        let m = open.member;
+        // With several open calls, only the first failure moves the client to another member.
+        if self.clients[c].member == m {
+            self.move_on(c);
+        }
+        if std::mem::take(&mut self.clients[c].waits) {
+            self.think_and_call(c);
+        }
+        if self.slots[m].live.is_some() {
+            self.slots[m].reads.remove(&call);
+            self.slots[m].readings.remove(&call);
+            self.deliver_after(100, m, Action::Cancel { token: Token(call) });
+        }
+        Ok(())
+    }
+
+    /// Checks that a fully caught-up member returns exactly the committed leases and their keys.
+    pub(super) fn check_lease_list(&self, m: usize, group: GroupId, answer: &Answer) -> Checked {
+        let Answer::Leases { leases, applied } = answer else { return Ok(()) };
+        if *applied != self.checkers.safety.committed_index(group) {
+            return Ok(());
+        }
+        let expected = self.checkers.history.model(group).leases();
+        ensure!(
+            *leases == expected,
+            "replica-leases",
+            "member {m} group {group} at {applied}: leases {leases:?}, expected {expected:?}"
+        );
+        Ok(())
+    }
+
+    /// Points the client at another current member of the cluster.
+    pub fn move_on(&mut self, c: usize) {
+        let known = self.current_members();
+        self.clients[c].move_on(&known);
+    }
+
+    pub(super) fn current_members(&self) -> Vec<usize> {
+        (0..self.slots.len()).filter(|m| self.is_member(*m)).collect()
+    }
+
+    fn think_and_call(&mut self, c: usize) {
+        let plan = self.plan.clone();
+        let now_us = self.now_us;
+        let think = self.clients[c].pause_us(&plan, now_us);
+        self.schedule_call(c, think);
+    }
+}

@@ -1,0 +1,142 @@
+//! Injects crashes between two effects of a step.
+
+use super::World;
+use crate::faults::Fault;
+use crate::faults::crash_points::{Moment, Place};
+use crate::plan::SECOND;
+use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
+use std::fmt;
+use std::str::FromStr;
+
+/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    pub place: Place,
+    pub mode: CrashMode,
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:?}", self.place, self.mode)
+    }
+}
+
+impl FromStr for Point {
+    type Err = ();
+    fn from_str(text: &str) -> Result<Point, ()> {
+        let (place, mode) = text.rsplit_once('.').ok_or(())?;
+        let mode = CrashMode::ALL.into_iter().find(|m| format!("{m:?}") == mode).ok_or(())?;
+        Ok(Point { place: place.parse()?, mode })
+    }
+}
+
+impl World {
+    /// A step of member `m` begins.
+    pub fn step(&mut self, m: usize, kind: Moment) {
+        let event = self.report.trace.events();
+        if let Some(point) = self.decisions.point
+            && (point.place.event, point.place.member) == (event, m)
+            && point.place.pair.1.is_disk()
+            && self.slots[m].sabotaged.is_none()
+        {
+            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].disk.set_crash_after(point.place.nth + 1);
+        }
+        let disk = &self.slots[m].disk;
+        self.report.effects.begin(m, disk, event, kind);
+    }
+
+    /// Records an effect that member `m` is about to perform, and crashes the member if a crash is
+    /// due. Returns true after a crash, in which case the caller must abandon the step.
+    #[must_use]
+    pub fn crashes_before(&mut self, m: usize, kind: Moment) -> bool {
+        let disk = &self.slots[m].disk;
+        let Some((pair, nth)) = self.report.effects.before(m, disk, kind) else { return false };
+        if self.slots[m].live.is_none() {
+            return false;
+        }
+        let here = self.decisions.point.is_some_and(|p| {
+            let place = p.place;
+            (place.event, place.member, place.nth) == (self.report.trace.events(), m, nth)
+                && !place.pair.1.is_disk()
+        });
+        let left = &mut self.slots[m].crash_in_effects;
+        let by_act = *left == 1;
+        *left = left.saturating_sub(1);
+        let rare = self.slots[m].crash_at_pair.as_mut().is_some_and(|(rare, left)| {
+            *left -= u64::from(*rare == pair);
+            *left == 0
+        });
+        if here || by_act || rare {
+            self.report.effects.crashed(pair);
+            self.note(|| format!("{m} crashes between {} and {}", pair.0, pair.1));
+            if here {
+                self.crash_at_point(m);
+            } else {
+                let fault = if rare { Fault::CrashRare } else { Fault::CrashBetween };
+                self.report.faults.mattered(fault);
+                self.crash_disk(m);
+            }
+            let at = self.slots[m].restart_at_us.max(self.now_us + self.plan.tick_us);
+            self.stop_process(m);
+            self.schedule_restart(m, at);
+            return true;
+        }
+        false
+    }
+
+    /// Records the end of member `m`'s step, and returns true if the member crashes there.
+    #[must_use]
+    pub fn crashes_at_end(&mut self, m: usize) -> bool {
+        self.crashes_before(m, Moment::End)
+    }
+
+    /// Returns whether the member's disk has just lost power at this run's crash point.
+    pub(super) fn is_cut_at_point(&self, m: usize) -> bool {
+        let slot = &self.slots[m];
+        self.decisions.point.is_some_and(|p| {
+            p.place.member == m && p.place.event == self.report.trace.events() && slot.disk.is_off()
+        })
+    }
+
+    /// May schedule a power failure during the creation of the data directory, in seeds with
+    /// `crash-in-write`. Creation takes about thirty operations and happens once per member, so
+    /// other crashes would rarely hit it.
+    pub fn maybe_crash_at_creation(&mut self, m: usize) {
+        let mut rng = self.plan.stream(&format!("birth-{m}"));
+        if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
+            self.report.faults.fired(Fault::CrashInWrite);
+            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].disk.set_crash_after(1 + rng.below(40));
+        }
+    }
+
+    /// May schedule another power failure during the next start, which cleans up after an
+    /// interrupted one.
+    pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
+        let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
+        if in_fault_phase && self.chaos.details.chance(1, 2) {
+            self.report.faults.fired(Fault::CrashInWrite);
+            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            let after = 1 + self.chaos.details.below(30);
+            self.slots[m].disk.set_crash_after(after);
+        }
+    }
+
+    /// Encodes the active faults for coverage.
+    pub(super) fn fault_bits(&self) -> u64 {
+        let phase = self.service.phase.map_or(0, |p| 1 + p as u64);
+        let paused = self.slots.iter().filter(|s| s.paused_until_us > self.now_us).count().min(1);
+        self.net.fault_bits(self.slots.len()) | phase << 4 | (paused as u64) << 8
+    }
+
+    /// Crashes the disk with the crash point's mode. This also ends the fault phase soon, because
+    /// any harm from the crash shows at the restart and in the final read.
+    pub fn crash_at_point(&mut self, m: usize) {
+        let Some(point) = self.decisions.point.take() else { return };
+        self.slots[m].sabotaged = None;
+        self.slots[m].disk.clear_faults();
+        self.slots[m].disk.crash_with(CrashPlan { mode: point.mode, torn: true });
+        self.chaos.ends_us = self.chaos.ends_us.min(self.now_us + SECOND);
+    }
+}

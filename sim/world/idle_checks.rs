@@ -1,0 +1,187 @@
+//! Checks the background work of an idle, healthy cluster. No response depends on this work, so it
+//! needs its own checks: members must checkpoint, remove compacted versions, keep their leaders,
+//! and quiesce their groups.
+
+use super::World;
+use crate::checkers::invariants::is_corrupted;
+use crate::checkers::raft::{Checked, ensure};
+use crate::plan::MS;
+use quorate::kv::types::{GroupId, Term};
+use std::collections::BTreeMap;
+
+/// Members with a longer idle-checkpoint interval than this are not checked.
+const IDLE_MS_MAX: u64 = 1_000;
+
+impl World {
+    pub fn check_idle_cluster(&mut self) -> Checked {
+        // A rolling restart may continue after the fault phase.
+        let last_stop = self.now_us + 2 * self.plan.election_us() * self.slots.len() as u64;
+        self.run_to(last_stop, |world| {
+            !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
+        })?;
+        // The leader may have just been removed.
+        self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        // Split votes last longer when every remaining member is needed and pre-vote is off.
+        let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
+        self.run_to(self.now_us + self.bound_us(), is_led)?;
+        // A member may still stop during the idle period, at the run's crash point (`Point`) or
+        // because it finds injected damage.
+        let stops = |world: &World| {
+            let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
+            (world.report.restarts, found.count())
+        };
+        let (terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
+        let idle_ms = |world: &World, m: usize| {
+            let live = world.slots[m].live.as_ref();
+            // A member that has found or suspects damage does no more background work.
+            let is_healthy = world.slots[m].damaged.is_none() && !world.is_removed(m);
+            live.filter(|_| is_healthy).map(|live| live.member.state.bounds.idle_ms)
+        };
+        let members: Vec<usize> = (0..self.slots.len())
+            .filter(|m| idle_ms(self, *m).is_some_and(|ms| ms <= IDLE_MS_MAX))
+            .collect();
+        self.run_until(self.now_us + 2 * IDLE_MS_MAX * MS)?;
+        let rested = |world: &World| members.iter().all(|m| world.pending_work(*m).is_none());
+        let mut left = u64::MAX;
+        let is_done = loop {
+            // Keep waiting while there is progress. With a tiny cache, every few removed versions
+            // need a checkpoint.
+            let before = std::mem::replace(&mut left, self.versions_held(&members));
+            if left >= before {
+                break false;
+            }
+            if self.run_to(self.now_us + self.bound_us(), rested)? {
+                break true;
+            }
+        };
+        let pending_work = members.iter().find_map(|m| self.pending_work(*m));
+        ensure!(
+            is_done || pending_work.is_none(),
+            "restless",
+            "{}",
+            pending_work.unwrap_or_default()
+        );
+        for &m in &members {
+            // A busy WAL is checked when it finishes its work.
+            let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
+            if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
+                self.check_log_length(m)?;
+            }
+        }
+        self.check_groups_quiesce()?;
+        let now = self.terms();
+        // Leaders may change when a member that has just joined receives its share of the
+        // keyspaces.
+        let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);
+        ensure!(
+            (now == terms || is_new || stops(self) != stops_before)
+                && !is_corrupted("calm-election"),
+            "calm-election",
+            "terms were {terms:?} and are {now:?}, and nothing has happened"
+        );
+        Ok(())
+    }
+
+    /// Returns the members on which the group is not quiescent.
+    fn awake(&self, group: GroupId) -> Vec<usize> {
+        let is_awake = |m: &usize| {
+            let live = self.slots[*m].live.as_ref();
+            live.is_some_and(|live| live.has_state(group) && !live.member.core.is_quiesced(group))
+                && !self.is_removed(*m)
+        };
+        (0..self.slots.len()).filter(is_awake).collect()
+    }
+
+    fn check_groups_quiesce(&mut self) -> Checked {
+        for group in self.groups().into_iter().skip(1) {
+            let is_quiescent =
+                |world: &World| world.awake(group).is_empty() || !world.groups().contains(&group);
+            // The group stays busy while leases are expiring or their remaining TTLs are being
+            // checkpointed.
+            let leases = |world: &World| world.checkers.history.model(group).leases_left();
+            let mut left = leases(self);
+            while !self.run_to(self.now_us + self.bound_us(), is_quiescent)? && leases(self) < left
+            {
+                left = leases(self);
+            }
+            ensure!(
+                is_quiescent(self),
+                "sleepless",
+                "group {group} stays awake on {:?}",
+                self.awake(group)
+            );
+        }
+        Ok(())
+    }
+
+    /// Cuts the power of a quiescent group's leader, if a quorum remains, and checks that the group
+    /// elects a new one.
+    pub fn crash_quiescent_leader(&mut self) -> Checked {
+        let Some(&group) = self.groups().get(1) else { return Ok(()) };
+        let Some(m) = self.leader_of(group) else { return Ok(()) };
+        let mut away = self.lost_voters();
+        away.insert(self.slots[m].node);
+        if !self.has_quorum_without(&away) {
+            return Ok(());
+        }
+        self.note(|| format!("{m} crashes while group {group} rests"));
+        self.power_off(m);
+        let is_led =
+            |world: &World| world.leader_of(group).is_some() || !world.groups().contains(&group);
+        let is_led = self.run_to(self.now_us + self.bound_us(), is_led)?;
+        ensure!(
+            is_led,
+            "overslept",
+            "group {group} has no leader; awake on {:?}",
+            self.awake(group)
+        );
+        self.schedule_restart(m, self.now_us + 1);
+        Ok(())
+    }
+
+    /// Returns the total number of key versions on these members, over all groups.
+    fn versions_held(&self, members: &[usize]) -> u64 {
+        let live = members.iter().filter_map(|m| self.slots[*m].live.as_ref());
+        live.flat_map(|live| live.versions()).map(|(_, held)| held).sum()
+    }
+
+    /// Returns the highest term of each group.
+    fn terms(&self) -> BTreeMap<GroupId, Term> {
+        let mut terms = BTreeMap::new();
+        for live in self.slots.iter().filter_map(|slot| slot.live.as_ref()) {
+            for group in live.group_ids() {
+                let term = live.raft_state(group).map_or(Term::ZERO, |raft_state| raft_state.term);
+                let newest = terms.entry(group).or_insert(term);
+                *newest = term.max(*newest);
+            }
+        }
+        terms
+    }
+
+    /// Describes the background work that member `m` has not finished, if any.
+    fn pending_work(&self, m: usize) -> Option<String> {
+        let slot = &self.slots[m];
+        let live = slot.live.as_ref()?;
+        let applier = live.applier();
+        // While entries still arrive occasionally, only the WAL's length triggers checkpoints.
+        let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
+        let unsaved = applier.unsaved_entries();
+        if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
+            return Some(format!("member {m} rests and has {unsaved} entries in memory alone"));
+        }
+        // The file is shrunk at the end of a checkpoint. Changes since then may still use the free
+        // space.
+        if unsaved == 0 && applier.is_too_long() {
+            return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
+        }
+        for (group, held) in live.versions() {
+            let wanted = self.checkers.history.model(group).kept();
+            if held != wanted {
+                return Some(format!(
+                    "member {m} group {group} holds {held} versions, and {wanted} can be asked for"
+                ));
+            }
+        }
+        None
+    }
+}

@@ -1,0 +1,676 @@
+//! One running member: its core, its workers, and stand-ins for the state that the transport and
+//! API keep in production.
+
+use crate::checkers::handshake::round_trip_hello;
+use crate::checkers::history::{Answer, LeaseRow};
+use crate::checkers::model::UserRows;
+use crate::checkers::raft::{LogShape, RaftState};
+use crate::checkers::storage;
+use crate::checkers::watch::WatchPlan;
+use crate::plan::Plan;
+use crate::runner::coverage::{CoverageSample, conf_kind, peer_phase, role};
+use crate::trace::hash_bytes;
+use quorate::kv::Applier;
+use quorate::kv::auth::AuthState;
+use quorate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
+use quorate::kv::types::auth::TokenChange;
+use quorate::kv::types::command::{AlarmKind, RangeRequest};
+use quorate::kv::types::reply::RangeReply;
+use quorate::kv::types::{
+    ApiError, ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError,
+    Term,
+};
+use quorate::kv::{Action, BootConfig, Effect, Engine, Events};
+use quorate::member::WatchRegistry;
+use quorate::member::tokens::Tokens;
+use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::boot;
+use quorate_engine::boot::{BootError, Bootstrap};
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::core::quiescence::QuiescenceConfig;
+use quorate_engine::core::upgrade::UpgradeConfig;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::multiraft::TrimPolicy;
+use quorate_engine::transport::handshake::Side;
+use quorate_engine::transport::{
+    DirectoryMark, Hello, LocalIdentity, PeerBook, Refusal, StreamKind, Verdict, check_hello,
+};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::{PeerState, PeerStatus, Role};
+use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::wal::{GroupLog, Wal, WalOptions};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+pub const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
+pub const WAL_DIR: &str = "/data/member/wal";
+pub const STORE: &str = "/data/member/snap/db";
+
+/// The identity of a member, and the settings with which its data directory is created and opened.
+#[derive(Clone, Debug)]
+pub struct MemberSetup {
+    pub cluster: ClusterId,
+    pub node: NodeId,
+    /// The URLs on which the member listens for peers.
+    pub peer_urls: Vec<String>,
+    pub origin: Origin,
+    /// The release and upgrade flags for the member's next start.
+    pub binary: UpgradeConfig,
+}
+
+/// How a data directory is initialized.
+#[derive(Clone, Debug)]
+pub enum Origin {
+    /// By bootstrapping a new cluster of these members.
+    New { members: Vec<(NodeId, Vec<String>)> },
+    /// Empty, to be filled by the cluster that the member joins.
+    Join,
+}
+
+impl Origin {
+    fn bootstrap(&self, groups: Vec<GroupId>) -> Bootstrap {
+        match self {
+            Origin::New { members } => {
+                let row = |(id, urls): &(NodeId, Vec<String>)| MemberRow {
+                    id: *id,
+                    peer_urls: urls.clone(),
+                    ..MemberRow::default()
+                };
+                Bootstrap::New { members: members.iter().map(row).collect(), groups }
+            }
+            Origin::Join => Bootstrap::Join,
+        }
+    }
+}
+
+/// The kinds of work that a member schedules. The discriminant is part of the trace hash.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Work {
+    Log,
+    State,
+    Store,
+    /// Ends an iteration of the core's loop, and emits the effects of all actions since the
+    /// previous one.
+    Turn,
+    /// Publishes applied entries to the watchers and the core.
+    Publish,
+    /// Sends due progress notifications, and serves watchers that are catching up.
+    Upkeep,
+}
+
+impl Work {
+    pub fn name(self) -> &'static str {
+        match self {
+            Work::Log => "log",
+            Work::State => "state",
+            Work::Store => "store",
+            Work::Turn => "turn",
+            Work::Publish => "publish",
+            Work::Upkeep => "watch upkeep",
+        }
+    }
+}
+
+/// The in-memory state of a member's running process.
+pub struct Live {
+    pub member: Engine,
+    identity: LocalIdentity,
+    book: PeerBook,
+    /// The latest term of each group that was written to the WAL.
+    pub terms: BTreeMap<GroupId, Term>,
+    /// The index of the latest Raft snapshot that the member offered for each group.
+    pub pinned: BTreeMap<GroupId, LogIndex>,
+    /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
+    pub busy: [bool; 3],
+    pub is_iteration_end_due: bool,
+    /// The root state at the beginning and at the end of the core's latest iteration.
+    pub roots: [Arc<ClusterState>; 2],
+    /// Effects of the apply worker's last step that are waiting to be published.
+    pub publishing: Vec<Effect>,
+    watch_hubs: BTreeMap<GroupId, WatchRegistry>,
+    /// Each keyspace's stored state as of its last eviction. Readers and checkers use this copy, so
+    /// that they do not load the keyspace.
+    evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
+    watch: WatchPlan,
+    /// Each group's simple auth tokens, as of the last published index.
+    tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
+    token_ttl_ms: u64,
+    /// Whether the member began or resumed raising its store format at startup, without being
+    /// asked.
+    pub has_prepared_at_boot: bool,
+}
+
+/// The state that would survive a power failure right after a member starts.
+pub struct Found {
+    pub logs: BTreeMap<GroupId, LogShape>,
+    /// The number of the latest checkpoint, or what is wrong with the store.
+    pub checkpoint: Result<u64, String>,
+    /// The result of verifying the previous checkpoint.
+    pub older: Result<(), String>,
+}
+
+impl Live {
+    pub fn boot(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        process: u64,
+    ) -> Result<(Live, Found), BootError> {
+        let origin =
+            quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
+        let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
+        core.tick_ms = plan.tick_us / 1000;
+        core.election_ticks = plan.election_ticks;
+        core.healthy_ms = 5 * core.tick_ms;
+        core.lost_ms = core.election_ms() * (1 + plan.seed % 4);
+        core.learners_max = 2;
+        core.upgrade = setup.binary;
+        // A third of the seeds checkpoint the leases' remaining TTLs frequently.
+        let mut draw = quorate_raft::types::prng::Prng::stream(plan.seed, "lease-checkpoints");
+        let lease_checkpoint_ms = draw.next_u64().is_multiple_of(3).then_some(10 * core.tick_ms);
+        core.deleted_grace_ms = plan.deleted_grace_us() / 1000;
+
+        core.quota_bytes = plan.quota_bytes;
+        // Without a reserve, a member notices a full disk only when a reservation fails.
+        core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
+        let groups = (1..=plan.groups).map(GroupId).collect();
+        let bootstrap = setup.origin.bootstrap(groups);
+        let mut config = with_small_limits(plan, BootConfig::new("/data", core, bootstrap));
+        config.extension.lease_checkpoint_ms = lease_checkpoint_ms;
+        config.extension.auto_compaction = crate::checkers::auto_compaction::retention(plan);
+        let (wal_options, store_options) = (config.wal, config.store);
+        let arc: Arc<dyn Disk> = Arc::new(disk.clone());
+        let mut member = boot::boot(arc, config)?;
+        member.state.bounds = plan.state_bounds();
+        // Read what would survive a power failure now. It must include everything that the member
+        // starts from.
+        let durable: Arc<dyn Disk> = Arc::new(disk.fork());
+        let checkpoint = durable_checkpoint(&durable, store_options);
+        let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
+        let older = storage::without_newest_meta(&disk.fork(), store_options, Some(&logs));
+        let logs = logs.iter().map(|(group, log)| (*group, shape(log))).collect();
+        let found = Found { logs, checkpoint, older };
+        let identity = LocalIdentity {
+            cluster: setup.cluster,
+            node: setup.node,
+            incarnation,
+            server_version: "sim".to_owned(),
+            peer_urls: setup.peer_urls.clone(),
+        };
+        let mut live = Live {
+            has_prepared_at_boot: member.state.applier.store().is_raising_format(),
+            member,
+            identity,
+            book: PeerBook::new(),
+            terms: BTreeMap::new(),
+            pinned: BTreeMap::new(),
+            busy: [false; 3],
+            is_iteration_end_due: false,
+            roots: Default::default(),
+            publishing: Vec::new(),
+            watch_hubs: BTreeMap::new(),
+            evicted: BTreeMap::new(),
+            watch: plan.watch.clone(),
+            tokens: BTreeMap::new(),
+            token_ttl_ms: plan.auth.token_ttl_ms,
+        };
+        for group in live.applier().groups().collect::<Vec<_>>() {
+            let revision = live.view(group).map_or(1, |view| view.revision());
+            live.create_watch_hub(group, revision);
+        }
+        let root = live.root();
+        live.follow_root(&root);
+        Ok((live, found))
+    }
+
+    /// Returns the newest cluster version that the member's release supports.
+    pub fn supported(&self) -> ClusterVersion {
+        self.member.core.config().upgrade.supported
+    }
+
+    pub fn applier(&self) -> &Applier {
+        &self.member.state.applier
+    }
+
+    /// Evicts unused keyspaces. Returns the applied index and state hash that each had before its
+    /// eviction.
+    pub fn evict(
+        &mut self,
+        now_ms: u64,
+    ) -> Result<BTreeMap<GroupId, (LogIndex, u64)>, StorageError> {
+        let applier = &mut self.member.state.applier;
+        if !applier.is_eviction_due(now_ms) {
+            return Ok(BTreeMap::new());
+        }
+        let mut before: BTreeMap<_, _> = applier
+            .groups()
+            .filter_map(|group| Some((group, applier.state_hash(group)?)))
+            .collect();
+        applier.evict(now_ms, |_| true);
+        before.retain(|group, _| applier.is_evicted(*group));
+        for &group in before.keys() {
+            let meta =
+                applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
+            let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
+            self.evicted.insert(group, (applied, Keyspace::open(group, applier.store())?));
+        }
+        Ok(before)
+    }
+
+    fn evicted_state(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
+        self.evicted.get(&group).filter(|_| self.applier().is_evicted(group))
+    }
+    pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
+        self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()))
+    }
+    pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
+        let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
+        self.applier().state_hash(group).or_else(evicted)
+    }
+    /// Returns the number of key versions that each group holds.
+    pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {
+        let evicted = self
+            .evicted
+            .keys()
+            .filter_map(|group| Some((*group, self.evicted_state(*group)?.1.versions())));
+        self.applier()
+            .groups()
+            .map(|group| (group, self.applier().compaction(group).records))
+            .chain(evicted)
+    }
+
+    /// Passes the current time and one action to the core.
+    pub fn handle(&mut self, now_ms: u64, action: Action) {
+        self.member.core.at(now_ms);
+        if let Action::Tick { now_ms } = &action {
+            self.member.store.server.tick(*now_ms);
+        }
+        self.member.core.handle(action);
+    }
+
+    pub fn end_iteration(&mut self) -> Vec<Effect> {
+        self.is_iteration_end_due = false;
+        self.roots = [self.roots[1].clone(), self.root()];
+        self.member.core.end_iteration()
+    }
+
+    /// Updates the peer book from the membership in `root`.
+    pub fn follow_root(&mut self, root: &ClusterState) {
+        self.book.set_cluster_version(root.version);
+        for (id, member) in &root.members {
+            self.book.add(*id, member.incarnation);
+        }
+        for id in &root.removed {
+            self.book.remove(*id);
+        }
+        let own = root.members.get(&self.identity.node);
+        if own.is_some_and(|member| member.incarnation.is_some()) {
+            self.book.retain(|id| root.members.contains_key(&id));
+        }
+    }
+
+    /// Returns whether, as far as this member knows, the Raft log has bound it to its data
+    /// directory.
+    pub fn is_bound(&self) -> bool {
+        self.bound(self.identity.node) == Some(self.identity.incarnation)
+    }
+
+    /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
+    pub fn heard_of(&mut self, root: &ClusterState) {
+        for id in root.members.keys() {
+            if !self.book.is_known(*id) && !self.book.is_removed(*id) {
+                self.book.add(*id, None);
+            }
+        }
+    }
+
+    /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers
+    /// has done so.
+    pub fn is_refused_by(&mut self, peer: NodeId) -> bool {
+        self.book.refused_by(self.identity.node, peer)
+    }
+
+    pub fn root(&self) -> Arc<ClusterState> {
+        self.member.core.root().clone()
+    }
+    /// Returns whether the peer book has recorded the removal of `node`. The frames of the
+    /// iteration that applies a removal are sent before the book is updated.
+    pub fn has_removed(&self, node: NodeId) -> bool {
+        self.book.is_removed(node)
+    }
+    pub fn group_ids(&self) -> Vec<GroupId> {
+        self.member.core.group_ids().collect()
+    }
+
+    /// Returns the group's watch hub, which is the one that production uses.
+    pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRegistry> {
+        self.watch_hubs.get_mut(&group)
+    }
+    /// Creates the watch hub of a group that is new on this member, at `revision`.
+    fn create_watch_hub(&mut self, group: GroupId, revision: i64) {
+        let plan = &self.watch;
+        let mut watch_hub = WatchRegistry::new(revision, plan.progress_ms);
+        watch_hub.set_bounds(plan.buffer_bytes, plan.records);
+        self.watch_hubs.insert(group, watch_hub);
+    }
+    /// Drops the watch hub and tokens of a group that has moved to other members.
+    pub fn forget(&mut self, group: GroupId) {
+        self.watch_hubs.remove(&group);
+        self.tokens.remove(&group);
+    }
+    /// Updates the group's tokens with the changes applied up to `applied`.
+    pub fn follow_tokens(
+        &mut self,
+        group: GroupId,
+        applied: LogIndex,
+        changes: Vec<TokenChange>,
+        now_ms: u64,
+    ) {
+        let ttl_ms = self.token_ttl_ms;
+        let none = || (LogIndex::ZERO, Tokens::new(ttl_ms));
+        let (at, tokens) = self.tokens.entry(group).or_insert_with(none);
+        changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
+        *at = applied;
+    }
+    /// Publishes `events` to the group's watchers.
+    pub fn publish_to_watchers(&mut self, group: GroupId, events: Events) {
+        match self.watch_hubs.get_mut(&group) {
+            Some(watch_hub) => watch_hub.publish(events),
+            None => self.create_watch_hub(group, events.revision),
+        }
+    }
+    /// Returns the index up to which tokens are known, and the user that `token` belongs to.
+    pub fn token_user(
+        &mut self,
+        group: GroupId,
+        token: &str,
+        now_ms: u64,
+    ) -> (LogIndex, Option<String>) {
+        match self.tokens.get_mut(&group) {
+            Some((at, tokens)) => (*at, tokens.user(token, now_ms)),
+            None => (LogIndex::ZERO, None),
+        }
+    }
+    pub fn watch_hubs(&self) -> Vec<GroupId> {
+        self.watch_hubs.keys().copied().collect()
+    }
+
+    pub fn raft_state(&self, group: GroupId) -> Option<RaftState> {
+        self.raft_state_and_sample(group).map(|both| both.0)
+    }
+
+    /// Returns whether the member is fetching a Raft snapshot of the group, or has a follower that
+    /// needs one.
+    pub fn is_transferring_snapshot(&self, group: GroupId) -> bool {
+        let behind = |peer: &PeerStatus| peer.state == PeerState::Snapshot;
+        self.member.core.is_fetching(group)
+            || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
+    }
+
+    /// Returns the replica's status, for the safety checker and for coverage.
+    pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(RaftState, CoverageSample)> {
+        let status = self.status(group)?;
+        let is_fetching = self.member.core.is_fetching(group);
+        let mut phases = u16::from(is_fetching || self.member.store.is_installing())
+            | u16::from(!status.transferee.is_none()) << 1;
+        for peer in &status.progress {
+            phases |= peer_phase(peer.state);
+        }
+        let sample = CoverageSample {
+            up: true,
+            role: role(status.role),
+            term: status.term,
+            last: status.last,
+            commit: status.commit,
+            phases,
+            conf: conf_kind(&status.conf),
+        };
+        let raft_state = RaftState {
+            term: status.term,
+            vote: status.vote,
+            is_leader: status.role == Role::Leader,
+            commit: status.commit,
+            applied: status.applied,
+            last: status.last,
+            conf: status.conf,
+        };
+        Some((raft_state, sample))
+    }
+
+    pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
+        self.member.core.status(group)
+    }
+
+    /// Returns the number of requests and jobs queued in the core and workers, which must stay
+    /// bounded.
+    pub fn waiting(&self) -> usize {
+        let Engine { core, log, state, store, .. } = &self.member;
+        core.pending() + log.waiting() + state.waiting() + store.waiting()
+    }
+
+    /// Returns whether the applier has the group, which is false before the group is created or
+    /// fetched and after it is destroyed.
+    pub fn has_state(&self, group: GroupId) -> bool {
+        self.state_hash(group).is_some()
+    }
+
+    pub fn applied(&self, group: GroupId) -> LogIndex {
+        self.state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
+    }
+
+    /// Returns the incarnation that this member has on record for `node`.
+    pub fn bound(&self, node: NodeId) -> Option<Incarnation> {
+        self.member.core.root().members.get(&node)?.incarnation
+    }
+
+    /// Returns whether both checkpoints that a restart could use include the entry at `index`.
+    pub fn is_checkpointed(&self, group: GroupId, index: LogIndex) -> bool {
+        let store = self.applier().store();
+        [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
+            let meta = metas.get(&group).map(|bytes| GroupMeta::decode(bytes, Path::new(STORE)));
+            matches!(meta, Some(Ok(meta)) if meta.applied >= index)
+        })
+    }
+
+    /// Reads every lease with its keys from the latest applied state.
+    pub fn read_all_leases(&self, group: GroupId) -> Result<Answer, StorageError> {
+        if !self.has_state(group) {
+            // The member does not know the group yet, or has destroyed it.
+            return Ok(Answer::Failed { error: ApiError::KeyspaceNotFound, never: false });
+        }
+        let leases = self.read_leases(group)?;
+        Ok(Answer::Leases { leases, applied: self.applied(group) })
+    }
+
+    pub fn contents(
+        &self,
+        group: GroupId,
+        request: &RangeRequest,
+    ) -> Result<(RangeReply, i64), StorageError> {
+        let view = self.view(group).expect("the member has the group");
+        match view.range(request) {
+            Ok(reply) => Ok((reply, view.revision())),
+            Err(ReadError::Storage(error)) => Err(error),
+            Err(ReadError::Api(error)) => panic!("a plain range fails with {error:?}"),
+        }
+    }
+
+    /// Returns each lease with its TTL and keys, ordered by ID.
+    pub fn leases(&self, group: GroupId) -> Vec<LeaseRow> {
+        self.read_leases(group).expect("leases can be read")
+    }
+
+    fn read_leases(&self, group: GroupId) -> Result<Vec<LeaseRow>, StorageError> {
+        let view = self.view(group).expect("the member has the group");
+        let mut all = Vec::new();
+        for info in view.leases()? {
+            let whole = view.lease(info.id, true)?;
+            all.push((info.id, info.ttl_seconds, whole.map(|l| l.keys).unwrap_or_default()));
+        }
+        all.sort();
+        Ok(all)
+    }
+
+    /// Returns the revision, compact revision and alarms of the applied state.
+    pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
+        let view = self.view(group).expect("the member has the group");
+        (view.revision(), view.compact_revision(), view.alarms(None))
+    }
+
+    pub fn users(&self, group: GroupId) -> UserRows {
+        let view = self.view(group).expect("the member has the group");
+        let auth = view.auth();
+        let users = auth.users().map(|(name, user)| {
+            (name.clone(), user.password_hash.clone(), user.roles.iter().cloned().collect())
+        });
+        let roles = auth.roles().map(|name| {
+            let permissions = auth.permissions(name).expect("the role is listed");
+            UserRows::role(name, permissions.into_iter())
+        });
+        UserRows {
+            enabled: auth.is_enabled(),
+            revision: auth.revision(),
+            users: users.collect(),
+            roles: roles.collect(),
+        }
+    }
+
+    /// Returns the applied users and roles, or `None` if the member does not have the group.
+    pub fn auth(&self, group: GroupId) -> Option<Arc<AuthState>> {
+        self.view(group).map(|view| view.auth().clone())
+    }
+
+    /// HashKV at the newest revision: (hash, compact revision).
+    pub fn hash_kv(&self, group: GroupId) -> (u32, i64) {
+        let view = self.view(group).expect("the member has the group");
+        match view.hash_kv(0) {
+            Ok(kv) => (kv.hash, kv.compact_revision),
+            Err(error) => panic!("HashKV of the newest revision fails: {error:?}"),
+        }
+    }
+
+    pub fn verify_store(&self) -> Result<(), String> {
+        let report = self.applier().store().verify().map_err(|error| error.to_string())?;
+        if report.problems.is_empty() { Ok(()) } else { Err(format!("{:?}", report.problems)) }
+    }
+
+    pub fn identity(&self) -> &LocalIdentity {
+        &self.identity
+    }
+    pub fn book(&self) -> &PeerBook {
+        &self.book
+    }
+    /// Returns the other members that this member knows.
+    pub fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
+        let own = self.identity.node;
+        self.member.core.root().members.keys().copied().filter(move |id| *id != own)
+    }
+    pub fn frames_refused(&self) -> u64 {
+        self.member.core.counters().0.frames_refused
+    }
+
+    /// Returns a hash of the member's terms, votes, log positions, membership and data.
+    pub fn fingerprint(&self) -> u64 {
+        let groups: Vec<_> = self
+            .member
+            .core
+            .group_ids()
+            .map(|group| {
+                let raft = self.member.core.status(group).expect("the core lists the group");
+                let state = self.state_hash(group);
+                let log = (raft.term, raft.vote, raft.commit, raft.applied, raft.last);
+                (group, raft.role, raft.conf, log, state)
+            })
+            .collect();
+        hash_bytes(format!("{groups:?} {:?}", self.member.core.root()).as_bytes())
+    }
+}
+
+/// Sets internal limits that no flag exposes, to values small enough for a run to reach in seconds.
+pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
+    boot.wal = WalOptions { segment_bytes: plan.segment_bytes, spare_segments: 2 };
+    boot.store.cache_bytes = plan.cache_bytes;
+    boot.checkpoint = CheckpointPolicy {
+        tail_bytes: plan.wal_tail_bytes,
+        tail_entries: plan.tail_entries,
+        slack_bytes: plan.slack_bytes(),
+        fold_ms: plan.fold_ms(),
+        buffer_bytes: plan.buffer_bytes(),
+    };
+    boot.chunk_bytes = plan.snapshot_chunk_bytes;
+    let core = &mut boot.core;
+    core.pre_vote = plan.pre_vote;
+    core.quiescence =
+        QuiescenceConfig { after_ticks: plan.rest_ticks, woken_per_tick: plan.woken_per_tick };
+    core.tail_bytes = plan.wal_tail_bytes.max(64 << 10);
+    core.trim =
+        TrimPolicy { keep_entries: plan.trim_keep_entries, keep_bytes: 64 << 20, step_entries: 1 };
+    core.bounds.log_cache_bytes_max = plan.log_cache_bytes;
+    core.bounds.append_bytes_max = plan.append_bytes;
+    core.bounds.inflight_appends_max = plan.inflight_appends;
+    boot
+}
+
+/// Returns the second hello that `from` sends to `to`, with its proof for the nonce `drawn` that
+/// `to` chose.
+fn proven_hello(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
+    let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
+    let hello = Hello { protocol_version: from.supported().0, ..hello };
+    let hello = from.identity.with_proofs(&from.book, Side::Dialer, drawn, hello);
+    round_trip_hello(&hello).expect("a hello arrives as it was sent")
+}
+
+/// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
+pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
+    // Each member finds the other at the expected address, whether or not it then accepts it.
+    a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
+    b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
+    let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);
+    let refusal = |verdict| match verdict {
+        Verdict::Accept => None,
+        Verdict::Refuse(refusal) => Some(refusal),
+    };
+    let by_a =
+        refusal(check_hello(&a.identity, &a.book, &proven_hello(b, a, nonce_b, nonce_a), nonce_a));
+    let by_b =
+        refusal(check_hello(&b.identity, &b.book, &proven_hello(a, b, nonce_a, nonce_b), nonce_b));
+    if by_b.is_none() {
+        a.book.accepted_by(b.identity.node);
+    }
+    if by_a.is_none() {
+        b.book.accepted_by(a.identity.node);
+    }
+    (by_a, by_b)
+}
+
+/// Whether the error of a proposal promises that the command was not and will not be applied.
+pub fn is_never(error: &ApiError) -> bool {
+    matches!(error, ApiError::TooManyRequests)
+}
+
+fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64, String> {
+    let store = Store::open(disk.clone(), Path::new(STORE), options).map_err(|e| e.to_string())?;
+    let report = store.verify().map_err(|e| e.to_string())?;
+    if report.problems.is_empty() {
+        Ok(store.checkpoint())
+    } else {
+        Err(format!("checkpoint {}: {:?}", store.checkpoint(), report.problems))
+    }
+}
+
+fn shape(log: &GroupLog) -> LogShape {
+    let mut shape = LogShape { hard: log.hard, start: log.start, ..LogShape::default() };
+    let mut runs = log.terms.iter().peekable();
+    while let Some((first, term)) = runs.next() {
+        let end = runs.peek().map_or(log.last.next(), |(next, _)| *next);
+        for index in first.0..end.0 {
+            shape.terms.insert(LogIndex(index), *term);
+        }
+    }
+    shape
+}

@@ -1,0 +1,191 @@
+//! Runs reads in time slices, as the API does: a few keys at a time, while the member keeps
+//! applying, compacting and checkpointing. The response must reflect the state in which the read
+//! began, or the state that a transaction's range saw.
+
+use super::World;
+use super::event::Event;
+use crate::checkers::history::{Answer, Call, CallId};
+use crate::checkers::raft::{Checked, ensure};
+use quorate::kv::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRead};
+use quorate::kv::types::auth::Caller;
+use quorate::kv::types::reply::{KeyValue, RangeReply};
+use quorate::kv::types::{ApiError, GroupId, LogIndex};
+use std::collections::VecDeque;
+
+/// Maximum number of keys read in one time slice.
+const STEPS_MAX: u64 = 24;
+
+/// A read in progress on a member.
+pub struct Reading {
+    /// The transaction's comparisons, until they are evaluated.
+    txn: Option<TxnRead>,
+    left: VecDeque<RangeRead>,
+    /// Total value size of the next range, once a first pass has measured it.
+    measured: Option<usize>,
+    /// Bytes of the current range that have been measured or read so far.
+    bytes: usize,
+    kvs: Vec<KeyValue>,
+    done: Vec<RangeReply>,
+    /// The response, still without the ranges in `done`.
+    answer: Answer,
+    /// The group, applied index and caller, for checking that the caller may see the result.
+    shown: Option<(GroupId, LogIndex, Option<Caller>)>,
+}
+
+impl Reading {
+    fn new(answer: Answer, left: VecDeque<RangeRead>) -> Reading {
+        Reading {
+            txn: None,
+            left,
+            measured: None,
+            bytes: 0,
+            kvs: Vec::new(),
+            done: Vec::new(),
+            answer,
+            shown: None,
+        }
+    }
+
+    /// Reads about `steps` more keys, and returns whether the read is complete.
+    fn advance(&mut self, steps: usize) -> Result<bool, ReadError> {
+        if let Some(txn) = &mut self.txn {
+            if let (Some((reply, late)), Answer::ReadTxn { reply: found, .. }) =
+                (txn.advance(steps)?, &mut self.answer)
+            {
+                *found = reply;
+                self.left = late.into();
+                self.txn = None;
+            }
+            return Ok(false);
+        }
+        let Some(read) = self.left.front_mut() else { return Ok(true) };
+        let (bytes, kvs, counts) = (&mut self.bytes, &mut self.kvs, self.measured.is_none());
+        let totals = read.advance(&mut { steps }, &mut |found| {
+            if counts {
+                *bytes += found.without_value()?.1;
+            } else {
+                kvs.push(found.key_value()?);
+                *bytes += kvs.last().map_or(0, |kv| kv.value.len());
+            }
+            Ok(1)
+        })?;
+        let Some(totals) = totals else { return Ok(false) };
+        let bytes = std::mem::take(&mut self.bytes);
+        match self.measured.take() {
+            None => {
+                read.rewind();
+                self.measured = Some(bytes);
+            }
+            Some(measured) => {
+                assert_eq!(bytes, measured, "a range is as long as it was");
+                let kvs = std::mem::take(&mut self.kvs);
+                self.done.push(RangeReply { kvs, more: totals.more, count: totals.count });
+                self.left.pop_front();
+            }
+        }
+        Ok(self.left.is_empty())
+    }
+
+    /// Moves the read to a newer view, as happens when a client stalls. If its revision has been
+    /// compacted, the read keeps the old view.
+    fn suspend_and_resume(&mut self, view: KeyspaceView) {
+        if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
+            && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
+        {
+            *read = resumed;
+        }
+    }
+
+    fn answer(self) -> Answer {
+        let (mut answer, mut done) = (self.answer, self.done.into_iter());
+        match &mut answer {
+            Answer::Range { reply, .. } => *reply = done.next().expect("one range was read"),
+            Answer::ReadTxn { reply, .. } => reply.fill(&mut done),
+            Answer::Wrote { reply: Ok(reply), .. } => reply.fill(&mut done),
+            _ => {}
+        }
+        answer
+    }
+}
+
+impl World {
+    /// Starts a client's read on the member's latest applied state.
+    pub(super) fn begin_read(
+        &mut self,
+        m: usize,
+        call: CallId,
+        group: GroupId,
+        what: &Call,
+        caller: Option<Caller>,
+    ) -> Checked {
+        let live = self.live(m);
+        let Some(view) = live.view(group) else {
+            // The member does not know the group yet, or has destroyed it.
+            return self.refuse(call, ApiError::KeyspaceNotFound, false);
+        };
+        let (revision, applied) = (view.revision(), live.applied(group));
+        let mut reading = match what {
+            Call::Range(request) => match view.read(request.clone()) {
+                Ok(read) => {
+                    let answer = Answer::Range { reply: RangeReply::default(), revision };
+                    Reading::new(answer, [read].into())
+                }
+                Err(error) => return self.refuse(call, error, false),
+            },
+            Call::ReadTxn(txn) => {
+                let answer = Answer::ReadTxn { reply: Default::default(), revision };
+                let txn = Some(view.read_txn(txn.clone()));
+                Reading { txn, ..Reading::new(answer, VecDeque::new()) }
+            }
+            other => unreachable!("{other:?} is no read of ranges"),
+        };
+        reading.shown = Some((group, applied, caller));
+        self.slots[m].readings.insert(call, reading);
+        self.read_on(m, call)
+    }
+
+    /// Reads the deferred ranges of a transaction that has been applied.
+    pub(super) fn read_late(
+        &mut self,
+        m: usize,
+        call: CallId,
+        answer: Answer,
+        late: Vec<DeferredRange>,
+    ) -> Checked {
+        let late: Result<_, _> = late.into_iter().map(DeferredRange::read).collect();
+        ensure!(late.is_ok(), "wrong-reply", "member {m}: a range fails after its txn: {late:?}");
+        let reading = Reading::new(answer, late.unwrap_or_default());
+        self.slots[m].readings.insert(call, reading);
+        self.read_on(m, call)
+    }
+
+    /// Runs the next time slice of a read.
+    pub(super) fn read_on(&mut self, m: usize, call: CallId) -> Checked {
+        // The client may have abandoned the call.
+        let Some(mut reading) = self.slots[m].readings.remove(&call) else { return Ok(()) };
+        let steps = self.decisions.noise.between(1, STEPS_MAX) as usize;
+        if let Some((group, ..)) = reading.shown.as_ref().filter(|_| steps.is_multiple_of(8))
+            && let Some(view) = self.live(m).view(*group)
+        {
+            reading.suspend_and_resume(view);
+        }
+        match reading.advance(steps) {
+            Ok(false) => {
+                self.slots[m].readings.insert(call, reading);
+                let (delay, p) = (self.decisions.noise.between(10, 300), self.slots[m].process);
+                self.after(delay, Event::ReadOn { m, p, call });
+            }
+            Ok(true) => {
+                let shown = reading.shown.take();
+                let answer = reading.answer();
+                if let Some((group, applied, caller)) = shown {
+                    self.checkers.history.shown(group, applied, caller.as_ref(), &answer)?;
+                }
+                self.answer(call, answer);
+            }
+            Err(ReadError::Api(error)) => return self.refuse(call, error, false),
+            Err(ReadError::Storage(error)) => return self.storage_error(m, "read", &error),
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,321 @@
+//! Runs a member's workers as events, one step at a time. In production they run on threads.
+
+use super::live_member::Work;
+use crate::checkers::raft::{Checked, Violation, broken, ensure};
+use crate::faults::Fault;
+use crate::faults::crash_points::Moment;
+use crate::plan::MS;
+use crate::world::{Event, UPKEEP_US, World};
+use quorate::kv::AppliedBatch;
+use quorate::kv::types::{LogIndex, StorageError};
+use quorate::kv::{Action, Effect};
+use quorate_engine::core::effect::{LogEvent, publish};
+use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::workers::store::{StoreJob, StoreStep};
+use quorate_engine::workers::wal::{Maintenance, WalJob};
+use quorate_storage::wal::Record;
+use std::cmp::Ordering;
+
+/// Time for a worker's result to reach another thread.
+const HAND_OVER_US: u64 = 20;
+/// Interval at which a stalled step checks whether the stall has ended.
+const STALL_SLICE_US: u64 = 10 * MS;
+
+/// Result of a worker step: whether its effects have all been handled already. The outer error is a
+/// violated invariant, and the inner one a storage error.
+type Done = Result<Result<bool, StorageError>, Violation>;
+
+impl World {
+    pub fn work(&mut self, m: usize, work: Work) -> Checked {
+        let kind = self.kind_of_step(m, work);
+        let stall = match kind {
+            Moment::LogSync => Some((Fault::LogStall, self.slots[m].log_stalled_until_us)),
+            Moment::Apply => Some((Fault::ApplyStall, self.slots[m].apply_stalled_until_us)),
+            _ => None,
+        };
+        if let Some((fault, until_us)) = stall
+            && until_us > self.now_us
+        {
+            // Wait in short slices, because a fault-free phase ends the stall early.
+            let rest = until_us - self.now_us;
+            self.report.faults.mattered(fault);
+            let p = self.slots[m].process;
+            self.after(rest.min(STALL_SLICE_US), Event::Work { m, p, work });
+            return Ok(());
+        }
+        self.report.trace.word(m as u64);
+        if self.report.trace.is_on() && work != Work::Turn {
+            let text = self.describe_work(m, work);
+            self.report.trace.work_ends(self.now_us, m, work.name(), text);
+        }
+        self.step(m, kind);
+        let done = match work {
+            Work::Turn => return self.end_iteration(m),
+            Work::Log => self.log_step(m)?,
+            Work::State => self.state_step(m)?,
+            Work::Store => self.store_step(m)?,
+            Work::Publish => {
+                self.live(m).busy[1] = false;
+                let effects = std::mem::take(&mut self.live(m).publishing);
+                return self.perform(m, effects);
+            }
+            Work::Upkeep => {
+                let p = self.slots[m].process;
+                self.after(UPKEEP_US, Event::Work { m, p, work });
+                self.watch_upkeep(m)?;
+                self.evict(m)?
+            }
+        };
+        match done {
+            Ok(false) if !self.crashes_at_end(m) => self.schedule_workers(m),
+            Ok(_) => {}
+            Err(error) => return self.storage_error(m, kind.name(), &error),
+        }
+        Ok(())
+    }
+
+    /// Classifies the step that `work` is about to run.
+    fn kind_of_step(&self, m: usize, work: Work) -> Moment {
+        let Some(live) = &self.slots[m].live else { return Moment::Turn };
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        match work {
+            Work::Log => match live.member.log.next() {
+                Some(WalJob::Write(_)) => Moment::LogWrite,
+                Some(WalJob::Sync(_)) => Moment::LogSync,
+                Some(WalJob::Read(_)) => Moment::LogRead,
+                Some(WalJob::Measure { .. }) | None => Moment::LogUpkeep,
+            },
+            Work::State => match live.member.state.next(now_ms) {
+                Some(StateStep::Job(_)) => Moment::Apply,
+                _ => Moment::StateUpkeep,
+            },
+            Work::Store => match live.member.store.next() {
+                Some(StoreStep::Job(StoreJob::Serve { .. })) => Moment::Serve,
+                Some(StoreStep::Job(StoreJob::Install(_))) => Moment::Install,
+                _ => Moment::Checkpoint,
+            },
+            Work::Turn => Moment::Turn,
+            Work::Publish => Moment::Publish,
+            Work::Upkeep => Moment::Upkeep,
+        }
+    }
+
+    /// Sends `action` to the core after a fixed delay, which preserves the order of actions.
+    pub(crate) fn deliver(&mut self, m: usize, action: Action) {
+        self.deliver_after(HAND_OVER_US, m, action);
+    }
+
+    fn log_step(&mut self, m: usize) -> Done {
+        let (node, wiped) = (self.slots[m].node, self.slots[m].wiped);
+        let live = self.live(m);
+        live.busy[0] = false;
+        let mut enters_term = None;
+        match live.member.log.next() {
+            None => {
+                if !live.member.log.needs_upkeep() {
+                    return Ok(Ok(false));
+                }
+                let tidied = live.member.log.maintain();
+                if let Ok(Maintenance::Done) = &tidied {
+                    self.check_log_length(m)?;
+                }
+                return Ok(tidied.map(|_| false));
+            }
+            Some(WalJob::Write(batch)) => {
+                let records = batch.batch.records.clone();
+                let mut enters = false;
+                for record in &records {
+                    if let Record::HardState { group, hard } = record {
+                        enters |= live.terms.insert(*group, hard.term) != Some(hard.term);
+                    }
+                }
+                enters_term = Some(enters);
+                self.check_discarded_log(m, &records)?;
+                if !wiped {
+                    self.checkers.safety.on_write(node, &records);
+                }
+            }
+            Some(WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. }) => {}
+        }
+        let outcome = match self.live(m).member.log.step() {
+            Ok(outcome) => outcome,
+            Err(error) => return Ok(Err(error)),
+        };
+        if let Some(enters_term) = enters_term {
+            if let Some(for_us) = self.slots[m].stall_us.take() {
+                self.stall(m, for_us);
+            }
+            self.stall_log(m, enters_term);
+        }
+        let Some(action) = outcome else { return Ok(Ok(false)) };
+        if self.crashes_before(m, Moment::Tell) {
+            return Ok(Ok(true));
+        }
+        if !matches!(action, Action::Persisted { .. }) {
+            self.deliver(m, action);
+            return Ok(Ok(false));
+        }
+        if !wiped {
+            self.checkers.safety.on_synced(node);
+        }
+        // The core runs on the WAL worker's thread, so it learns of the sync without delay.
+        self.act(m, action)?;
+        self.schedule_workers(m);
+        Ok(Ok(true))
+    }
+
+    /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
+    fn evict(&mut self, m: usize) -> Done {
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let evicted = match self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose() {
+            Ok(evicted) => evicted.unwrap_or_default(),
+            Err(error) => return Ok(Err(error)),
+        };
+        for (group, before) in evicted {
+            self.report.coverage.reached("keyspace-folded");
+            self.note(|| format!("{m} folds group {group}"));
+            let stored = self.live(m).state_hash(group);
+            ensure!(
+                stored == Some(before),
+                "state-equality",
+                "member {m} folds group {group} at {before:?}, and has stored {stored:?}"
+            );
+        }
+        Ok(Ok(false))
+    }
+
+    fn state_step(&mut self, m: usize) -> Done {
+        if let Err(error) = self.evict(m)? {
+            return Ok(Err(error));
+        }
+        let now_ms = self.slots[m].now_ms(self.now_us);
+        let live = self.live(m);
+        let mut before = LogIndex::ZERO;
+        if let Some(StateStep::Job(StateJob::Apply(job))) = live.member.state.next(now_ms) {
+            let group = job.group;
+            before = live.applied(group);
+            let wanted = live.watch_hub(group).is_some_and(|watch_hub| watch_hub.wants_prev_kv());
+            if let Some(keyspace) = live.member.state.applier.machine_mut(group) {
+                keyspace.want_prev_kv(wanted);
+            }
+        }
+        let effects = match live.member.state.step(now_ms) {
+            Ok(effects) => effects,
+            Err(error) => return Ok(Err(error)),
+        };
+        let mut next = Vec::new();
+        for effect in effects {
+            match effect {
+                Effect::Publish(batch) => {
+                    self.applied(m, &batch, before)?;
+                    if self
+                        .live(m)
+                        .applier()
+                        .machine(batch.group)
+                        .is_some_and(|it| it.buffered_keys() > 0)
+                    {
+                        self.report.coverage.reached("keys-buffered");
+                    }
+                    next.extend(publish(batch));
+                }
+                other => next.push(other),
+            }
+        }
+        // The apply worker does nothing else until these results are published.
+        let live = self.live(m);
+        live.busy[1] = !next.is_empty();
+        if live.busy[1] {
+            live.publishing = next;
+            let p = self.slots[m].process;
+            self.after(HAND_OVER_US, Event::Work { m, p, work: Work::Publish });
+        }
+        Ok(Ok(false))
+    }
+
+    /// Checks a replica after it has applied a batch. Its state must equal that of every other
+    /// replica at this index.
+    fn applied(&mut self, m: usize, batch: &AppliedBatch, before: LogIndex) -> Checked {
+        let node = self.slots[m].node;
+        let group = batch.group;
+        // Changes that were applied earlier are skipped, and get no new verdict.
+        for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
+            let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
+            self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
+            change.iter().try_for_each(|change| self.on_conf_change(group, *index, change))?;
+            match self.checkers.safety.confs.newest(group).learners_next.len().cmp(&leaving) {
+                Ordering::Greater => self.report.coverage.reached("demotion-begun"),
+                Ordering::Less => self.report.coverage.reached("demotion-ended"),
+                Ordering::Equal => {}
+            }
+        }
+        let Some((index, hash)) = self.live(m).state_hash(group) else {
+            return broken!("state-equality", format!("{node} has no state of group {group}"));
+        };
+        self.report.trace.word(hash);
+        self.checkers.safety.on_state(node, group, index, hash)?;
+        if let Some(root) = &batch.root {
+            self.on_root(m, batch.index, root)?;
+        }
+        if batch.root.is_some() || !batch.confs.is_empty() {
+            self.check_holders()?;
+        }
+        self.compare_replica(m, group, index)?;
+        self.check_quota(m)
+    }
+
+    fn store_step(&mut self, m: usize) -> Done {
+        let live = self.live(m);
+        live.busy[2] = false;
+        let effects = match live.member.store.step() {
+            Ok(effects) => effects,
+            Err(error) => return Ok(Err(error)),
+        };
+        if self.live(m).member.store.is_saving() {
+            self.check_older_checkpoint(m)?;
+        }
+        self.perform(m, effects)?;
+        Ok(Ok(true))
+    }
+
+    /// Checks an event that a member logs for violations, and records it for coverage.
+    pub(crate) fn on_log_event(&mut self, m: usize, event: &LogEvent) -> Checked {
+        match event {
+            LogEvent::Offered { group, meta, .. } => {
+                let pinned = &mut self.live(m).pinned;
+                pinned.insert(*group, meta.index);
+                if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
+                    self.report.coverage.reached("pins-at-one-index");
+                }
+            }
+            LogEvent::Installed { group, meta } => {
+                self.report.snapshots += 1;
+                self.report.coverage.reached("snapshot-installed");
+                self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
+            }
+            LogEvent::Saved(_) => self.report.coverage.reached("checkpoint-finished"),
+            LogEvent::Defragmented { done, .. } => {
+                self.report.coverage.reached("defragmented");
+                self.note(|| format!("{m} is defragmented: {done:?}"));
+                if done.asked {
+                    self.report.faults.mattered(Fault::Defragment);
+                }
+            }
+            LogEvent::Room(group) => {
+                self.report.coverage.reached("room-again");
+                self.note(|| format!("{m} has room again in group {group}"));
+            }
+            LogEvent::Cluster(news) => {
+                self.report.coverage.reached(news.name());
+                self.note(|| format!("{m} tells {news:?}"));
+            }
+            LogEvent::Disk(report) => self.disk_reported(m, report),
+            LogEvent::SnapshotTooLarge(group) => {
+                self.note(|| format!("{m} has no room for group {group}"))
+            }
+            LogEvent::Note(group, note) => self.on_raft_event(m, *group, note)?,
+
+            LogEvent::Difference(..) | LogEvent::Compacted(_) | LogEvent::Defragments { .. } => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,94 @@
+//! Authentication: resolves a request's metadata to a user, and checks the access level that the
+//! RPC requires.
+
+use super::tokens::{AuthOptions, TokenKind};
+use crate::api::routing::rpc_table::Access;
+use crate::kv::types::ApiError;
+use crate::kv::types::auth::Caller;
+use crate::member::NodeHandle;
+use tonic::Status;
+use tonic::codegen::http;
+
+/// The common name of a verified client certificate, stored in a request's extensions. It
+/// identifies the user if the request has no token. The JSON gateway must not pass it on, because
+/// there it would stand for the gateway itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CertificateName(pub String);
+
+/// The authenticated user, stored in a request's extensions before the service is called. It is
+/// absent while auth is disabled.
+#[derive(Clone, Debug)]
+pub struct AuthenticatedUser(pub Caller);
+
+/// The token and the certificate name that a request carries.
+#[derive(Clone, Debug, Default)]
+pub struct Credentials {
+    token: Option<String>,
+    certificate: Option<String>,
+}
+
+impl Credentials {
+    pub fn of(headers: &http::HeaderMap, extensions: &http::Extensions) -> Credentials {
+        let token = headers.get("token").or_else(|| headers.get("authorization"));
+        Credentials {
+            token: token.map(|token| {
+                let token = String::from_utf8_lossy(token.as_bytes());
+                token.strip_prefix("Bearer ").unwrap_or(&token).to_owned()
+            }),
+            certificate: extensions.get::<CertificateName>().map(|name| name.0.clone()),
+        }
+    }
+
+    /// Returns the user, or `None` if auth is disabled or the request has no credentials. Fails if
+    /// the token is invalid.
+    pub async fn caller(
+        &self,
+        node: &NodeHandle,
+        options: &AuthOptions,
+    ) -> Result<Option<Caller>, ApiError> {
+        if !node.auth_enabled() {
+            return Ok(None);
+        }
+        let at_current_revision = |user: String| -> Result<Option<Caller>, ApiError> {
+            let auth_revision = node.auth().revision();
+            Ok(Some(Caller { user, auth_revision }))
+        };
+        match (&self.token, &self.certificate, &options.tokens) {
+            (Some(token), _, TokenKind::Simple) => {
+                at_current_revision(node.token_user(token).await?)
+            }
+            (Some(token), _, TokenKind::Signed(jwt)) => {
+                let caller = jwt.check(token, node.keyspace(), node.wall_ms());
+                caller.map(Some).ok_or(ApiError::InvalidAuthToken)
+            }
+            (None, Some(name), _) => at_current_revision(name.clone()),
+            (None, None, _) => Ok(None),
+        }
+    }
+}
+
+/// Authenticates the caller and checks the RPC's `access` level before the service runs. Checks
+/// that depend on the request's content happen in the service, or when the command is applied.
+pub async fn admit(
+    node: &NodeHandle,
+    options: &AuthOptions,
+    access: Access,
+    credentials: &Credentials,
+) -> Result<Option<AuthenticatedUser>, Status> {
+    let caller = credentials.caller(node, options).await?;
+    if access == Access::AdminNow {
+        node.read_barrier().await?;
+    }
+    let auth = node.auth();
+    match access {
+        Access::Open | Access::ByRequest => {}
+        Access::Known => auth.check_authenticated(caller.as_ref())?,
+        Access::Admin | Access::AdminNow => auth.check_admin(caller.as_ref())?,
+    }
+    Ok(caller.map(AuthenticatedUser))
+}
+
+/// Returns the user that `admit` authenticated for this request, if any.
+pub fn caller_of<T>(request: &tonic::Request<T>) -> Option<Caller> {
+    request.extensions().get::<AuthenticatedUser>().map(|asker| asker.0.clone())
+}

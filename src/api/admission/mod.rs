@@ -1,0 +1,8 @@
+//! What a request passes before it is served: authentication, deadlines and limits on requests in
+//! flight.
+
+pub mod authentication;
+pub(crate) mod deadline;
+pub(crate) mod in_flight_limits;
+pub mod password;
+pub mod tokens;

@@ -1,0 +1,39 @@
+//! Password hashing and verification. bcrypt is deliberately slow, so it never runs on a client
+//! thread.
+
+use crate::kv::types::ApiError;
+use crate::member::NodeHandle;
+use bytes::Bytes;
+use tonic::Status;
+
+/// bcrypt's maximum input length. A longer password would be truncated silently.
+const PASSWORD_BYTES_MAX: usize = 72;
+
+/// Hashes a password with a random salt, and returns the hash in bcrypt's text format.
+pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Bytes, Status> {
+    if password.len() > PASSWORD_BYTES_MAX {
+        // The message is that of the bcrypt library that etcd uses.
+        return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
+    }
+    let salt: [u8; 16] = node.random_bytes();
+    let work = move || bcrypt::hash_with_salt(password, cost, salt);
+    match node.compute("password", work).await? {
+        Ok(parts) => Ok(Bytes::from(parts.format_for_version(bcrypt::Version::TwoA))),
+        Err(error) => Err(Status::internal(format!("the password cannot be hashed: {error}"))),
+    }
+}
+
+/// Returns whether `password` matches `hash`. Without a hash it returns false, but still runs
+/// bcrypt at `cost`, so that timing does not reveal whether a user exists.
+pub async fn verify_password(
+    node: &NodeHandle,
+    password: String,
+    hash: Option<Bytes>,
+    cost: u32,
+) -> Result<bool, ApiError> {
+    let compare = move || match hash {
+        Some(hash) => bcrypt::verify(password, std::str::from_utf8(&hash).ok()?).ok(),
+        None => bcrypt::hash_with_salt(password, cost, [0; 16]).ok().map(|_| false),
+    };
+    Ok(node.compute("password", compare).await?.unwrap_or(false))
+}

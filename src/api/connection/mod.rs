@@ -1,0 +1,5 @@
+//! Client listeners and connections, and the threads that serve them.
+
+pub(crate) mod authority_rewriter;
+pub(crate) mod port_kinds;
+pub mod server;

@@ -1,0 +1,726 @@
+//! The client listeners and the threads that serve client connections. This is the only file in
+//! `api` that uses tokio's sockets or starts threads.
+//!
+//! gRPC and HTTP/1.1 share each port, with or without TLS; the first bytes of a connection identify
+//! the protocol. The first client thread accepts connections and assigns each to the thread with
+//! the fewest. Every thread has its own single-threaded runtime, so a connection's requests never
+//! change threads or wake another thread. Compared with one work-stealing runtime, this was
+//! measured at 1.5 to 1.9 times the requests per second for half the CPU.
+//!
+//! The server does not interpret requests. It passes them to an implementation of `RequestHandler`.
+
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "the listener is an edge: real sockets and threads are what it is for"
+)]
+
+use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
+use crate::api::admission::authentication::CertificateName;
+use crate::api::admission::in_flight_limits::ConnectionLoad;
+use crate::api::routing::forwarding;
+use crate::api::routing::rpc_table::{Counters, add};
+use bytes::Bytes;
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::server::conn::auto;
+use hyper_util::service::TowerToHyperService;
+use quorate_engine::io::biased_select;
+use quorate_engine::io::descriptors::CLIENTS;
+use quorate_engine::io::sockets;
+use quorate_engine::io::sockets::{AcceptedSocket, Acceptor, Bound, SocketAddress, SocketOptions};
+use quorate_engine::tls::stream::{Peekable, Stream};
+use quorate_engine::tls::{AcceptedConnection, Port, PortAcceptor, TlsContext};
+use quorate_engine::transport::Tunnel;
+use quorate_engine::types::url::Url;
+use std::future::Future;
+use std::io;
+use std::net::SocketAddr;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::task::{Context, Poll, ready};
+use std::thread::JoinHandle;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::task::JoinSet;
+use tonic::codegen::{Body, Service, StdError, http};
+
+/// Handles the requests of one client thread. The server clones the handler for each request, so
+/// cloning must be cheap.
+pub trait RequestHandler: Clone + Send + Sync + 'static {
+    type Body: Body<Data = Bytes, Error: Into<StdError>> + Send + 'static;
+    type Future: Future<Output = http::Response<Self::Body>> + Send + Unpin + 'static;
+
+    /// Handles one request. `via` describes the connection that the request arrived on.
+    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> Self::Future
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static;
+
+    /// Takes the receiver of inbound tunnels, through which other members forward client requests.
+    /// Returns `None` on later calls.
+    fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        None
+    }
+
+    /// Returns background work that the client thread runs for as long as it serves.
+    fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
+        std::future::ready(())
+    }
+}
+
+/// The kinds of request that a port serves.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Serves {
+    #[default]
+    Everything,
+    /// Only gRPC, because HTTP has separate ports (`--listen-client-http-urls`).
+    Grpc,
+    /// Everything except gRPC.
+    Http,
+    /// Only metrics and health checks (`--listen-metrics-urls`).
+    Status,
+    /// The requests that a peer port serves to callers that are not members.
+    Strangers,
+}
+
+/// A URL to listen on. Endpoints that differ only in their scheme share a port.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Endpoint {
+    pub url: Url,
+    pub serves: Serves,
+    /// The keyspace that the port is dedicated to, if any.
+    pub keyspace: Option<String>,
+}
+
+/// The properties of a connection that can affect how its requests are handled.
+#[derive(Clone, Debug, Default)]
+pub struct ConnectionInfo {
+    pub serves: Serves,
+    pub is_secure: bool,
+    /// Common name of the verified client certificate.
+    pub certificate: Option<CertificateName>,
+    /// Server name (SNI) from the TLS handshake.
+    pub server_name: Option<String>,
+    /// Invalid `:authority` values that the client sent, as they were before being rewritten.
+    pub originals: Arc<OriginalAuthorities>,
+    /// The keyspace that the port is dedicated to, if any.
+    pub keyspace: Option<String>,
+    /// Whether the connection is a tunnel from another member. If so, each request describes the
+    /// client's original connection in its headers (see `relay`).
+    pub is_relayed: bool,
+    pub load: Arc<ConnectionLoad>,
+}
+
+/// Options that apply to all client ports.
+#[derive(Clone, Debug)]
+pub struct ServerOptions {
+    /// TLS configuration for `https://` and `unixs://` URLs.
+    pub secure: Option<Arc<TlsContext>>,
+    pub socket: SocketOptions,
+    /// Maximum number of concurrent HTTP/2 streams per connection.
+    pub streams_max: u32,
+    /// How long an HTTP/2 connection may be idle before the server pings it (`None`: never). The
+    /// connection is closed if the ping is not answered within `keepalive_timeout`.
+    pub keepalive_interval: Option<Duration>,
+    pub keepalive_timeout: Duration,
+}
+
+impl Default for ServerOptions {
+    fn default() -> ServerOptions {
+        ServerOptions {
+            secure: None,
+            socket: SocketOptions::default(),
+            streams_max: u32::MAX,
+            keepalive_interval: Some(KEEPALIVE_INTERVAL),
+            keepalive_timeout: KEEPALIVE_TIMEOUT,
+        }
+    }
+}
+
+/// Maximum number of accepted connections queued for one thread. Later connections wait in the
+/// kernel's backlog.
+const HANDOVER_MAX: usize = 256;
+/// Timeout for a connection's first byte, and for the whole TLS handshake. It is long because some
+/// clients connect well before their first request. grpc-go's servers use the same value.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an HTTP/1.1 connection may wait for its next request. Client pools drop idle
+/// connections sooner, so they do not send a request just as the server closes the connection.
+const HTTP1_IDLE_MAX: Duration = Duration::from_secs(30 * 60);
+/// How long in-flight requests may run after shutdown begins. Streams that are still open then are
+/// cut off.
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
+/// Delay after a failed accept. The usual cause is running out of file descriptors, and an
+/// immediate retry would spin.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+
+/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small
+/// unread frames, and counts those frames against half of this window.
+const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
+/// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
+const STREAM_WINDOW_BYTES: u32 = 4 << 20;
+/// Response bytes that h2 buffers for one stream before it stops polling the body. This is the
+/// memory cost of a response that the client does not read.
+const STREAM_SEND_BYTES: usize = 256 << 10;
+/// Bytes that a connection may read and write before it yields to the other connections of its
+/// thread. HPACK shrinks repeated request headers to a few bytes, so this covers a few hundred
+/// requests.
+const YIELD_BYTES: usize = 16 << 10;
+/// Maximum number of written bytes that are buffered until the next write or flush. It fits a frame
+/// header and the first KiB of the payload, which h2 writes ahead of the rest.
+const WRITE_BUFFER_BYTES: usize = 2 << 10;
+/// Maximum number of cancelled streams that may be pending on a connection before h2 treats the
+/// client as an attacker. The default of 20 is too low for clients that cancel often.
+const PENDING_RESETS_MAX: usize = 1024;
+/// Maximum size of a request's headers. Auth tokens are the largest part.
+const HEADER_BYTES_MAX: u32 = 64 << 10;
+/// etcd's default: an idle client is pinged after two hours, and disconnected if it does not reply.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// A running server. Dropping this value stops the server.
+#[derive(Debug)]
+pub struct Server {
+    /// Each client thread, with a receiver that resolves when the thread is about to exit.
+    threads: Vec<(JoinHandle<()>, oneshot::Receiver<()>)>,
+    stops: Vec<Arc<Stop>>,
+    addresses: Vec<SocketAddr>,
+}
+
+impl Server {
+    /// Starts one client thread per entry of `shards` and serves `ports`. `make` builds each
+    /// thread's handler. `peer_port_http` delivers the HTTP connections that arrive on peer ports.
+    pub fn start<A: RequestHandler>(
+        ports: Vec<OpenPort>,
+        peer_port_http: Option<mpsc::Receiver<AcceptedConnection>>,
+        options: &ServerOptions,
+        shards: &Arc<[Arc<Counters>]>,
+        make: impl Fn(Arc<Counters>) -> A,
+    ) -> io::Result<Server> {
+        assert!(!shards.is_empty(), "a server needs a thread");
+        let addresses = ports.iter().filter_map(|port| port.bound.tcp_address()).collect();
+
+        let mut workers = Vec::new();
+        let mut inboxes = Vec::new();
+        for _ in shards.iter() {
+            let (sender, inbox) = mpsc::channel(HANDOVER_MAX);
+            workers.push(Worker { sender, open: Arc::default() });
+            inboxes.push(inbox);
+        }
+        let stops: Vec<Arc<Stop>> = shards.iter().map(|_| Arc::default()).collect();
+        let mut server = Server { threads: Vec::new(), stops: stops.clone(), addresses };
+        let mut accept = Some((ports, peer_port_http, workers.clone()));
+        for (number, inbox) in inboxes.into_iter().enumerate() {
+            let client_thread = ClientThread {
+                answer: make(shards[number].clone()),
+                counters: shards[number].clone(),
+                open: workers[number].open.clone(),
+                stop: stops[number].clone(),
+                options: options.clone(),
+            };
+            // Only the first thread accepts connections.
+            let accept = accept.take();
+            let (ending, ended) = oneshot::channel();
+            let thread =
+                std::thread::Builder::new().name(format!("client-{number}")).spawn(move || {
+                    client_thread.run(inbox, accept);
+                    // The receiver may have been dropped already.
+                    let _ = ending.send(());
+                })?;
+            server.threads.push((thread, ended));
+        }
+        Ok(server)
+    }
+
+    /// Returns the bound TCP addresses, with the actual port where port 0 was requested.
+    pub fn addresses(&self) -> &[SocketAddr] {
+        &self.addresses
+    }
+
+    /// Stops accepting connections, gives in-flight requests a short time to finish, and ends the
+    /// threads. The caller's runtime keeps running meanwhile, because those requests may depend on
+    /// it.
+    pub async fn stop(mut self) {
+        self.signal_stop();
+        for (_, ended) in &mut self.threads {
+            // An error means that the thread panicked, so it has exited too.
+            let _ = ended.await;
+        }
+    }
+
+    fn signal_stop(&self) {
+        for stop in &self.stops {
+            stop.set();
+        }
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        self.signal_stop();
+        for (thread, _) in self.threads.drain(..) {
+            // If the thread panicked, the panic has already been reported.
+            let _ = thread.join();
+        }
+    }
+}
+
+/// A port that is bound but not served yet. Clients that connect wait in the kernel's backlog.
+#[derive(Debug)]
+pub struct OpenPort {
+    bound: Bound,
+    port_config: Arc<PortConfig>,
+}
+
+/// A port's TLS handling, and what the port serves.
+#[derive(Debug)]
+struct PortConfig {
+    tls_acceptor: PortAcceptor,
+    serves: Serves,
+    keyspace: Option<String>,
+}
+
+/// Binds every endpoint. Error messages include the URL.
+pub fn open(endpoints: &[Endpoint], options: &ServerOptions) -> io::Result<Vec<OpenPort>> {
+    let mut open: Vec<OpenPort> = Vec::new();
+    for (at, endpoint) in endpoints.iter().enumerate() {
+        let address = endpoint.url.authority();
+        let is_same = |other: &&Endpoint| other.url.authority() == address;
+        if let Some(other) = endpoints[..at].iter().find(is_same) {
+            if other.keyspace != endpoint.keyspace {
+                let text = format!(
+                    "{} is already used by another keyspace; give each keyspace its own port",
+                    endpoint.url
+                );
+                return Err(io::Error::new(io::ErrorKind::AddrInUse, text));
+            }
+            continue;
+        }
+        let together = endpoints.iter().filter(is_same).map(|other| other.url.scheme().is_secure());
+        let (secure, plain): (Vec<bool>, Vec<bool>) = together.partition(|secure| *secure);
+        let fail = |error: io::Error| {
+            let text = format!("cannot listen at {}: {error}", endpoint.url);
+            io::Error::new(error.kind(), text)
+        };
+        let tls_config = options.secure.clone().filter(|_| !secure.is_empty());
+        if tls_config.is_none() && !secure.is_empty() {
+            return Err(fail(io::Error::other(
+                "TLS key/cert (--cert-file, --key-file) must be provided for HTTPS",
+            )));
+        }
+        let place = match endpoint.url.scheme().is_unix() {
+            true => SocketAddress::Unix(endpoint.url.host().to_string()),
+            false => SocketAddress::Tcp(address),
+        };
+        let bound = sockets::bind(&place, options.socket).map_err(fail)?;
+        let tls_acceptor =
+            PortAcceptor::new(Port::Clients, !plain.is_empty(), tls_config, HANDSHAKE_TIMEOUT);
+        let port_config = Arc::new(PortConfig {
+            tls_acceptor,
+            serves: endpoint.serves,
+            keyspace: endpoint.keyspace.clone(),
+        });
+        open.push(OpenPort { bound, port_config });
+    }
+    Ok(open)
+}
+
+/// The acceptor's handle to a client thread.
+#[derive(Clone)]
+struct Worker {
+    sender: mpsc::Sender<Inbound>,
+    open: Arc<AtomicUsize>,
+}
+
+/// A connection that is being handed to a client thread.
+enum Inbound {
+    /// A newly accepted connection, from which nothing has been read.
+    New(AcceptedSocket, Arc<PortConfig>),
+    /// An HTTP connection to a peer port. Its socket stays registered with the peer listener's
+    /// runtime.
+    PeerPort(AcceptedConnection),
+    Member(Tunnel),
+}
+
+/// The state of one client thread.
+struct ClientThread<A> {
+    answer: A,
+    counters: Arc<Counters>,
+    /// Number of connections that this thread serves or that are queued for it.
+    open: Arc<AtomicUsize>,
+    stop: Arc<Stop>,
+    options: ServerOptions,
+}
+
+type Accepting = (Vec<OpenPort>, Option<mpsc::Receiver<AcceptedConnection>>, Vec<Worker>);
+
+impl<A: RequestHandler> ClientThread<A> {
+    fn run(self, inbox: mpsc::Receiver<Inbound>, accept: Option<Accepting>) {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .on_thread_park(quorate_engine::io::memory::release_freed)
+            .build()
+            .expect("cannot create the client thread's runtime");
+        runtime.block_on(async {
+            // This task runs until the runtime is dropped, because the last responses still depend
+            // on it.
+            tokio::spawn(self.answer.beside());
+            let mut accepting = JoinSet::new();
+            if let Some((ports, peer_port_http, workers)) = accept {
+                for OpenPort { bound, port_config } in ports {
+                    let acceptor = bound
+                        .watch(&CLIENTS)
+                        .expect("cannot register the listener with the runtime");
+                    accepting.spawn(accept_all(acceptor, port_config, workers.clone()));
+                }
+                if let Some(tunnels) = self.answer.tunnels() {
+                    accepting.spawn(accept_from(tunnels, Inbound::Member, workers.clone()));
+                }
+                if let Some(peer_port_http) = peer_port_http {
+                    accepting.spawn(accept_from(peer_port_http, Inbound::PeerPort, workers));
+                }
+            }
+            let connections = self.serve(inbox).await;
+            // Closes the listeners, so new connections are refused.
+            drop(accepting);
+            let drained = async {
+                let mut connections = connections;
+                while connections.join_next().await.is_some() {}
+            };
+            let _ = tokio::time::timeout(DRAIN_TIMEOUT, drained).await;
+        });
+    }
+
+    /// Serves incoming connections until shutdown, then returns the tasks of those still open.
+    async fn serve(&self, mut inbox: mpsc::Receiver<Inbound>) -> JoinSet<()> {
+        let builder = Arc::new(builder(&self.options));
+        let mut connections = JoinSet::new();
+        let mut stopped = pin!(self.stop.wait());
+        loop {
+            let arrived = biased_select! {
+                () = &mut stopped => return connections,
+                _ = connections.join_next(), if !connections.is_empty() => continue,
+                arrived = inbox.recv() => arrived,
+            };
+            let Some(inbound) = arrived else {
+                // All acceptors have exited.
+                stopped.await;
+                return connections;
+            };
+            connections.spawn(self.connection(inbound, builder.clone()));
+        }
+    }
+
+    fn connection(
+        &self,
+        inbound: Inbound,
+        builder: Arc<auto::Builder<TokioExecutor>>,
+    ) -> impl Future<Output = ()> + Send + 'static {
+        let (answer, counters, stop) =
+            (self.answer.clone(), self.counters.clone(), self.stop.clone());
+        let guard = ConnectionGuard(self.open.clone());
+        async move {
+            let _guard = guard;
+            let is_relayed = matches!(inbound, Inbound::Member(_));
+            let builder = if is_relayed { Arc::new(tunnel_builder()) } else { builder };
+            let (accepted, serves, keyspace) = match inbound {
+                Inbound::Member(tunnel) => {
+                    let accepted = AcceptedConnection {
+                        stream: Stream::Inside(Peekable::new(tunnel)),
+                        common_name: None,
+                        server_name: None,
+                    };
+                    (Some(accepted), Serves::Everything, None)
+                }
+                Inbound::PeerPort(accepted) => (Some(accepted), Serves::Strangers, None),
+                Inbound::New(socket, port_config) => biased_select! {
+                    () = stop.wait() => return,
+                    accepted = port_config.tls_acceptor.receive(socket) => {
+                        (accepted, port_config.serves, port_config.keyspace.clone())
+                    },
+                },
+            };
+            let Some(AcceptedConnection { stream, common_name, server_name }) = accepted else {
+                return;
+            };
+            let is_secure = matches!(stream, Stream::Secure(_));
+            let certificate = common_name.map(CertificateName);
+            let (load, originals) = Default::default();
+            let via = ConnectionInfo {
+                serves,
+                is_secure,
+                certificate,
+                server_name,
+                originals,
+                keyspace,
+                is_relayed,
+                load,
+            };
+            let io =
+                AuthorityRewriter::new(CountedStream::new(stream, counters), via.originals.clone());
+            let service = TowerToHyperService::new(HyperService { answer, via: Arc::new(via) });
+            let mut connection = pin!(builder.serve_connection(TokioIo::new(io), service));
+            biased_select! {
+                // Connection errors are ignored, because the client sees them itself.
+                _ = connection.as_mut() => return,
+                () = stop.wait() => connection.as_mut().graceful_shutdown(),
+            }
+            let _ = connection.await;
+        }
+    }
+}
+
+fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
+    let mut builder = auto::Builder::new(TokioExecutor::new());
+    builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_MAX);
+    builder
+        .http2()
+        .timer(TokioTimer::new())
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(STREAM_WINDOW_BYTES)
+        .max_send_buf_size(STREAM_SEND_BYTES)
+        .max_concurrent_streams(options.streams_max)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
+        .max_header_list_size(HEADER_BYTES_MAX)
+        .keep_alive_interval(options.keepalive_interval)
+        .keep_alive_timeout(options.keepalive_timeout)
+        // gRPC does not use the `Date` header.
+        .auto_date_header(false);
+    builder
+}
+
+/// Returns the HTTP/2 settings for a tunnel from another member. Many clients share a tunnel, so no
+/// single client may be able to exhaust a per-connection limit.
+fn tunnel_builder() -> auto::Builder<TokioExecutor> {
+    let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
+    let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });
+    builder
+        .http2()
+        .initial_connection_window_size(forwarding::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(forwarding::STREAM_WINDOW_BYTES)
+        .max_header_list_size(8 * HEADER_BYTES_MAX)
+        .max_local_error_reset_streams(None)
+        .max_pending_accept_reset_streams(64 * PENDING_RESETS_MAX);
+    builder
+}
+
+async fn accept_all(acceptor: Acceptor, port_config: Arc<PortConfig>, workers: Vec<Worker>) {
+    loop {
+        match acceptor.accept().await {
+            Ok(socket) => {
+                if !hand_over(Inbound::New(socket, port_config.clone()), &workers).await {
+                    return;
+                }
+            }
+            Err(error) => {
+                port_config.tls_acceptor.cannot_accept(&error);
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn accept_from<T>(
+    mut from: mpsc::Receiver<T>,
+    to_inbound: fn(T) -> Inbound,
+    workers: Vec<Worker>,
+) {
+    while let Some(accepted) = from.recv().await {
+        if !hand_over(to_inbound(accepted), &workers).await {
+            return;
+        }
+    }
+}
+
+/// Sends a connection to the thread with the fewest connections. Returns false if that thread has
+/// exited.
+async fn hand_over(inbound: Inbound, workers: &[Worker]) -> bool {
+    let least = workers.iter().min_by_key(|worker| worker.open.load(Ordering::Relaxed));
+    let worker = least.expect("a server has a thread");
+    worker.open.fetch_add(1, Ordering::Relaxed);
+    worker.sender.send(inbound).await.is_ok()
+}
+
+/// Yields, so that the thread can poll its sockets and serve other connections first.
+pub async fn yield_to_other_connections() {
+    tokio::task::yield_now().await;
+}
+
+/// Decrements a thread's connection count when dropped, however the connection ended.
+struct ConnectionGuard(Arc<AtomicUsize>);
+
+impl Drop for ConnectionGuard {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// A shutdown flag that can only be set. Each thread has its own, so waiting on it causes no
+/// contention between threads.
+#[derive(Debug, Default)]
+struct Stop {
+    is_set: AtomicBool,
+    changed: Notify,
+}
+
+impl Stop {
+    fn set(&self) {
+        self.is_set.store(true, Ordering::Release);
+        self.changed.notify_waiters();
+    }
+    async fn wait(&self) {
+        let mut changed = pin!(self.changed.notified());
+        // Register for the notification before checking the flag, so that a `set` in between is not
+        // missed.
+        changed.as_mut().enable();
+        if !self.is_set.load(Ordering::Acquire) {
+            changed.await;
+        }
+    }
+}
+
+/// Adapts an `RequestHandler` to the service trait that hyper calls.
+#[derive(Clone)]
+struct HyperService<A> {
+    answer: A,
+    via: Arc<ConnectionInfo>,
+}
+
+impl<A, B> Service<http::Request<B>> for HyperService<A>
+where
+    A: RequestHandler,
+    B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+{
+    type Response = http::Response<A::Body>;
+    type Error = std::convert::Infallible;
+    type Future = Infallibly<A::Future>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Self::Error>> {
+        Poll::Ready(Ok(()))
+    }
+    fn call(&mut self, request: http::Request<B>) -> Self::Future {
+        Infallibly(self.answer.answer(request, &self.via))
+    }
+}
+
+struct Infallibly<F>(F);
+
+impl<F: Future + Unpin> Future for Infallibly<F> {
+    type Output = Result<F::Output, std::convert::Infallible>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(cx).map(Ok)
+    }
+}
+
+/// A stream that counts the bytes transferred and periodically yields to the other connections of
+/// its thread. Without yielding, a busy client would keep the thread until it ran out of data.
+struct CountedStream {
+    stream: Stream,
+    counters: Arc<Counters>,
+    /// Short writes that are buffered until the next long write or flush.
+    buffered: Vec<u8>,
+    /// Bytes read and written since the connection last yielded or waited for input.
+    bytes_since_yield: usize,
+}
+
+impl AsyncRead for CountedStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        ready!(self.poll_yield(cx));
+        let before = buf.filled().len();
+        let outcome = Pin::new(&mut self.stream).poll_read(cx, buf);
+        let read = buf.filled().len() - before;
+        add(&self.counters.bytes_received, read as u64);
+        self.bytes_since_yield =
+            if outcome.is_pending() { 0 } else { self.bytes_since_yield + read };
+        outcome
+    }
+}
+
+impl AsyncWrite for CountedStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buf: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        ready!(self.poll_yield(cx));
+        if self.buffered.len() + buf.len() <= WRITE_BUFFER_BYTES {
+            self.buffered.extend_from_slice(buf);
+            return Poll::Ready(Ok(buf.len()));
+        }
+        loop {
+            let sent = ready!(self.poll_send(cx, buf))?;
+            if sent > 0 {
+                return Poll::Ready(Ok(sent));
+            }
+        }
+    }
+    /// Returns false. With vectored writes, h2 sends each frame above 256 bytes separately, so a
+    /// batch of small responses or events would cost one system call each. Without them, h2
+    /// coalesces frames below 1 KiB, and the start of a longer frame waits in `buffered` for the
+    /// remainder.
+    fn is_write_vectored(&self) -> bool {
+        false
+    }
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffered.is_empty() {
+            ready!(self.poll_send(cx, &[]))?;
+        }
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffered.is_empty() {
+            ready!(self.poll_send(cx, &[]))?;
+        }
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}
+
+impl CountedStream {
+    fn new(stream: Stream, counters: Arc<Counters>) -> CountedStream {
+        CountedStream { stream, counters, buffered: Vec::new(), bytes_since_yield: 0 }
+    }
+
+    /// Returns `Pending` once when the connection has used up `YIELD_BYTES`. The task is
+    /// rescheduled behind the other ready tasks.
+    fn poll_yield(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.bytes_since_yield < YIELD_BYTES {
+            return Poll::Ready(());
+        }
+        self.bytes_since_yield = 0;
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    /// Writes the buffered bytes, followed by as much of `more` as the socket accepts. Returns the
+    /// number of bytes written from `more`, which is 0 if only buffered bytes were written.
+    fn poll_send(&mut self, cx: &mut Context<'_>, more: &[u8]) -> Poll<io::Result<usize>> {
+        let buffered = std::mem::take(&mut self.buffered);
+        let slices = [io::IoSlice::new(&buffered), io::IoSlice::new(more)];
+        let stream = Pin::new(&mut self.stream);
+        let outcome = match buffered.is_empty() {
+            true => stream.poll_write(cx, more),
+            false => stream.poll_write_vectored(cx, &slices),
+        };
+        let sent = match &outcome {
+            Poll::Ready(Ok(sent)) => *sent,
+            _ => 0,
+        };
+        add(&self.counters.bytes_sent, sent as u64);
+        self.bytes_since_yield += sent;
+        if sent < buffered.len() {
+            self.buffered = buffered[sent..].to_vec();
+        }
+        match ready!(outcome)? {
+            0 => Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            _ => Poll::Ready(Ok(sent.saturating_sub(buffered.len()))),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

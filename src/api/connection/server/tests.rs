@@ -1,0 +1,240 @@
+use super::*;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream as Socket;
+
+/// Responds with its thread's number, after the delay in milliseconds that the path gives.
+#[derive(Clone)]
+struct Echo(usize);
+
+impl RequestHandler for Echo {
+    type Body = tonic::body::Body;
+    type Future = Pin<Box<dyn Future<Output = http::Response<Self::Body>> + Send>>;
+
+    fn answer<B>(&self, request: http::Request<B>, _: &ConnectionInfo) -> Self::Future
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + 'static,
+    {
+        let wait: u64 = request.uri().path()[1..].parse().unwrap_or(0);
+        let text = format!("thread {}", self.0);
+        Box::pin(async move {
+            tokio::time::sleep(Duration::from_millis(wait)).await;
+            http::Response::new(tonic::body::Body::new(text))
+        })
+    }
+}
+
+fn at(address: &str) -> [Endpoint; 1] {
+    let url = Url::parse(&format!("http://{address}")).expect("a URL");
+    [Endpoint { url, serves: Serves::Everything, keyspace: None }]
+}
+
+fn start(threads: usize) -> (Server, Arc<[Arc<Counters>]>) {
+    let shards = Counters::shards(threads);
+    let made = std::cell::Cell::new(0);
+    let make = |_: Arc<Counters>| {
+        made.set(made.get() + 1);
+        Echo(made.get() - 1)
+    };
+    let options = ServerOptions::default();
+    let ports = open(&at("127.0.0.1:0"), &options).expect("a free port to listen");
+    let server = Server::start(ports, None, &options, &shards, make).expect("threads");
+    (server, shards)
+}
+
+fn ask(socket: &mut Socket, path: &str) -> String {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: x\r\n\r\n");
+    socket.write_all(request.as_bytes()).expect("the server reads");
+    let mut text = String::new();
+    let mut chunk = [0; 1024];
+    while !text.contains("thread") {
+        let read = socket.read(&mut chunk).expect("the server answers");
+        if read == 0 {
+            break;
+        }
+        text.push_str(&String::from_utf8_lossy(&chunk[..read]));
+    }
+    text.lines().last().unwrap_or_default().to_string()
+}
+
+#[test]
+fn connections_are_spread_and_stay_on_their_thread() {
+    let (server, shards) = start(2);
+    let mut sockets: Vec<Socket> = (0..4)
+        .map(|_| {
+            let mut socket = Socket::connect(server.addresses()[0]).expect("it listens");
+            // A response proves that the connection has been assigned, so it counts when the next
+            // one is assigned.
+            ask(&mut socket, "/0");
+            socket
+        })
+        .collect();
+    let mut threads: Vec<String> = sockets.iter_mut().map(|s| ask(s, "/0")).collect();
+    let again: Vec<String> = sockets.iter_mut().map(|s| ask(s, "/0")).collect();
+    assert_eq!(threads, again);
+    threads.sort();
+    assert_eq!(threads, ["thread 0", "thread 0", "thread 1", "thread 1"]);
+    for shard in shards.iter() {
+        assert!(shard.bytes_received.load(Ordering::Relaxed) > 0);
+        assert!(shard.bytes_sent.load(Ordering::Relaxed) > 0);
+    }
+}
+
+#[test]
+fn a_stop_lets_requests_finish_but_not_for_ever() {
+    let (server, shards) = start(2);
+    let address = server.addresses()[0];
+    let mut quick = Socket::connect(address).expect("it listens");
+    let mut slow = Socket::connect(address).expect("it listens");
+    let [soon, late] = ["/100", "/60000"].map(|p| format!("GET {p} HTTP/1.1\r\nHost: x\r\n\r\n"));
+    quick.write_all(soon.as_bytes()).expect("it reads");
+    slow.write_all(late.as_bytes()).expect("it reads");
+    // Wait until the server has read both requests, so that both are in flight.
+    let read = || shards.iter().map(|s| s.bytes_received.load(Ordering::Relaxed)).sum::<u64>();
+    while read() < (soon.len() + late.len()) as u64 {
+        std::thread::yield_now();
+    }
+    let begun = std::time::Instant::now();
+    drop(server);
+    assert!(begun.elapsed() < Duration::from_secs(3), "{:?}", begun.elapsed());
+    let mut text = String::new();
+    quick.read_to_string(&mut text).expect("answered, then closed");
+    assert!(text.contains("thread"), "{text}");
+    let mut nothing = String::new();
+    let _ = slow.read_to_string(&mut nothing);
+    assert!(!nothing.contains("thread"), "{nothing}");
+    assert!(Socket::connect(address).is_err(), "the port is closed");
+}
+
+#[test]
+fn a_port_in_use_is_named() {
+    let (server, _) = start(1);
+    let address = server.addresses()[0].to_string();
+    let error =
+        open(&at(&address), &ServerOptions::default()).expect_err("the port is taken").to_string();
+    assert!(error.contains(&address) && error.contains("in use"), "{error}");
+}
+
+/// Returns the server's end of a connection, its counters, and the client's end.
+async fn connection() -> (CountedStream, Arc<Counters>, Socket) {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
+    let place = SocketAddress::Tcp(listener.local_addr().expect("it has one").to_string());
+    let socket = sockets::dial(&place).await.expect("somebody listens");
+    let (client, _) = listener.accept().expect("it was dialed");
+    let stream = Stream::Plain(quorate_engine::tls::stream::Peekable::new(socket));
+    let counters = Counters::shards(1)[0].clone();
+    (CountedStream::new(stream, counters.clone()), counters, client)
+}
+
+#[tokio::test]
+async fn short_writes_are_coalesced_and_none_is_lost() {
+    use tokio::io::AsyncWriteExt as _;
+    let (mut counted, counters, mut client) = connection().await;
+    for chunk in [[1; 9], [2; 9]] {
+        counted.write_all(&chunk).await.expect("it is open");
+    }
+    let sent = || counters.bytes_sent.load(Ordering::Relaxed);
+    assert_eq!(sent(), 0, "they wait for more");
+    counted.flush().await.expect("it is open");
+    assert_eq!(sent(), 18);
+
+    // Write far more than the kernel buffers for a slow reader, in chunks of many sizes.
+    let all: Vec<u8> = (0..8_u32 << 20).map(|n| (n % 251) as u8).collect();
+    let expected = [&[1; 9][..], &[2; 9], &all].concat();
+    let reader = std::thread::spawn(move || {
+        let mut read = Vec::new();
+        client.read_to_end(&mut read).expect("it is open");
+        read
+    });
+    let mut rest = &all[..];
+    for len in (1..3 * WRITE_BUFFER_BYTES).step_by(7).cycle() {
+        let (chunk, after) = rest.split_at(len.min(rest.len()));
+        counted.write_all(chunk).await.expect("it is open");
+        rest = after;
+        if rest.is_empty() {
+            break;
+        }
+    }
+    counted.shutdown().await.expect("it is open");
+    assert!(reader.join().expect("it reads") == expected, "what was written is not what came");
+    assert_eq!(sent(), expected.len() as u64);
+}
+
+#[tokio::test]
+async fn a_busy_connection_yields() {
+    const PART_BYTES: usize = 1000;
+    let (mut counted, _, mut speaker) = connection().await;
+    speaker.write_all(&[7; 3 * YIELD_BYTES]).expect("the kernel has room for it");
+    for _ in 0..2 {
+        // Read until the connection yields, although more data is available.
+        let read = std::future::poll_fn(|cx| {
+            let (mut bytes, mut all) = ([0; PART_BYTES], 0);
+            loop {
+                let mut part = ReadBuf::new(&mut bytes);
+                match Pin::new(&mut counted).poll_read(cx, &mut part) {
+                    Poll::Ready(done) => done.expect("it is open"),
+                    Poll::Pending if all == 0 => return Poll::Pending,
+                    Poll::Pending => return Poll::Ready(all),
+                }
+                all += part.filled().len();
+            }
+        });
+        let read = read.await;
+        assert!((YIELD_BYTES..YIELD_BYTES + PART_BYTES).contains(&read), "{read} bytes in a turn");
+    }
+}
+
+/// A timer for which the given duration has already elapsed, and which never advances further.
+struct Elapsed(Duration);
+
+/// A sleep that either has finished already or never finishes.
+struct Sleep {
+    is_finished: bool,
+}
+
+impl hyper::rt::Timer for Elapsed {
+    fn sleep(&self, duration: Duration) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        Box::pin(Sleep { is_finished: duration <= self.0 })
+    }
+
+    fn sleep_until(&self, deadline: std::time::Instant) -> Pin<Box<dyn hyper::rt::Sleep>> {
+        self.sleep(deadline.saturating_duration_since(self.now()))
+    }
+}
+
+impl hyper::rt::Sleep for Sleep {}
+
+impl Future for Sleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<()> {
+        if self.is_finished { Poll::Ready(()) } else { Poll::Pending }
+    }
+}
+
+#[tokio::test]
+async fn an_idle_http1_connection_stays_open_for_minutes_but_not_for_an_hour() {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    for (minutes, expected) in [(20, 2), (60, 1)] {
+        let mut builder = builder(&ServerOptions::default());
+        builder.http1().timer(Elapsed(Duration::from_secs(60 * minutes)));
+        let service =
+            hyper::service::service_fn(async |_| http::Response::builder().body(String::new()));
+        let (mut client, server) = tokio::io::duplex(1024);
+        let serve = builder.serve_connection(TokioIo::new(server), service);
+        let ask_twice = async move {
+            let mut responses = 0;
+            while responses < 2
+                && client.write_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n").await.is_ok()
+                && client.read(&mut [0; 1024]).await.is_ok_and(|length| length > 0)
+            {
+                responses += 1;
+                // Let the server see the connection as idle before the next request.
+                tokio::time::sleep(Duration::from_millis(1)).await;
+            }
+            responses
+        };
+        // The client is polled first, so that its first request is waiting when the server starts.
+        let (responses, _) = futures_util::future::join(ask_twice, serve).await;
+        assert_eq!(responses, expected, "idle for {minutes} minutes");
+    }
+}

@@ -1,0 +1,93 @@
+//! Serves the web console at `/console`.
+//!
+//! The files are embedded in the binary and need no authentication, because they contain no cluster
+//! data. The page reads and changes everything through the JSON gateway and `/metrics`, with the
+//! permissions of the logged-in user.
+
+use tonic::body::Body;
+use tonic::codegen::http::{HeaderValue, Response, header};
+
+const SCRIPT: &str = "text/javascript; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
+
+macro_rules! file {
+    ($name:literal, $kind:expr) => {
+        (concat!("/console/", $name), $kind, include_str!($name))
+    };
+}
+
+const FILES: &[(&str, &str, &str)] = &[
+    ("/console", "text/html; charset=utf-8", include_str!("index.html")),
+    file!("style.css", STYLE),
+    file!("api.js", SCRIPT),
+    file!("app.js", SCRIPT),
+    file!("backups.js", SCRIPT),
+    file!("cluster.js", SCRIPT),
+    file!("health.js", SCRIPT),
+    file!("keys.js", SCRIPT),
+    file!("keyspaces.js", SCRIPT),
+    file!("parts.js", SCRIPT),
+    file!("survey.js", SCRIPT),
+    file!("users.js", SCRIPT),
+    file!("watch.js", SCRIPT),
+    file!("vendor/preact.js", SCRIPT),
+    file!("vendor/uplot.js", SCRIPT),
+    file!("vendor/uplot.css", STYLE),
+];
+
+/// The Content Security Policy. Only the console's own scripts can run, whatever a key or value
+/// contains, and no other page can frame the console. Connections to any host are allowed, because
+/// the addresses of the other members are not known in advance.
+const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
+                      connect-src *; frame-ancestors 'none'; base-uri 'none'; form-action 'none'";
+
+/// Returns the console file at `path`, if there is one.
+pub fn file(path: &str) -> Option<Response<Body>> {
+    let path = path.strip_suffix('/').unwrap_or(path);
+    let (_, kind, text) = FILES.iter().find(|(name, ..)| *name == path)?;
+    let mut response = Response::new(Body::new(text.to_string()));
+    let headers = response.headers_mut();
+    for (name, value) in [
+        (header::CONTENT_TYPE, kind),
+        (header::CONTENT_SECURITY_POLICY, &POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, &"nosniff"),
+        // The files change when the server is upgraded.
+        (header::CACHE_CONTROL, &"no-cache"),
+    ] {
+        headers.insert(name, HeaderValue::from_static(value));
+    }
+    Some(response)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::path::Path;
+
+    #[test]
+    #[allow(clippy::disallowed_methods, reason = "it compares with the files of the source")]
+    fn every_file_is_served_and_small() {
+        let mut left: Vec<String> = vec!["console".into()];
+        let mut bytes = 0;
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/api");
+        while let Some(name) = left.pop() {
+            let path = root.join(&name);
+            if path.is_dir() {
+                let inner = std::fs::read_dir(path).expect("a folder");
+                left.extend(
+                    inner.map(|one| {
+                        format!("{name}/{}", one.expect("an entry").file_name().display())
+                    }),
+                );
+            } else if !name.ends_with(".md")
+                && !name.ends_with(".rs")
+                && !name.ends_with("index.html")
+            {
+                assert!(file(&format!("/{name}")).is_some(), "{name} is not in FILES");
+                bytes += path.metadata().expect("a file").len();
+            }
+        }
+        assert!((100_000..300_000).contains(&bytes), "{bytes} bytes");
+        assert!(file("/console/").is_some() && file("/console/../secret").is_none());
+    }
+}

@@ -1,0 +1,207 @@
+//! Converts an RPC's response from gRPC frames and trailers to JSON and an HTTP status.
+
+use super::json_writer::Writer;
+use super::{METADATA_PREFIX, Once, StreamBody, json};
+use crate::api::responses::step_stream::unfold;
+use crate::api::routing::dispatch::CountedBody;
+use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
+use bytes::{Buf, BufMut, Bytes, BytesMut};
+use prost_reflect::MessageDescriptor;
+use std::future::poll_fn;
+use std::pin::Pin;
+use tonic::body::Body as TonicBody;
+use tonic::codegen::Body as _;
+use tonic::codegen::http::{HeaderName, HeaderValue, Response, header};
+use tonic::{Code, Status};
+
+/// Maximum size of a unary message that is buffered. Larger messages are converted as they arrive.
+const BUFFERED_BYTES_MAX: usize = 1 << 20;
+
+/// Converts the response of a unary RPC.
+pub async fn unary(
+    response: Response<CountedBody>,
+    kind: &MessageDescriptor,
+) -> Result<Response<TonicBody>, Status> {
+    let mut messages = Messages::new(response);
+    if let Some(length) = messages.length().await?
+        && length > BUFFERED_BYTES_MAX
+    {
+        messages.buffer.advance(PREFIX_BYTES);
+        let state = Some((messages, Writer::new(kind.clone(), length, "")));
+        return Ok(json_response(200, TonicBody::new(StreamBody(unfold(state, next_chunk)))));
+    }
+    let message = messages.next().await?;
+    let message =
+        message.ok_or_else(|| Status::internal("the gRPC response contains no message"))?;
+    // Read the trailers too, because the status follows the message.
+    messages.next().await?;
+    Ok(buffered_response(200, json::from_message(kind, message, "", "")?.into()))
+}
+
+type LargeMessageState = Option<(Messages, Writer)>;
+
+/// Returns the next JSON chunk of a large message. The HTTP status has already been sent, so an
+/// error can only close the connection.
+async fn next_chunk(
+    state: LargeMessageState,
+) -> Option<(Result<Bytes, Status>, LargeMessageState)> {
+    let (mut messages, mut writer) = state?;
+    loop {
+        if let Err(status) = writer.write(&mut messages.buffer) {
+            return Some((Err(status), None));
+        }
+        let text = writer.take();
+        if !text.is_empty() {
+            return Some((Ok(text.into()), Some((messages, writer))));
+        }
+        match messages.final_status.take() {
+            Some(status) if status.code() == Code::Ok && writer.is_finished() => return None,
+            Some(status) => return Some((Err(status), None)),
+            None => messages.read().await,
+        }
+    }
+}
+
+/// Converts the response of a streaming RPC to one line per message. It waits for the first
+/// message, because an error before that message determines the HTTP status.
+pub async fn stream(
+    response: Response<CountedBody>,
+    kind: MessageDescriptor,
+) -> Response<TonicBody> {
+    let metadata = [LEFT_OUT_HEADER, MISSING_HEADER].map(|name| {
+        let passed = HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?;
+        Some((passed, response.headers().get(name)?.clone()))
+    });
+    let mut messages = Messages::new(response);
+    let first = match line(&mut messages, &kind).await {
+        Ok(None) => return buffered_response(200, Bytes::new()),
+        Ok(Some(first)) => first,
+        Err(status) => {
+            return buffered_response(json::http_status(status.code()), error_line(&status));
+        }
+    };
+    let state = Some((Some(first), messages, kind));
+    let lines = unfold(state, |state| async move {
+        let (first, mut messages, kind) = state?;
+        let next = match first {
+            Some(first) => Ok(Some(first)),
+            None => line(&mut messages, &kind).await,
+        };
+        match next {
+            Ok(line) => line.map(|line| (Ok(line), Some((None, messages, kind)))),
+            Err(status) => Some((Ok(error_line(&status)), None)),
+        }
+    });
+    let mut response = json_response(200, TonicBody::new(StreamBody(lines)));
+    response.headers_mut().extend(metadata.into_iter().flatten());
+    response
+}
+
+async fn line(messages: &mut Messages, kind: &MessageDescriptor) -> Result<Option<Bytes>, Status> {
+    let Some(message) = messages.next().await? else { return Ok(None) };
+    json::from_message(kind, message, "{\"result\":", "}\n").map(|line| Some(line.into()))
+}
+
+fn error_line(status: &Status) -> Bytes {
+    format!("{{\"error\":{}}}\n", json::from_status(status)).into()
+}
+
+/// Builds the JSON error response for `status`.
+pub fn refusal(status: &Status) -> Response<TonicBody> {
+    let mut response =
+        buffered_response(json::http_status(status.code()), json::from_status(status).into());
+    if status.code() == Code::Unauthenticated
+        && let Ok(why) = HeaderValue::from_str(status.message())
+    {
+        response.headers_mut().insert(header::WWW_AUTHENTICATE, why);
+    }
+    response
+}
+
+fn buffered_response(status: u16, text: Bytes) -> Response<TonicBody> {
+    json_response(status, TonicBody::new(Once(Some(text))))
+}
+
+fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
+    let mut response = Response::new(body);
+    *response.status_mut() = status.try_into().expect("a status of the table");
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    // grpc-gateway passes the gRPC response's metadata on as headers.
+    let name = HeaderName::from_static("grpc-metadata-content-type");
+    headers.insert(name, HeaderValue::from_static("application/grpc"));
+    response
+}
+
+/// Length of the gRPC message prefix: a compression flag and a four-byte length.
+const PREFIX_BYTES: usize = 5;
+
+/// Splits a gRPC response body into messages.
+struct Messages {
+    body: CountedBody,
+    /// Received bytes that have not been returned as a message yet.
+    buffer: BytesMut,
+    /// The response's final status, once it has arrived in the headers or trailers.
+    final_status: Option<Status>,
+}
+
+impl Messages {
+    fn new(response: Response<CountedBody>) -> Messages {
+        let final_status = Status::from_header_map(response.headers());
+        Messages { body: response.into_body(), buffer: BytesMut::new(), final_status }
+    }
+
+    /// Returns the next message, or `None` if the response ended successfully.
+    async fn next(&mut self) -> Result<Option<Bytes>, Status> {
+        let Some(length) = self.length().await? else { return Ok(None) };
+        while self.buffer.len() < PREFIX_BYTES + length {
+            if let Some(status) = self.final_status.take() {
+                return Err(status);
+            }
+            self.read().await;
+        }
+        self.buffer.advance(PREFIX_BYTES);
+        Ok(Some(self.buffer.split_to(length).freeze()))
+    }
+
+    /// Returns the next message's length without consuming its prefix, or `None` if the response
+    /// ended successfully.
+    async fn length(&mut self) -> Result<Option<usize>, Status> {
+        loop {
+            if let Some((&[compressed, a, b, c, d], _)) =
+                self.buffer.split_first_chunk::<PREFIX_BYTES>()
+            {
+                if compressed != 0 {
+                    let text = "the gRPC response is compressed, but compression was not requested";
+                    return Err(Status::internal(text));
+                }
+                return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));
+            }
+            match &self.final_status {
+                Some(status) if status.code() == Code::Ok => return Ok(None),
+                Some(status) => return Err(status.clone()),
+                None => self.read().await,
+            }
+        }
+    }
+
+    /// Waits for more bytes or for the final status.
+    async fn read(&mut self) {
+        let body = &mut self.body;
+        match poll_fn(|cx| Pin::new(&mut *body).poll_frame(cx)).await {
+            Some(Ok(frame)) => match frame.into_data() {
+                Ok(data) => self.buffer.put(data),
+                Err(frame) => {
+                    let trailers = frame.into_trailers().unwrap_or_default();
+                    self.final_status = Status::from_header_map(&trailers);
+                }
+            },
+            Some(Err(status)) => self.final_status = Some(status),
+            // gRPC clients report missing trailers with this error.
+            None => {
+                self.final_status =
+                    Some(Status::internal("server closed the stream without sending trailers"));
+            }
+        }
+    }
+}

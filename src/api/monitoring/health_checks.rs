@@ -1,0 +1,243 @@
+//! The health endpoints `/health`, `/livez` and `/readyz`, their query options, and the counters
+//! that `/metrics` reports for them.
+//!
+//! Each check queries the node. This module only formats the result.
+
+use crate::api::errors::row;
+use crate::kv::types::command::{AlarmKind, RangeRequest};
+use crate::kv::types::{ApiError, KeyRange, NodeId};
+use crate::member::NodeHandle;
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
+
+/// An HTTP status code and the response body.
+pub type CheckResponse = (u16, String);
+
+/// Health check counters, shared by all client threads.
+#[derive(Debug, Default)]
+pub struct Checks(Mutex<HealthCounts>);
+
+#[derive(Clone, Debug, Default)]
+pub struct HealthCounts {
+    /// Number of successful `/health` responses.
+    pub healthy: u64,
+    pub unhealthy: u64,
+    /// Results by endpoint and check name.
+    pub checks: BTreeMap<(&'static str, &'static str), CheckCounts>,
+}
+
+#[derive(Clone, Copy, Debug, Default)]
+pub struct CheckCounts {
+    pub passed: u64,
+    pub failed: u64,
+    /// Whether the latest run passed.
+    pub is_good: bool,
+}
+
+impl Checks {
+    fn change(&self, change: impl FnOnce(&mut HealthCounts)) {
+        change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
+    }
+    pub fn found(&self) -> HealthCounts {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+    fn check(&self, page: &'static str, name: &'static str, is_good: bool) {
+        self.change(|found| {
+            let counts = found.checks.entry((page, name)).or_default();
+            counts.is_good = is_good;
+            match is_good {
+                true => counts.passed += 1,
+                false => counts.failed += 1,
+            }
+        });
+    }
+}
+
+/// A query string of `name=value` pairs. The names and values used here never need
+/// percent-decoding.
+#[derive(Clone, Copy)]
+pub struct Query<'a>(pub &'a str);
+
+impl<'a> Query<'a> {
+    fn values(self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        let pairs = self.0.split('&').map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        pairs.filter(move |(n, _)| *n == name).map(|(_, value)| value)
+    }
+    fn has(self, name: &'a str) -> bool {
+        self.values(name).next().is_some()
+    }
+}
+
+/// Runs a count-only read of one key, to test that reads work.
+async fn probe(node: &NodeHandle, serializable: bool) -> Result<(), ApiError> {
+    let request = RangeRequest {
+        range: KeyRange::single(&b"health"[..]),
+        serializable,
+        count_only: true,
+        ..RangeRequest::default()
+    };
+    if !serializable {
+        node.read_barrier().await?;
+    }
+    node.view().range(&request).map_err(|error| node.read_failed(error))?;
+    Ok(())
+}
+
+fn alarms(node: &NodeHandle) -> Vec<(NodeId, AlarmKind)> {
+    node.view().alarms(None)
+}
+
+/// Serves `/health`, which reports one overall result as JSON.
+pub async fn health(node: &NodeHandle, query: Query<'_>, counts: &Checks) -> CheckResponse {
+    let serializable = query.values("serializable").next() == Some("true");
+    let alarm = alarms(node)
+        .into_iter()
+        .map(|(_, kind)| kind.name())
+        .find(|name| !query.values("exclude").any(|excluded| excluded == *name));
+    let reason = if let Some(alarm) = alarm {
+        format!("ALARM {alarm}")
+    } else if !serializable && !node.has_leader() {
+        "RAFT NO LEADER".to_string()
+    } else if let Err(error) = probe(node, serializable).await {
+        format!("RANGE ERROR:{}", row(&error).1)
+    } else {
+        counts.change(|found| found.healthy += 1);
+        return (200, "{\"health\":\"true\",\"reason\":\"\"}".to_string());
+    };
+    counts.change(|found| found.unhealthy += 1);
+    tracing::warn!(reason, "/health error");
+    (503, format!("{{\"health\":\"false\",\"reason\":\"{reason}\"}}\n"))
+}
+
+/// The checks that a path selects: all checks of an endpoint, or a single one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SelectedChecks {
+    page: &'static str,
+    checks: &'static [&'static str],
+}
+
+const READY: &[&str] =
+    &["data_corruption", "linearizable_read", "non_learner", "serializable_read"];
+const LIVE: &[&str] = &["serializable_read"];
+
+/// Returns the checks that a path under `/livez` or `/readyz` selects.
+pub fn asked(path: &str) -> Option<SelectedChecks> {
+    for (page, checks) in [("readyz", READY), ("livez", LIVE)] {
+        let Some(rest) = path.strip_prefix('/').and_then(|path| path.strip_prefix(page)) else {
+            continue;
+        };
+        if rest.is_empty() {
+            return Some(SelectedChecks { page, checks });
+        }
+        let one = rest.strip_prefix('/')?;
+        let at = checks.iter().position(|name| *name == one)?;
+        return Some(SelectedChecks { page, checks: &checks[at..=at] });
+    }
+    None
+}
+
+/// Runs the selected checks in order. The response lists the individual results if a check fails or
+/// the query has `verbose`.
+pub async fn run(
+    node: &NodeHandle,
+    asked: SelectedChecks,
+    query: Query<'_>,
+    counts: &Checks,
+) -> CheckResponse {
+    let mut lines = String::new();
+    let mut is_good = true;
+    for &name in asked.checks {
+        // `exclude` is ignored when the path selects a single check.
+        let is_excluded = query.values("exclude").any(|excluded| excluded == name);
+        if is_excluded && asked.checks.len() == all_checks(asked.page).len() {
+            continue;
+        }
+        let outcome = check(node, asked.page, name).await;
+        counts.check(asked.page, name, outcome.is_ok());
+        match outcome {
+            Ok(()) => lines.push_str(&format!("[+]{name} ok\n")),
+            Err(why) => {
+                is_good = false;
+                lines.push_str(&format!("[-]{name} failed: {why}\n"));
+            }
+        }
+    }
+    match (is_good, query.has("verbose")) {
+        // The extra newline matches etcd's output.
+        (false, _) => {
+            tracing::error!(page = asked.page, reason = lines, "health check error");
+            (503, format!("{lines}\n"))
+        }
+        (true, true) => (200, format!("{lines}ok\n")),
+        (true, false) => (200, "ok\n".to_string()),
+    }
+}
+
+fn all_checks(page: &str) -> &'static [&'static str] {
+    if page == "readyz" { READY } else { LIVE }
+}
+
+async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> {
+    // Catching up fails readiness but not liveness, because a restart would only set the member
+    // back.
+    if page == "readyz"
+        && name.ends_with("_read")
+        && let Some(why) = node.catching_up()
+    {
+        // With a leader, catching up usually takes milliseconds, so a linearizable check waits for
+        // it.
+        if !why.has_leader || name == "serializable_read" {
+            return Err(why.to_string());
+        }
+        node.wait_current().await.map_err(|why| why.to_string())?;
+    }
+    let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| row(&error).1.to_string());
+    match name {
+        "data_corruption" => {
+            match alarms(node).iter().any(|(_, kind)| *kind == AlarmKind::Corrupt) {
+                true => Err("alarm activated: CORRUPT".to_string()),
+                false => Ok(()),
+            }
+        }
+        "linearizable_read" => read(probe(node, false).await),
+        "serializable_read" => read(probe(node, true).await),
+        "non_learner" => match node.is_learner() {
+            true => Err("not supported for learner".to_string()),
+            false => Ok(()),
+        },
+        other => unreachable!("{other} is not a check"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn checks_by_path() {
+        assert_eq!(asked("/livez"), Some(SelectedChecks { page: "livez", checks: LIVE }));
+        assert_eq!(asked("/readyz"), Some(SelectedChecks { page: "readyz", checks: READY }));
+        let one = SelectedChecks { page: "readyz", checks: &["non_learner"] };
+        assert_eq!(asked("/readyz/non_learner"), Some(one));
+        for path in ["/livez/non_learner", "/livezz", "/", "", "/readyz/", "livez"] {
+            assert_eq!(asked(path), None, "{path}");
+        }
+    }
+
+    #[test]
+    fn queries() {
+        let query = Query("exclude=NOSPACE&verbose&exclude=CORRUPT");
+        assert_eq!(query.values("exclude").collect::<Vec<_>>(), ["NOSPACE", "CORRUPT"]);
+        assert!(query.has("verbose") && !query.has("serializable"));
+    }
+
+    #[test]
+    fn counts_remember_how_it_went_last() {
+        let checks = Checks::default();
+        checks.check("readyz", "non_learner", true);
+        checks.check("readyz", "non_learner", false);
+        let found = checks.found();
+        let counts = found.checks[&("readyz", "non_learner")];
+        assert_eq!((counts.passed, counts.failed, counts.is_good), (1, 1, false));
+    }
+}

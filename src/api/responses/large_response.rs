@@ -1,0 +1,251 @@
+//! Responses that are too large to buffer. Their bytes are encoded from a pinned view as the client
+//! reads them.
+//!
+//! ```text
+//! 5-byte gRPC prefix │ header │ a range ......... │ more, count │ the next operation ...
+//! ```
+//!
+//! tonic encodes each message as a whole. A service therefore returns an empty message and stores
+//! the real body in the response's extensions, and `front` substitutes that body. A client that
+//! stops reading costs one pinned view plus its stream's window, and only until a timeout in
+//! `node::lanes` expires.
+
+use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
+use super::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
+use super::range_reads::{Measured, Paused};
+use crate::api::convert::reply_op_to_proto;
+use crate::api::proto::etcdserverpb as pb;
+use crate::kv::mvcc::RangeRead;
+use crate::kv::types::reply::{ReplyOp, TxnReply};
+use crate::member::NodeHandle;
+use crate::member::long_reads::{Patience, Place, TURN_STEPS};
+use bytes::{BufMut, Bytes, BytesMut};
+use http_body::{Body, Frame};
+use prost::Message;
+use prost::encoding::{WireType, encode_key, encode_varint};
+use std::collections::VecDeque;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use tonic::codegen::BoxStream;
+use tonic::codegen::http::HeaderMap;
+use tonic::{Response, Status};
+
+/// Bytes encoded per chunk: enough to amortise the overhead, and few enough to afford many stalled
+/// clients.
+const CHUNK_BYTES: usize = 128 << 10;
+
+/// A response message of known length whose ranges have not been read yet.
+#[derive(Debug, Default)]
+pub struct ResponsePlan {
+    parts: VecDeque<Part>,
+    len: usize,
+}
+
+#[derive(Debug)]
+enum Part {
+    Bytes(Bytes),
+    /// A range whose entries are encoded with the given field number.
+    Entries(u32, Paused),
+}
+
+impl ResponsePlan {
+    pub fn range(header: Option<pb::ResponseHeader>, range: Measured) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
+        plan.put(&pb::RangeResponse { header, ..Default::default() });
+        plan.entries(ENTRIES_TAG, range.read, range.bytes);
+        let (more, count) = (range.totals.more, range.totals.count);
+        plan.put(&pb::RangeResponse { more, count, ..Default::default() });
+        plan
+    }
+
+    pub fn delete(
+        header: Option<pb::ResponseHeader>,
+        deleted: i64,
+        range: Measured,
+    ) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
+        plan.put(&pb::DeleteRangeResponse { header, deleted, prev_kvs: Vec::new() });
+        plan.entries(DELETED_TAG, range.read, range.bytes);
+        plan
+    }
+
+    fn entries(&mut self, tag: u32, read: RangeRead, bytes: usize) {
+        self.parts.push_back(Part::Entries(tag, Paused::Pinned(Box::new(read))));
+        self.len += bytes;
+    }
+
+    /// Builds a transaction response. `ranges` yields the reply's deferred ranges, in order.
+    pub fn txn(
+        header: pb::ResponseHeader,
+        reply: TxnReply,
+        ranges: &mut impl Iterator<Item = Measured>,
+    ) -> ResponsePlan {
+        let mut plan = ResponsePlan::default();
+        let (header, succeeded) = (Some(header), reply.succeeded);
+        plan.put(&pb::TxnResponse { header, succeeded, responses: Vec::new() });
+        for op in reply.replies {
+            let mut response = ResponsePlan::default();
+            match op {
+                ReplyOp::Late { revision } => {
+                    let range = ranges.next().expect("an answer for each late range");
+                    let header = pb::ResponseHeader { revision, ..Default::default() };
+                    response.field(1, ResponsePlan::range(Some(header), range));
+                }
+                ReplyOp::LateDelete { revision, deleted } => {
+                    let range = ranges.next().expect("an answer for each late range");
+                    let header = pb::ResponseHeader { revision, ..Default::default() };
+                    response.field(3, ResponsePlan::delete(Some(header), deleted, range));
+                }
+                // A nested transaction's header is present but empty.
+                ReplyOp::Txn(nested) => {
+                    response.field(4, ResponsePlan::txn(Default::default(), nested, ranges));
+                }
+                op => response.put(&reply_op_to_proto(op)),
+            }
+            plan.field(3, response);
+        }
+        plan
+    }
+
+    fn put(&mut self, fields: &impl Message) {
+        self.put_bytes(fields.encode_to_vec().into());
+    }
+    fn put_bytes(&mut self, bytes: Bytes) {
+        self.len += bytes.len();
+        self.parts.push_back(Part::Bytes(bytes));
+    }
+    /// Appends `message` as the nested field `tag`.
+    fn field(&mut self, tag: u32, mut message: ResponsePlan) {
+        let mut prefix = BytesMut::new();
+        encode_key(tag, WireType::LengthDelimited, &mut prefix);
+        encode_varint(message.len as u64, &mut prefix);
+        self.put_bytes(prefix.freeze());
+        self.len += message.len;
+        self.parts.append(&mut message.parts);
+    }
+
+    /// Returns a response with an empty placeholder message, whose extensions carry the streamed
+    /// body.
+    pub fn respond<T: Default>(
+        mut self,
+        node: &NodeHandle,
+        place: Place,
+    ) -> Result<Response<T>, Status> {
+        let Ok(len) = u32::try_from(self.len) else {
+            return Err(Status::resource_exhausted(format!(
+                "grpc: message too large ({} bytes)",
+                self.len
+            )));
+        };
+        let mut prefix = BytesMut::with_capacity(5);
+        prefix.put_u8(0);
+        prefix.put_u32(len);
+        self.parts.push_front(Part::Bytes(prefix.freeze()));
+        let remaining = Remaining { parts: self.parts, place: Some(place) };
+        let chunks = suspendable_chunk_stream(
+            node,
+            remaining,
+            Patience::ANSWER,
+            Remaining::suspend,
+            next_chunk,
+        );
+        let body = LargeBody { chunks, is_finished: false };
+        let mut response = Response::new(T::default());
+        response.extensions_mut().insert(LargeBodySlot(Arc::new(Mutex::new(Some(body)))));
+        Ok(response)
+    }
+}
+
+/// Carries a large response's body to `front` in the response's extensions.
+#[derive(Clone)]
+pub struct LargeBodySlot(Arc<Mutex<Option<LargeBody>>>);
+
+impl LargeBodySlot {
+    pub fn into_body(self) -> Option<LargeBody> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+/// The parts of a response that have not been sent yet.
+struct Remaining {
+    parts: VecDeque<Part>,
+    /// The response's slot among the long reads. It is `None` while the response is suspended.
+    place: Option<Place>,
+}
+
+impl Remaining {
+    fn suspend(self) -> Option<Remaining> {
+        let parts = self.parts.into_iter().map(|part| match part {
+            Part::Entries(tag, read) => Some(Part::Entries(tag, read.suspend()?)),
+            bytes => Some(bytes),
+        });
+        Some(Remaining { parts: parts.collect::<Option<_>>()?, place: None })
+    }
+}
+
+pub struct LargeBody {
+    chunks: BoxStream<Bytes>,
+    is_finished: bool,
+}
+
+async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Bytes, Remaining> {
+    loop {
+        let (tag, read) = match remaining.parts.pop_front() {
+            None => return Ok(None),
+            Some(Part::Bytes(bytes)) => return Ok(Some((bytes, remaining))),
+            Some(Part::Entries(tag, read)) => (tag, read),
+        };
+        if remaining.place.is_none() {
+            remaining.place = Some(node.place().await?);
+        }
+        let read = read.resume(&node)?;
+        let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
+        let encoded = node.in_turns(move || {
+            let totals = read.as_mut()?.advance(&mut { TURN_STEPS }, &mut |found| {
+                put_entry(tag, &found.key_value()?, &mut out);
+                Ok(if out.len() < CHUNK_BYTES { 1 } else { usize::MAX })
+            });
+            match totals {
+                Err(error) => Some(Err(error)),
+                Ok(None) if out.len() < CHUNK_BYTES => None,
+                Ok(totals) => {
+                    let read = read.take().filter(|_| totals.is_none());
+                    Some(Ok((std::mem::take(&mut out).freeze(), read)))
+                }
+            }
+        });
+        let (bytes, read) = encoded.await?.map_err(|error| node.read_failed(error.into()))?;
+        if let Some(read) = read {
+            remaining.parts.push_front(Part::Entries(tag, Paused::Pinned(read)));
+        }
+        // The chunk is empty if the range ended exactly at the end of the previous chunk.
+        if !bytes.is_empty() {
+            return Ok(Some((bytes, remaining)));
+        }
+    }
+}
+
+impl Body for LargeBody {
+    type Data = Bytes;
+    type Error = Status;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        if self.is_finished {
+            return Poll::Ready(None);
+        }
+        let chunk = ready!(self.chunks.as_mut().poll_next(cx));
+        self.is_finished = !matches!(chunk, Some(Ok(_)));
+        Poll::Ready(Some(match chunk {
+            Some(chunk) => chunk.map(Frame::data),
+            None => {
+                let mut trailers = HeaderMap::new();
+                trailers.insert(Status::GRPC_STATUS, tonic::codegen::http::HeaderValue::from(0));
+                Ok(Frame::trailers(trailers))
+            }
+        }))
+    }
+}

@@ -1,0 +1,211 @@
+//! Executes range reads for clients. Short reads run on the client thread, and longer ones on the
+//! long-read worker. A large result is never held in memory as a whole.
+//!
+//! A gRPC message starts with its length, so a large range is scanned twice: once to measure it,
+//! mostly without loading values, and once to encode it as the client reads (`long`). Both scans
+//! see the same state.
+
+use super::encoding::entry_len;
+use crate::kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
+use crate::kv::types::reply::{KeyValue, RangeReply, TxnReply};
+use crate::kv::types::{ApiError, StorageError};
+use crate::member::NodeHandle;
+use crate::member::long_reads::{Place, TURN_STEPS};
+
+/// Number of bytes whose copying costs as much time as one step of a read.
+const STEP_BYTES: usize = 512;
+/// Maximum size of a response that is buffered and sent as a whole.
+const BUFFERED_BYTES_MAX: usize = 512 << 10;
+
+/// A range that has been scanned once to measure its encoded size.
+#[derive(Debug)]
+pub struct Measured {
+    /// The read, rewound to its start.
+    pub read: RangeRead,
+    pub totals: Totals,
+    /// Encoded size of the entries as fields of a `RangeResponse`.
+    pub bytes: usize,
+}
+
+/// A range read that is paused between two chunks of its response.
+#[derive(Debug)]
+pub enum Paused {
+    Pinned(Box<RangeRead>),
+    Suspended(Box<SuspendedRead>),
+}
+
+impl Paused {
+    /// Releases the read's pinned pages. Returns `None` if the read could not resume without them.
+    pub fn suspend(self) -> Option<Paused> {
+        match self {
+            Paused::Pinned(read) => Some(Paused::Suspended(Box::new(read.suspend()?))),
+            suspended => Some(suspended),
+        }
+    }
+
+    pub fn resume(self, node: &NodeHandle) -> Result<Box<RangeRead>, ApiError> {
+        match self {
+            Paused::Pinned(read) => Ok(read),
+            Paused::Suspended(suspended) => suspended.resume(node.view()).map(Box::new),
+        }
+    }
+}
+
+/// The result of reading a request's ranges.
+pub enum Ranges {
+    Buffered(Vec<RangeReply>),
+    /// The ranges are too large to buffer, and must be streamed.
+    Streamed(Vec<Measured>, Place),
+}
+
+fn collect(
+    read: &mut RangeRead,
+    steps: &mut usize,
+    kvs: &mut Vec<KeyValue>,
+) -> Result<Option<Totals>, StorageError> {
+    read.advance(steps, &mut |found| {
+        let kv = found.key_value()?;
+        let cost = 1 + kv.value.len() / STEP_BYTES;
+        kvs.push(kv);
+        Ok(cost)
+    })
+}
+
+fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
+    RangeReply { kvs, more: totals.more, count: totals.count }
+}
+
+/// Reads the whole range if the remaining `steps` suffice. Otherwise it rewinds the read and
+/// returns `None`.
+pub fn try_read_inline(
+    read: &mut RangeRead,
+    steps: &mut usize,
+) -> Result<Option<RangeReply>, StorageError> {
+    let mut kvs = Vec::new();
+    let totals = collect(read, steps, &mut kvs)?;
+    if totals.is_none() {
+        read.rewind();
+    }
+    Ok(totals.map(|totals| reply(kvs, totals)))
+}
+
+/// Reads the ranges of one request, moving to the long-read worker if they take too long.
+pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
+    let failed = |error| node.read_failed(error);
+    let mut steps = TURN_STEPS;
+    let mut replies = Vec::with_capacity(reads.len());
+    for read in &mut reads {
+        match try_read_inline(read, &mut steps).map_err(|error| failed(error.into()))? {
+            Some(reply) => replies.push(reply),
+            None => break,
+        }
+    }
+    if replies.len() == reads.len() {
+        return Ok(Ranges::Buffered(replies));
+    }
+    drop(replies);
+    let place = node.place().await?;
+    let mut measuring = Some(Measuring::new(reads, place));
+    let measured = node.in_turns(move || Measuring::advance(&mut measuring).transpose()).await?;
+    let (measured, place) = measured.map_err(failed)?;
+    if measured.iter().map(|range| range.bytes).sum::<usize>() > BUFFERED_BYTES_MAX {
+        return Ok(Ranges::Streamed(measured, place));
+    }
+    let mut collecting =
+        Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
+    let replies = node.in_turns(move || collecting.advance().transpose()).await?;
+    replies.map(Ranges::Buffered).map_err(|error| failed(error.into()))
+}
+
+/// Evaluates the compares of a read-only transaction. Returns its reply with the ranges left out,
+/// and the reads for those ranges.
+pub async fn txn(
+    node: &NodeHandle,
+    mut txn: TxnRead,
+) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
+    let failed = |error| node.read_failed(error);
+    if let Some(read) = txn.advance(TURN_STEPS).map_err(failed)? {
+        return Ok(read);
+    }
+    let _place = node.place().await?;
+    node.in_turns(move || txn.advance(TURN_STEPS).transpose()).await?.map_err(failed)
+}
+
+/// Like `ranges`, for callers whose results are known to be small.
+pub async fn small_ranges(
+    node: &NodeHandle,
+    reads: Vec<RangeRead>,
+) -> Result<Vec<RangeReply>, ApiError> {
+    match ranges(node, reads).await? {
+        Ranges::Buffered(replies) => Ok(replies),
+        Ranges::Streamed(..) => Err(ApiError::TooManyRequests),
+    }
+}
+
+/// Measures the encoded size of ranges, one time slice at a time.
+struct Measuring {
+    place: Place,
+    remaining: std::vec::IntoIter<RangeRead>,
+    /// The range being measured, and its encoded size so far.
+    current: Option<(RangeRead, usize)>,
+    /// Memory in bytes that the sorted results of the finished ranges occupy.
+    sorted_bytes: usize,
+    done: Vec<Measured>,
+}
+
+impl Measuring {
+    fn new(mut reads: Vec<RangeRead>, place: Place) -> Measuring {
+        reads.iter_mut().for_each(RangeRead::rewind);
+        Measuring {
+            place,
+            remaining: reads.into_iter(),
+            current: None,
+            sorted_bytes: 0,
+            done: Vec::new(),
+        }
+    }
+
+    fn advance(slot: &mut Option<Measuring>) -> Result<Option<(Vec<Measured>, Place)>, ReadError> {
+        let Some(this) = slot else { return Ok(None) };
+        let next = || this.remaining.next().map(|read| (read, 0));
+        let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
+            return Ok(slot.take().map(|this| (this.done, this.place)));
+        };
+        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
+            let (kv, value_len) = found.without_value()?;
+            bytes += entry_len(&kv, value_len);
+            Ok(1)
+        })?;
+        this.place.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
+        match totals {
+            None => this.current = Some((read, bytes)),
+            Some(totals) => {
+                this.sorted_bytes += read.held_bytes();
+                read.rewind();
+                this.done.push(Measured { read, totals, bytes });
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Collects the results of ranges that are small but slow to read, one time slice at a time.
+struct Collecting {
+    remaining: std::vec::IntoIter<Measured>,
+    current: Option<(RangeRead, Vec<KeyValue>)>,
+    replies: Vec<RangeReply>,
+}
+
+impl Collecting {
+    fn advance(&mut self) -> Result<Option<Vec<RangeReply>>, StorageError> {
+        let next = || self.remaining.next().map(|range| (range.read, Vec::new()));
+        let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
+            return Ok(Some(std::mem::take(&mut self.replies)));
+        };
+        match collect(&mut read, &mut { TURN_STEPS }, &mut kvs)? {
+            None => self.current = Some((read, kvs)),
+            Some(totals) => self.replies.push(reply(kvs, totals)),
+        }
+        Ok(None)
+    }
+}

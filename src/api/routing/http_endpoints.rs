@@ -1,0 +1,259 @@
+//! Plain HTTP requests. This module serves `/version`, `/health`, `/livez`, `/readyz`, `/metrics`
+//! and `/debug/vars`, and dispatches to the JSON `gateway` and the web `console`.
+
+use super::dispatch::Front;
+use crate::api::connection::port_kinds;
+use crate::api::connection::server::Serves;
+use crate::api::console;
+use crate::api::gateway;
+use crate::api::monitoring::health_checks;
+use crate::api::monitoring::health_checks::Query;
+use crate::api::monitoring::metrics;
+use crate::kv::types::etcd_version::{CLUSTER_VERSION, ETCD_VERSION, STORAGE_VERSION};
+use crate::member::NodeHandle;
+use crate::telemetry::metrics::Page;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+use tonic::body::Body;
+use tonic::codegen::http::uri::Authority;
+use tonic::codegen::http::{
+    HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, header,
+};
+
+const PLAIN: &str = "text/plain; charset=utf-8";
+
+/// Options for requests that are not gRPC.
+#[derive(Clone, Debug)]
+pub struct HttpOptions {
+    /// Whether the JSON gateway is enabled (etcd's `--enable-grpc-gateway`).
+    pub gateway: bool,
+    /// Whether the web console is enabled. It needs the gateway.
+    pub console: bool,
+    /// Origins allowed by CORS. `*` or an empty list allows all.
+    pub origins: Vec<String>,
+    /// Host names that requests without TLS may use (`--host-whitelist`). `*` or an empty list
+    /// allows all.
+    pub hosts: Vec<String>,
+    /// Optional limit on concurrent JSON requests; excess requests wait. etcd's gateway is a single
+    /// client of its own server, so there the per-connection stream limit applies to all JSON
+    /// requests together.
+    pub json_streams: Option<Arc<Semaphore>>,
+}
+
+impl Default for HttpOptions {
+    fn default() -> HttpOptions {
+        HttpOptions {
+            gateway: true,
+            console: true,
+            origins: Vec::new(),
+            hosts: Vec::new(),
+            json_streams: None,
+        }
+    }
+}
+
+fn is_any(list: &[String]) -> bool {
+    list.is_empty() || list.iter().any(|one| one == "*")
+}
+
+impl HttpOptions {
+    /// Returns the `Access-Control-Allow-Origin` value for a request, or `None` if its origin is
+    /// not allowed.
+    fn origin(&self, headers: &HeaderMap) -> Option<HeaderValue> {
+        if is_any(&self.origins) {
+            return Some(HeaderValue::from_static("*"));
+        }
+        let origin = headers.get(header::ORIGIN)?;
+        self.origins.iter().any(|one| origin == one.as_str()).then(|| origin.clone())
+    }
+
+    /// Returns the request's host name if it is not in the whitelist. This prevents DNS rebinding
+    /// (CVE-2018-5702), in which a web page points its own host name at this machine to pass as
+    /// same-origin.
+    pub(crate) fn disallowed_host<B>(&self, request: &Request<B>) -> Option<String> {
+        if is_any(&self.hosts) {
+            return None;
+        }
+        let by_header = || request.headers().get(header::HOST)?.to_str().ok()?.parse().ok();
+        let authority = request.uri().authority().cloned().or_else(by_header);
+        let authority: Option<Authority> = authority;
+        let host = authority.map_or(String::new(), |authority| authority.host().to_string());
+        (!self.hosts.contains(&host)).then_some(host)
+    }
+}
+
+const CORS: [(HeaderName, HeaderValue); 2] = [
+    (
+        header::ACCESS_CONTROL_ALLOW_METHODS,
+        HeaderValue::from_static("POST, GET, OPTIONS, PUT, DELETE"),
+    ),
+    (
+        header::ACCESS_CONTROL_ALLOW_HEADERS,
+        HeaderValue::from_static("accept, content-type, authorization"),
+    ),
+];
+
+pub async fn answer(
+    front: Front,
+    request: Request<Body>,
+    serves: Serves,
+    is_secure: bool,
+) -> Response<Body> {
+    if serves == Serves::Strangers
+        && let Some(response) = port_kinds::peer_port_response(front.node(), &request)
+    {
+        return response;
+    }
+    let options = front.http().clone();
+    if !is_secure && let Some(host) = options.disallowed_host(&request) {
+        let text = format!(
+            "the Host header of this request names \"{host}\", which is not in --host-whitelist: use \
+             TLS, or add the name\n"
+        );
+        let mut response = Response::new(Body::new(text));
+        *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;
+        return response;
+    }
+    let origin = options.origin(request.headers());
+    let mut response = if request.method() == Method::OPTIONS {
+        Response::new(Body::empty())
+    } else if !serves.page(request.uri().path()) {
+        let mut response = Response::new(Body::new("404 page not found\n".to_string()));
+        *response.status_mut() = StatusCode::NOT_FOUND;
+        response
+    } else if options.gateway && gateway::owns(request.uri().path()) {
+        match &options.json_streams {
+            None => gateway::answer(front, request).await,
+            Some(streams) => {
+                // The semaphore is never closed, so this cannot fail.
+                let permit = streams.clone().acquire_owned().await.ok();
+                let answer = gateway::answer(front, request).await;
+                answer.map(|body| Body::new(port_kinds::PermitBody { body, permit }))
+            }
+        }
+    } else if options.gateway
+        && options.console
+        && request.method() == Method::GET
+        && let Some(file) = console::file(request.uri().path())
+    {
+        file
+    } else {
+        let (head, _) = request.into_parts();
+        page(&front, &head.method, &head.uri).await
+    };
+    if let Some(origin) = origin {
+        let headers = response.headers_mut();
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.extend(CORS.map(|(name, value)| (Some(name), value)));
+    }
+    response
+}
+
+async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
+    let node = front.node();
+    let query = Query(uri.query().unwrap_or_default());
+    let path = uri.path();
+    let asked = health_checks::asked(path);
+    let is_known = asked.is_some() || ["/version", "/health", "/debug/vars"].contains(&path);
+    let plain = |(status, text): health_checks::CheckResponse| (status, PLAIN, text);
+    let (status, kind, text) = match (path, asked) {
+        _ if is_known && method != Method::GET => (405, PLAIN, "Method Not Allowed\n".to_string()),
+        ("/version", _) => (200, "application/json", version()),
+        ("/debug/vars", _) => (200, "application/json; charset=utf-8", vars(node)),
+        ("/health", _) => plain(health_checks::health(node, query, front.checks()).await),
+        ("/metrics", _) => {
+            let _permit = front.metrics_turn().await;
+            let mut page = Page::new();
+            metrics::keyspaces(&mut page, node);
+            // Only the default keyspace exposes member-wide metrics.
+            if node.is_default() {
+                metrics::node(&mut page, node);
+                metrics::grpc(&mut page, front.shards());
+                metrics::checks(&mut page, &front.checks().found());
+                metrics::process(&mut page);
+                port_kinds::metrics(&mut page);
+            }
+            (200, "text/plain; version=0.0.4; charset=utf-8", page.finish())
+        }
+        (_, Some(asked)) => plain(health_checks::run(node, asked, query, front.checks()).await),
+        (_, None) => (404, PLAIN, "404 page not found\n".to_string()),
+    };
+    let mut response = Response::new(Body::new(text));
+    *response.status_mut() = status.try_into().expect("a status of the table above");
+    let headers = response.headers_mut();
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
+    if status == 405 {
+        headers.insert(header::ALLOW, HeaderValue::from_static("GET"));
+    }
+    if status != 200 || (kind == PLAIN && path != "/health") {
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    }
+    response
+}
+
+fn version() -> String {
+    format!(
+        "{{\"etcdserver\":\"{ETCD_VERSION}\",\"etcdcluster\":\"{CLUSTER_VERSION}\",\
+         \"storage\":\"{STORAGE_VERSION}\"}}"
+    )
+}
+
+/// Renders `/debug/vars` with the etcd variables that scripts read. Go's runtime variables have no
+/// counterpart.
+fn vars(node: &NodeHandle) -> String {
+    let status = node.status();
+    let role = match status.leader {
+        leader if leader == status.member_id => "StateLeader",
+        leader if leader.is_none() => "StateCandidate",
+        _ => "StateFollower",
+    };
+    let vars = serde_json::json!({
+        "file_descriptor_limit": metrics::descriptors_max(),
+        "raft.status": {
+            "id": status.member_id.to_string(),
+            "term": status.raft_term,
+            "commit": status.commit_index,
+            "applied": status.applied_index,
+            "lead": status.leader.to_string(),
+            "raftState": role,
+        },
+    });
+    format!("{vars}\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn origins_and_hosts_are_those_of_the_flags() {
+        let options = |origins: &[&str], hosts: &[&str]| HttpOptions {
+            gateway: true,
+            console: true,
+            origins: origins.iter().map(ToString::to_string).collect(),
+            hosts: hosts.iter().map(ToString::to_string).collect(),
+            json_streams: None,
+        };
+        let request = |host: &str| {
+            let request = Request::builder().uri("/version").header(header::HOST, host);
+            request.header(header::ORIGIN, "http://a").body(Body::empty()).expect("a request")
+        };
+        let origin = |options: HttpOptions| options.origin(request("x").headers());
+        assert_eq!(origin(options(&["*"], &[])).expect("all"), "*");
+        assert_eq!(origin(options(&["http://b", "http://a"], &[])).expect("listed"), "http://a");
+        assert_eq!(origin(options(&["http://b"], &[])), None);
+        let disallowed = |hosts: &[&str], host| options(&[], hosts).disallowed_host(&request(host));
+        assert_eq!(disallowed(&[], "evil:2379"), None);
+        assert_eq!(disallowed(&["*"], "evil:2379"), None);
+        assert_eq!(disallowed(&["good"], "good:2379"), None);
+        assert_eq!(disallowed(&["good"], "evil:2379").as_deref(), Some("evil"));
+        assert_eq!(disallowed(&["good"], "").as_deref(), Some(""));
+    }
+
+    #[test]
+    fn version_is_json() {
+        let value: serde_json::Value = serde_json::from_str(&version()).expect("JSON");
+        assert_eq!(value["etcdserver"], ETCD_VERSION);
+        assert_eq!(value["etcdcluster"], "3.6.0");
+    }
+}

@@ -1,0 +1,386 @@
+//! The table of all RPCs, and their counters.
+//!
+//! The counters are sharded by client thread, so that threads share no cache line on the hot path.
+//! Readers sum over the shards.
+
+use crate::api::monitoring::health_checks::Checks;
+use crate::api::monitoring::rpc_latency::Timing;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use tonic::Code;
+use tonic::codegen::http::HeaderValue;
+
+/// Whether an RPC is unary or streaming. The names follow grpc-prometheus' labels.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Kind {
+    Unary,
+    ServerStream,
+    BidiStream,
+}
+
+impl Kind {
+    pub fn label(self) -> &'static str {
+        match self {
+            Kind::Unary => "unary",
+            Kind::ServerStream => "server_stream",
+            Kind::BidiStream => "bidi_stream",
+        }
+    }
+}
+
+/// The access level that an RPC requires while auth is enabled. Every row of `RPCS` must state one,
+/// so no RPC is open by omission.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// No authentication is required.
+    Open,
+    /// Any authenticated user.
+    Known,
+    /// Users with the root role.
+    Admin,
+    /// Users with the root role, checked after a read barrier. This is for commands that go through
+    /// the Raft log and are not checked again on apply.
+    AdminNow,
+    /// The permission depends on the request, and is checked by the service or on apply.
+    ByRequest,
+}
+
+#[derive(Debug)]
+pub struct Rpc {
+    /// The request path, `/package.Service/Method`.
+    pub path: &'static str,
+    pub kind: Kind,
+    /// Whether a learner may serve the RPC. A learner serves Range only if the request is
+    /// serializable.
+    pub on_learner: bool,
+    pub access: Access,
+    /// Whether the RPC is cluster-wide, and so available only in the default keyspace.
+    pub of_cluster: bool,
+}
+
+impl Rpc {
+    /// Returns whether the RPC counts against the keyspace's rate limits. RPCs that need no
+    /// authentication are exempt. So are bidirectional streams: a client should not lose its leases
+    /// because it reads too much, and `watch` rate-limits its events itself.
+    pub fn is_paced(&self) -> bool {
+        self.access != Access::Open && self.kind != Kind::BidiStream
+    }
+    /// Returns whether the response depends on the applied state, which is true of all RPCs except
+    /// the gRPC health service.
+    pub fn needs_state(&self) -> bool {
+        self.service() != "grpc.health.v1.Health"
+    }
+    pub fn service(&self) -> &'static str {
+        split(self.path).map_or("", |(service, _)| service)
+    }
+    pub fn method(&self) -> &'static str {
+        split(self.path).map_or("", |(_, method)| method)
+    }
+}
+
+const fn unary(access: Access, path: &'static str) -> Rpc {
+    Rpc { path, kind: Kind::Unary, on_learner: false, access, of_cluster: false }
+}
+const fn learner(access: Access, path: &'static str, kind: Kind) -> Rpc {
+    Rpc { path, kind, on_learner: true, access, of_cluster: false }
+}
+const fn streaming(access: Access, path: &'static str, kind: Kind) -> Rpc {
+    Rpc { path, kind, on_learner: false, access, of_cluster: false }
+}
+
+const fn cluster(access: Access, path: &'static str) -> Rpc {
+    Rpc { of_cluster: true, ..unary(access, path) }
+}
+
+/// All RPCs. The most frequent come first, because `find` searches linearly.
+pub static RPCS: &[Rpc] = &[
+    unary(Access::ByRequest, "/etcdserverpb.KV/Put"),
+    learner(Access::ByRequest, "/etcdserverpb.KV/Range", Kind::Unary),
+    unary(Access::ByRequest, "/etcdserverpb.KV/Txn"),
+    unary(Access::ByRequest, "/etcdserverpb.KV/DeleteRange"),
+    unary(Access::Admin, "/etcdserverpb.KV/Compact"),
+    streaming(Access::ByRequest, "/etcdserverpb.KV/RangeStream", Kind::ServerStream),
+    streaming(Access::ByRequest, "/etcdserverpb.Watch/Watch", Kind::BidiStream),
+    streaming(Access::ByRequest, "/etcdserverpb.Lease/LeaseKeepAlive", Kind::BidiStream),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseGrant"),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseRevoke"),
+    unary(Access::Known, "/etcdserverpb.Lease/LeaseTimeToLive"),
+    unary(Access::ByRequest, "/etcdserverpb.Lease/LeaseLeases"),
+    learner(Access::Open, "/grpc.health.v1.Health/Check", Kind::Unary),
+    learner(Access::Open, "/grpc.health.v1.Health/Watch", Kind::ServerStream),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberAdd"),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberRemove"),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberUpdate"),
+    unary(Access::Known, "/etcdserverpb.Cluster/MemberList"),
+    cluster(Access::AdminNow, "/etcdserverpb.Cluster/MemberPromote"),
+    unary(Access::ByRequest, "/etcdserverpb.Maintenance/Alarm"),
+    learner(Access::Known, "/etcdserverpb.Maintenance/Status", Kind::Unary),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/Defragment"),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/Hash"),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/HashKV"),
+    learner(Access::Admin, "/etcdserverpb.Maintenance/Snapshot", Kind::ServerStream),
+    unary(Access::Admin, "/etcdserverpb.Maintenance/MoveLeader"),
+    cluster(Access::AdminNow, "/etcdserverpb.Maintenance/Downgrade"),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthEnable"),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthDisable"),
+    unary(Access::Admin, "/etcdserverpb.Auth/AuthStatus"),
+    unary(Access::Open, "/etcdserverpb.Auth/Authenticate"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserAdd"),
+    unary(Access::ByRequest, "/etcdserverpb.Auth/UserGet"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserList"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserDelete"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserChangePassword"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserGrantRole"),
+    unary(Access::Admin, "/etcdserverpb.Auth/UserRevokeRole"),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleAdd"),
+    unary(Access::ByRequest, "/etcdserverpb.Auth/RoleGet"),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleList"),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleDelete"),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleGrantPermission"),
+    unary(Access::Admin, "/etcdserverpb.Auth/RoleRevokePermission"),
+    unary(Access::ByRequest, "/v3lockpb.Lock/Lock"),
+    unary(Access::ByRequest, "/v3lockpb.Lock/Unlock"),
+    unary(Access::ByRequest, "/v3electionpb.Election/Campaign"),
+    unary(Access::ByRequest, "/v3electionpb.Election/Proclaim"),
+    unary(Access::ByRequest, "/v3electionpb.Election/Leader"),
+    streaming(Access::ByRequest, "/v3electionpb.Election/Observe", Kind::ServerStream),
+    unary(Access::ByRequest, "/v3electionpb.Election/Resign"),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Create"),
+    cluster(Access::Admin, "/quorate.Keyspaces/List"),
+    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Keyspaces/Status") },
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Change"),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Delete"),
+    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Export") },
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Load"),
+    cluster(Access::AdminNow, "/quorate.Keyspaces/Sites"),
+    cluster(Access::Admin, "/quorate.Keyspaces/Probe"),
+    Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Follow") },
+    Rpc { on_learner: true, ..cluster(Access::Known, "/quorate.Upgrade/Status") },
+    cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
+];
+
+/// Index in `RPCS` of the Watch stream, whose service counts the messages itself.
+pub const WATCH: usize = 6;
+/// Index in `RPCS` of the LeaseKeepAlive stream, whose service counts the messages itself.
+pub const KEEP_ALIVE: usize = 7;
+
+/// Returns the index in `RPCS` of a request path.
+pub fn find(path: &str) -> Option<usize> {
+    RPCS.iter().position(|rpc| rpc.path == path)
+}
+
+/// Returns grpc-go's error message for a path that is not in `RPCS`.
+pub fn unknown(path: &str) -> String {
+    match split(path) {
+        Some((service, method)) if RPCS.iter().any(|rpc| rpc.service() == service) => {
+            format!("unknown method {method} for service {service}")
+        }
+        Some((service, _)) => format!("unknown service {service}"),
+        None => format!("malformed method name: \"{path}\""),
+    }
+}
+
+fn split(path: &str) -> Option<(&str, &str)> {
+    path.strip_prefix('/')?.rsplit_once('/')
+}
+
+/// Number of gRPC status codes, from OK (0) to Unauthenticated (16).
+pub const CODES: usize = 17;
+
+/// The names of the gRPC status codes, used as labels of `grpc_server_handled_total`.
+pub const CODE_NAMES: [&str; CODES] = [
+    "OK",
+    "Canceled",
+    "Unknown",
+    "InvalidArgument",
+    "DeadlineExceeded",
+    "NotFound",
+    "AlreadyExists",
+    "PermissionDenied",
+    "ResourceExhausted",
+    "FailedPrecondition",
+    "Aborted",
+    "OutOfRange",
+    "Unimplemented",
+    "Internal",
+    "Unavailable",
+    "DataLoss",
+    "Unauthenticated",
+];
+
+/// One thread's counters for one RPC.
+#[derive(Debug, Default)]
+pub struct RpcCounts {
+    pub started: AtomicU64,
+    pub received: AtomicU64,
+    pub sent: AtomicU64,
+    pub handled: [AtomicU64; CODES],
+}
+
+/// One client thread's counters. Only that thread writes them, so `Relaxed` ordering is sufficient.
+#[derive(Debug, Default)]
+pub struct Counters {
+    pub rpcs: Vec<RpcCounts>,
+    pub bytes_received: AtomicU64,
+    pub bytes_sent: AtomicU64,
+    /// Response bytes that clients have not read yet. Small frames are not counted.
+    pub bytes_unsent: AtomicU64,
+    /// Number of in-flight requests.
+    pub requests_open: AtomicU64,
+    pub bytes_unfinished: AtomicU64,
+    /// Overrides the default limit on `bytes_unsent` and on `bytes_unfinished`.
+    buffer_bytes_max: OnceLock<u64>,
+    /// Request counts by client API version: first for unary RPCs, then for streams.
+    versions: Mutex<[BTreeMap<String, u64>; 2]>,
+    /// Latency histograms, present only with `--metrics=extensive`.
+    timing: OnceLock<Timing>,
+    /// Health check counters. All shards share them, because health checks are infrequent.
+    pub checks: Arc<Checks>,
+}
+
+/// The version label for a client that sends no usable version.
+const VERSION_UNKNOWN: &str = "unknown";
+/// Maximum number of distinct client versions that are counted. Clients choose the value, and
+/// entries are never removed.
+const VERSIONS_MAX: usize = 32;
+/// Maximum length of a client version: enough for `3.10.100`, with some to spare.
+const VERSION_BYTES_MAX: usize = 16;
+
+impl Counters {
+    /// Creates one shard per client thread.
+    pub fn shards(threads: usize) -> Arc<[Arc<Counters>]> {
+        let checks = Arc::new(Checks::default());
+        let shard = || {
+            let rpcs = RPCS.iter().map(|_| RpcCounts::default()).collect();
+            Arc::new(Counters { rpcs, checks: checks.clone(), ..Counters::default() })
+        };
+        (0..threads).map(|_| shard()).collect()
+    }
+
+    /// Sets this thread's limit on unsent response bytes and on partially received request bytes.
+    /// Only the first call has an effect.
+    pub fn limit_buffers(&self, bytes: usize) {
+        self.buffer_bytes_max.get_or_init(|| bytes as u64);
+    }
+    pub(crate) fn buffer_bytes_max(&self) -> u64 {
+        let default = crate::kv::types::limits::CLIENT_BUFFER_BYTES_MAX as u64;
+        self.buffer_bytes_max.get().copied().unwrap_or(default)
+    }
+
+    /// Enables the RPC latency histograms.
+    pub fn time(&self) {
+        self.timing.get_or_init(Timing::default);
+    }
+    pub fn timing(&self) -> Option<&Timing> {
+        self.timing.get()
+    }
+
+    pub fn start(&self, rpc: usize) {
+        add(&self.rpcs[rpc].started, 1);
+        if RPCS[rpc].kind != Kind::BidiStream {
+            add(&self.rpcs[rpc].received, 1);
+        }
+    }
+    /// Counts a request under the API version that its client reports.
+    pub fn client(&self, rpc: usize, version: Option<&HeaderValue>) {
+        let version = version.and_then(|version| version.to_str().ok());
+        let version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
+        let mut versions = self.versions();
+        let versions = &mut versions[usize::from(RPCS[rpc].kind != Kind::Unary)];
+        let mut version = version.unwrap_or(VERSION_UNKNOWN);
+        if versions.len() >= VERSIONS_MAX && !versions.contains_key(version) {
+            version = VERSION_UNKNOWN;
+        }
+        match versions.get_mut(version) {
+            Some(count) => *count += 1,
+            None => drop(versions.insert(version.to_string(), 1)),
+        }
+    }
+    /// Returns the request counts by client API version: first for unary RPCs, then for streams.
+    pub fn versions(&self) -> MutexGuard<'_, [BTreeMap<String, u64>; 2]> {
+        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    pub fn end(&self, rpc: usize, code: Code) {
+        add(&self.rpcs[rpc].handled[code as usize], 1);
+        if RPCS[rpc].kind == Kind::Unary && code == Code::Ok {
+            add(&self.rpcs[rpc].sent, 1);
+        }
+    }
+    pub fn received(&self, rpc: usize) {
+        add(&self.rpcs[rpc].received, 1);
+    }
+    pub fn sent(&self, rpc: usize, messages: u64) {
+        add(&self.rpcs[rpc].sent, messages);
+    }
+}
+
+/// Adds `n` to a counter with relaxed ordering.
+pub fn add(counter: &AtomicU64, n: u64) {
+    counter.fetch_add(n, Ordering::Relaxed);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn every_method_of_the_protocol_is_listed_once() {
+        let listed: BTreeSet<&str> = RPCS.iter().map(|rpc| rpc.path).collect();
+        assert_eq!(listed.len(), RPCS.len());
+        // Parse the service definitions as text: lines with `rpc Name(` below `service Service {`.
+        let mut declared = BTreeSet::new();
+        for text in [
+            include_str!("../../../proto/rpc.proto"),
+            include_str!("../../../proto/health.proto"),
+            include_str!("../../../proto/keyspaces.proto"),
+            include_str!("../../../proto/upgrade.proto"),
+            include_str!("../../../proto/v3lock.proto"),
+            include_str!("../../../proto/v3election.proto"),
+        ] {
+            let word = |line: &str, key: &str| {
+                let rest = line.trim().strip_prefix(key)?;
+                Some(rest.split([' ', '(', ';']).next().unwrap_or_default().to_string())
+            };
+            let package = text.lines().find_map(|line| word(line, "package ")).expect("a package");
+            let mut service = String::new();
+            for line in text.lines() {
+                if let Some(name) = word(line, "service ") {
+                    service = name;
+                } else if let Some(method) = word(line, "rpc ") {
+                    declared.insert(format!("/{package}.{service}/{method}"));
+                }
+            }
+        }
+        assert_eq!(declared, listed.into_iter().map(String::from).collect());
+    }
+
+    #[test]
+    fn paths_are_found_or_explained() {
+        assert_eq!(find("/etcdserverpb.Watch/Watch"), Some(WATCH));
+        assert_eq!(find("/etcdserverpb.Lease/LeaseKeepAlive"), Some(KEEP_ALIVE));
+        for (path, text) in [
+            ("/etcdserverpb.KV/Get", "unknown method Get for service etcdserverpb.KV"),
+            ("/v3lockpb.Locks/Lock", "unknown service v3lockpb.Locks"),
+            ("nonsense", "malformed method name: \"nonsense\""),
+        ] {
+            assert_eq!(find(path), None);
+            assert_eq!(unknown(path), text);
+        }
+    }
+
+    #[test]
+    fn a_unary_call_counts_once_each_way() {
+        let shards = Counters::shards(2);
+        shards[1].start(0);
+        shards[1].end(0, Code::Ok);
+        shards[1].start(0);
+        shards[1].end(0, Code::Unavailable);
+        let counts = &shards[1].rpcs[0];
+        let read = |c: &AtomicU64| c.load(Ordering::Relaxed);
+        assert_eq!((read(&counts.started), read(&counts.received), read(&counts.sent)), (2, 2, 1));
+        assert_eq!((read(&counts.handled[0]), read(&counts.handled[14])), (1, 1));
+        assert_eq!(read(&shards[0].rpcs[0].started), 0);
+    }
+}

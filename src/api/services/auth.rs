@@ -1,0 +1,266 @@
+//! The Auth service: manages users and roles, and issues tokens in exchange for passwords.
+
+use super::common::{fresh_view, header, unexpected};
+use crate::api::admission::authentication::caller_of;
+use crate::api::admission::password;
+use crate::api::admission::tokens::{AuthOptions, TokenKind};
+use crate::api::proto::authpb;
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::proto::etcdserverpb::auth_server::Auth;
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::auth::{AuthCommand, Caller, Permission, PermissionKind, ROOT};
+use crate::kv::types::reply::Reply;
+use crate::kv::types::{ApiError, Command, KeyRange};
+use crate::member::NodeHandle;
+use bytes::Bytes;
+use std::sync::Arc;
+use tonic::codegen::async_trait;
+use tonic::{Request, Response, Status};
+
+/// Maximum number of attempts to verify a password while users or roles keep changing.
+const AUTHENTICATE_TRIES: usize = 10;
+/// Length of the random prefix of a simple token, as in etcd.
+const TOKEN_LETTERS: usize = 16;
+
+pub struct AuthService {
+    pub node: NodeHandle,
+    pub options: Arc<AuthOptions>,
+}
+
+impl AuthService {
+    async fn change(
+        &self,
+        caller: Option<Caller>,
+        command: AuthCommand,
+    ) -> Result<pb::ResponseHeader, Status> {
+        let command = Command::Auth(command);
+        let done = self.node.propose_as(caller, command).await?;
+        Ok(header(&self.node, done.revision))
+    }
+
+    async fn hash(&self, password: String) -> Result<Bytes, Status> {
+        password::hash(&self.node, password, self.options.bcrypt_cost).await
+    }
+
+    /// Returns a linearizable view for reading users and roles, and the matching response header.
+    async fn auth_view(&self) -> Result<(KeyspaceView, Option<pb::ResponseHeader>), Status> {
+        let view = fresh_view(&self.node, false).await?;
+        let header = header(&self.node, view.revision());
+        Ok((view, Some(header)))
+    }
+
+    /// Returns the random letters that a simple token starts with.
+    fn token_prefix(&self) -> String {
+        let letters = b"abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ";
+        let mut prefix = String::with_capacity(TOKEN_LETTERS);
+        while prefix.len() < TOKEN_LETTERS {
+            let random: [u8; 32] = self.node.random_bytes();
+            // 208 is the largest multiple of 52 that fits in a byte, so all letters are equally
+            // likely.
+            let unbiased = random.into_iter().filter(|byte| *byte < 208);
+            let unbiased = unbiased.map(|byte| char::from(letters[usize::from(byte) % 52]));
+            prefix.extend(unbiased.take(TOKEN_LETTERS - prefix.len()));
+        }
+        prefix
+    }
+
+    async fn token(&self, name: &str, password: &str) -> Result<(String, i64), Status> {
+        for _ in 0..AUTHENTICATE_TRIES {
+            let view = self.node.view();
+            let auth = view.auth().clone();
+            if !auth.is_enabled() {
+                return Err(ApiError::AuthNotEnabled.into());
+            }
+            let user = auth.user(name);
+            let hash = user.and_then(|user| user.password_hash.clone());
+            let (has_no_password, cost) =
+                (user.is_some() && hash.is_none(), self.options.bcrypt_cost);
+            if !password::verify_password(&self.node, password.to_owned(), hash, cost).await? {
+                tracing::warn!(user = name, "authentication failed: invalid user name or password");
+                let error =
+                    if has_no_password { ApiError::NoPasswordUser } else { ApiError::AuthFailed };
+                return Err(error.into());
+            }
+            let token_prefix = match &self.options.tokens {
+                TokenKind::Simple => self.token_prefix(),
+                TokenKind::Signed(jwt) if jwt.is_disabled() => {
+                    return Err(ApiError::AuthFailed.into());
+                }
+                TokenKind::Signed(_) => String::new(),
+            };
+            let command = AuthCommand::Authenticate { user: name.to_owned(), token_prefix };
+            let done = self.node.propose(Command::Auth(command)).await?;
+            let Reply::Authenticated { token, auth_revision } = done.reply else {
+                unexpected(&done.reply)
+            };
+            if auth_revision != auth.revision() {
+                // Users or roles changed meanwhile, so the verified password may no longer be
+                // current.
+                continue;
+            }
+            let caller = Caller { user: name.to_owned(), auth_revision };
+            let token = match &self.options.tokens {
+                TokenKind::Simple => token,
+                TokenKind::Signed(jwt) => {
+                    let signed = jwt.sign(&caller, self.node.keyspace(), self.node.wall_ms());
+                    // This is etcd's message for a member that has only a public key.
+                    let text = "auth: token signing attempted with verify-only key";
+                    signed.ok_or_else(|| Status::unknown(text))?
+                }
+            };
+            return Ok((token, done.revision));
+        }
+        Err(ApiError::AuthOldRevision.into())
+    }
+}
+
+fn permission_from_proto(permission: authpb::Permission) -> Option<Permission> {
+    use authpb::permission::Type;
+    let kind = match Type::try_from(permission.perm_type).ok()? {
+        Type::Read => PermissionKind::Read,
+        Type::Write => PermissionKind::Write,
+        Type::Readwrite => PermissionKind::ReadWrite,
+    };
+    Some(Permission { kind, range: KeyRange { key: permission.key, end: permission.range_end } })
+}
+
+fn permission_to_proto(permission: Permission) -> authpb::Permission {
+    use authpb::permission::Type;
+    let kind = match permission.kind {
+        PermissionKind::Read => Type::Read,
+        PermissionKind::Write => Type::Write,
+        PermissionKind::ReadWrite => Type::Readwrite,
+    };
+    let KeyRange { key, end } = permission.range;
+    authpb::Permission { perm_type: kind as i32, key, range_end: end }
+}
+
+macro_rules! changes {
+    ($($method:ident($request:ident) -> $response:ident: |$service:ident, $r:ident| $command:expr;)*) => {
+        #[async_trait]
+        impl Auth for AuthService {
+            async fn auth_status(
+                &self,
+                _: Request<pb::AuthStatusRequest>,
+            ) -> Result<Response<pb::AuthStatusResponse>, Status> {
+                let (view, header) = self.auth_view().await?;
+                let enabled = view.auth().is_enabled();
+                let auth_revision = view.auth().revision();
+                Ok(Response::new(pb::AuthStatusResponse { header, enabled, auth_revision }))
+            }
+
+            async fn authenticate(
+                &self,
+                request: Request<pb::AuthenticateRequest>,
+            ) -> Result<Response<pb::AuthenticateResponse>, Status> {
+                let request = request.into_inner();
+                fresh_view(&self.node, false).await?;
+                let (token, revision) = self.token(&request.name, &request.password).await?;
+                let header = Some(header(&self.node, revision));
+                Ok(Response::new(pb::AuthenticateResponse { header, token }))
+            }
+
+            async fn user_get(
+                &self,
+                request: Request<pb::AuthUserGetRequest>,
+            ) -> Result<Response<pb::AuthUserGetResponse>, Status> {
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                let (auth, name) = (view.auth(), request.into_inner().name);
+                auth.check_user_get(caller.as_ref(), &name)?;
+                let user = auth.user(&name).ok_or(ApiError::UserNotFound)?;
+                let roles = user.roles.iter().cloned().collect();
+                Ok(Response::new(pb::AuthUserGetResponse { header, roles }))
+            }
+
+            async fn user_list(
+                &self,
+                request: Request<pb::AuthUserListRequest>,
+            ) -> Result<Response<pb::AuthUserListResponse>, Status> {
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                view.auth().check_admin(caller.as_ref())?;
+                let users = view.auth().users().map(|(name, _)| name.clone()).collect();
+                Ok(Response::new(pb::AuthUserListResponse { header, users }))
+            }
+
+            async fn role_get(
+                &self,
+                request: Request<pb::AuthRoleGetRequest>,
+            ) -> Result<Response<pb::AuthRoleGetResponse>, Status> {
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                let (auth, role) = (view.auth(), request.into_inner().role);
+                auth.check_role_get(caller.as_ref(), &role)?;
+                let found = auth.permissions(&role);
+                let mut permissions = found.ok_or(ApiError::RoleNotFound)?;
+                if role == ROOT {
+                    // The root role has access to all keys, whatever it was granted.
+                    let range = KeyRange::new(&b""[..], &b"\0"[..]);
+                    permissions = vec![Permission { kind: PermissionKind::ReadWrite, range }];
+                }
+                let perm = permissions.into_iter().map(permission_to_proto).collect();
+                Ok(Response::new(pb::AuthRoleGetResponse { header, perm }))
+            }
+
+            async fn role_list(
+                &self,
+                request: Request<pb::AuthRoleListRequest>,
+            ) -> Result<Response<pb::AuthRoleListResponse>, Status> {
+                let (caller, (view, header)) = (caller_of(&request), self.auth_view().await?);
+                view.auth().check_admin(caller.as_ref())?;
+                let roles = view.auth().roles().cloned().collect();
+                Ok(Response::new(pb::AuthRoleListResponse { header, roles }))
+            }
+
+            $(
+                async fn $method(
+                    &self,
+                    request: Request<pb::$request>,
+                ) -> Result<Response<pb::$response>, Status> {
+                    let caller = caller_of(&request);
+                    let ($service, $r) = (self, request.into_inner());
+                    let command = $command;
+                    let header = Some(self.change(caller, command).await?);
+                    Ok(Response::new(pb::$response { header }))
+                }
+            )*
+        }
+    };
+}
+
+changes! {
+    auth_enable(AuthEnableRequest) -> AuthEnableResponse: |_service, _r| AuthCommand::Enable;
+    auth_disable(AuthDisableRequest) -> AuthDisableResponse: |_service, _r| AuthCommand::Disable;
+    user_add(AuthUserAddRequest) -> AuthUserAddResponse:
+        |service, r| {
+            let password_hash = match r.options.is_some_and(|options| options.no_password) {
+                true => None,
+                false => Some(service.hash(r.password).await?),
+            };
+            AuthCommand::UserAdd { user: r.name, password_hash }
+        };
+    user_change_password(AuthUserChangePasswordRequest) -> AuthUserChangePasswordResponse:
+        |service, r| {
+            let password_hash = service.hash(r.password).await?;
+            AuthCommand::UserChangePassword { user: r.name, password_hash }
+        };
+    user_delete(AuthUserDeleteRequest) -> AuthUserDeleteResponse:
+        |_service, r| AuthCommand::UserDelete { user: r.name };
+    user_grant_role(AuthUserGrantRoleRequest) -> AuthUserGrantRoleResponse:
+        |_service, r| AuthCommand::UserGrantRole { user: r.user, role: r.role };
+    user_revoke_role(AuthUserRevokeRoleRequest) -> AuthUserRevokeRoleResponse:
+        |_service, r| AuthCommand::UserRevokeRole { user: r.name, role: r.role };
+    role_add(AuthRoleAddRequest) -> AuthRoleAddResponse:
+        |_service, r| AuthCommand::RoleAdd { role: r.name };
+    role_delete(AuthRoleDeleteRequest) -> AuthRoleDeleteResponse:
+        |_service, r| AuthCommand::RoleDelete { role: r.role };
+    role_grant_permission(AuthRoleGrantPermissionRequest) -> AuthRoleGrantPermissionResponse:
+        |_service, r| {
+            let given = r.perm.ok_or(ApiError::PermissionNotGiven)?;
+            let permission = permission_from_proto(given).ok_or(ApiError::InvalidAuthManagement)?;
+            AuthCommand::RoleGrantPermission { role: r.name, permission }
+        };
+    role_revoke_permission(AuthRoleRevokePermissionRequest) -> AuthRoleRevokePermissionResponse:
+        |_service, r| AuthCommand::RoleRevokePermission {
+            role: r.role,
+            range: KeyRange { key: r.key, end: r.range_end },
+        };
+}

@@ -1,0 +1,227 @@
+//! The Election service: elects one leader at a time for a name, and publishes the leader's value.
+
+use super::lock_recipe::{
+    LeaseTxn, RangeWatch, Recipe, Undo, created_at, get, key_of, prefix_range, put,
+};
+use crate::api::admission::authentication::caller_of;
+use crate::api::convert::key_value_to_proto;
+use crate::api::proto::v3electionpb as pb;
+use crate::api::proto::v3electionpb::election_server::Election;
+use crate::api::responses::step_stream::unfold;
+use crate::kv::types::KeyRange;
+use crate::kv::types::command::{DeleteRangeRequest, RequestOp, TxnRequest};
+use crate::kv::types::reply::{EventKind, KeyValue, ReplyOp};
+use crate::member::NodeHandle;
+use bytes::Bytes;
+use std::collections::VecDeque;
+use tonic::codegen::{BoxStream, async_trait};
+use tonic::{Request, Response, Status};
+
+pub struct ElectionService {
+    pub node: NodeHandle,
+}
+
+impl ElectionService {
+    fn recipe<T>(&self, request: &Request<T>) -> Recipe {
+        Recipe { node: self.node.clone(), caller: caller_of(request) }
+    }
+}
+
+fn leader_missing() -> Status {
+    Status::unknown("\"leader\" field must be provided")
+}
+
+fn not_leader() -> Status {
+    Status::unknown("election: not leader")
+}
+
+/// Updates the value of a leader's key, provided that the key still has the create revision
+/// `created`.
+async fn proclaim(
+    recipe: &Recipe,
+    key: Bytes,
+    created: i64,
+    value: Bytes,
+    lease: i64,
+) -> Result<i64, Status> {
+    let txn = |lease| TxnRequest {
+        compare: vec![created_at(key.clone(), created)],
+        success: vec![put(key.clone(), value.clone(), lease)],
+        failure: vec![],
+    };
+    let outcome = recipe.txn_with_lease(lease, txn).await?;
+    if !outcome.reply.succeeded {
+        return Err(not_leader());
+    }
+    outcome.new_lease.into_iter().for_each(Undo::keep);
+    Ok(outcome.revision)
+}
+
+#[async_trait]
+impl Election for ElectionService {
+    async fn campaign(
+        &self,
+        request: Request<pb::CampaignRequest>,
+    ) -> Result<Response<pb::CampaignResponse>, Status> {
+        let recipe = self.recipe(&request);
+        let request = request.into_inner();
+        let prefix = prefix_range(&request.name);
+        let txn = |lease| {
+            let key = key_of(&prefix, lease);
+            TxnRequest {
+                compare: vec![created_at(key.clone(), 0)],
+                success: vec![put(key.clone(), request.value.clone(), lease)],
+                failure: vec![get(key)],
+            }
+        };
+        let LeaseTxn { lease, reply, revision, new_lease } =
+            recipe.txn_with_lease(request.lease, txn).await?;
+        new_lease.into_iter().for_each(Undo::keep);
+        let key = key_of(&prefix, lease);
+        let mut own_revision = revision;
+        let waiting = Undo::put(&recipe, key.clone());
+        if !reply.succeeded {
+            // This lease is already a candidate. It keeps its position, and its value is updated.
+            let found = match reply.replies.into_iter().next() {
+                Some(ReplyOp::Range { reply, .. }) => reply.kvs.into_iter().next(),
+                _ => None,
+            };
+            let Some(found) = found else { return Err(not_leader()) };
+            own_revision = found.create_revision;
+            if found.value != request.value {
+                proclaim(&recipe, key.clone(), own_revision, request.value, lease.0).await?;
+            }
+        }
+        recipe.wait_for_older(&prefix, own_revision - 1).await?;
+        waiting.keep();
+        let leader = pb::LeaderKey { name: request.name, key, rev: own_revision, lease: lease.0 };
+        let header = recipe.header(revision);
+        Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))
+    }
+
+    async fn proclaim(
+        &self,
+        request: Request<pb::ProclaimRequest>,
+    ) -> Result<Response<pb::ProclaimResponse>, Status> {
+        let recipe = self.recipe(&request);
+        let request = request.into_inner();
+        let leader = request.leader.ok_or_else(leader_missing)?;
+        let (key, value) = (leader.key, request.value);
+        let revision = proclaim(&recipe, key, leader.rev, value, leader.lease).await?;
+        Ok(Response::new(pb::ProclaimResponse { header: recipe.header(revision) }))
+    }
+
+    async fn leader(
+        &self,
+        request: Request<pb::LeaderRequest>,
+    ) -> Result<Response<pb::LeaderResponse>, Status> {
+        let recipe = self.recipe(&request);
+        let (owner, revision) = recipe.owner(&prefix_range(&request.into_inner().name)).await?;
+        let owner = owner.ok_or_else(|| Status::unknown("election: no leader"))?;
+        Ok(Response::new(leader_response(&recipe, owner, revision)))
+    }
+
+    async fn observe(
+        &self,
+        request: Request<pb::LeaderRequest>,
+    ) -> Result<Response<BoxStream<pb::LeaderResponse>>, Status> {
+        let recipe = self.recipe(&request);
+        let observer = Observer {
+            recipe,
+            prefix: prefix_range(&request.into_inner().name),
+            responses: VecDeque::new(),
+            range_watch: None,
+        };
+        let stream = unfold(Some(observer), |observer| async move { observer?.next().await });
+        Ok(Response::new(Box::pin(stream)))
+    }
+
+    async fn resign(
+        &self,
+        request: Request<pb::ResignRequest>,
+    ) -> Result<Response<pb::ResignResponse>, Status> {
+        let recipe = self.recipe(&request);
+        let leader = request.into_inner().leader.ok_or_else(leader_missing)?;
+        let range = KeyRange::single(leader.key.clone());
+        // If the caller is no longer the leader, the compare fails and nothing is deleted.
+        let txn = TxnRequest {
+            compare: vec![created_at(leader.key, leader.rev)],
+            success: vec![RequestOp::DeleteRange(DeleteRangeRequest { range, prev_kv: false })],
+            failure: vec![],
+        };
+        let (_, revision) = recipe.txn(txn).await?;
+        Ok(Response::new(pb::ResignResponse { header: recipe.header(revision) }))
+    }
+}
+
+fn leader_response(recipe: &Recipe, kv: KeyValue, revision: i64) -> pb::LeaderResponse {
+    pb::LeaderResponse { header: recipe.header(revision), kv: Some(key_value_to_proto(kv)) }
+}
+
+/// The state of an Observe stream, which reports the current leader, its proclamations, and each
+/// later leader.
+struct Observer {
+    recipe: Recipe,
+    prefix: KeyRange,
+    responses: VecDeque<pb::LeaderResponse>,
+    /// A watch on the current leader's key, if there is a leader.
+    range_watch: Option<RangeWatch>,
+}
+
+impl Observer {
+    /// Returns the next response and the state to continue with, which is `None` after an error.
+    async fn next(mut self) -> Option<(Result<pb::LeaderResponse, Status>, Option<Observer>)> {
+        loop {
+            if let Some(response) = self.responses.pop_front() {
+                return Some((Ok(response), Some(self)));
+            }
+            if let Err(status) = self.step().await {
+                return Some((Err(status), None));
+            }
+        }
+    }
+
+    async fn step(&mut self) -> Result<(), Status> {
+        if let Some(range_watch) = &mut self.range_watch {
+            let Some(events) = range_watch.next().await? else {
+                self.range_watch = None;
+                return Ok(());
+            };
+            for event in events {
+                if event.kind == EventKind::Delete {
+                    self.range_watch = None;
+                    return Ok(());
+                }
+                let revision = event.kv.mod_revision;
+                self.responses.push_back(leader_response(&self.recipe, event.kv, revision));
+            }
+            return Ok(());
+        }
+        let (owner, revision) = self.recipe.owner(&self.prefix).await?;
+        let (owner, revision) = match owner {
+            Some(owner) => (owner, revision),
+            None => {
+                let mut any = self.recipe.watch(self.prefix.clone(), revision)?;
+                let Some(first) = first_put(&mut any).await? else { return Ok(()) };
+                let revision = first.mod_revision;
+                (first, revision)
+            }
+        };
+        let key = KeyRange::single(owner.key.clone());
+        self.range_watch = Some(self.recipe.watch(key, revision + 1)?);
+        self.responses.push_back(leader_response(&self.recipe, owner, revision));
+        Ok(())
+    }
+}
+
+/// Waits for the first put event. Returns `None` if the watched revisions were compacted, in which
+/// case the caller must read again.
+async fn first_put(range_watch: &mut RangeWatch) -> Result<Option<KeyValue>, Status> {
+    loop {
+        let Some(events) = range_watch.next().await? else { return Ok(None) };
+        let put = events.into_iter().find(|event| event.kind == EventKind::Put);
+        if let Some(put) = put {
+            return Ok(Some(put.kv));
+        }
+    }
+}

@@ -1,0 +1,269 @@
+//! `Keyspaces.Probe` and `Keyspaces.Follow`, through which a continuous backup reads a keyspace.
+//!
+//! Both RPCs are for administrators of the default keyspace. They ignore the target keyspace's
+//! users and limits, and work while it is suspended or marked as deleted.
+
+use super::KeyspacesService;
+use crate::api::convert::event_to_proto;
+use crate::api::proto::etcdserverpb::WatchResponse;
+use crate::api::proto::quorate as pb;
+use crate::api::responses::step_stream::unfold;
+use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
+use crate::kv::mvcc::{KeyspaceView, ReadError};
+use crate::kv::types::keyspace::keyspace_id;
+use crate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
+use crate::member::long_reads::TURN_STEPS;
+use crate::member::{NodeHandle, WatchStream};
+use bytes::Bytes;
+use quorate_engine::io::biased_select;
+use ring::digest::{Context, SHA256};
+use std::time::Duration;
+use tonic::codegen::BoxStream;
+use tonic::{Request, Status};
+
+/// How often a stream polls for new revisions while its keyspace is closed to clients.
+const CLOSED_POLL: Duration = Duration::from_millis(100);
+const BATCH_RECORDS: usize = 1_000;
+const BATCH_BYTES: usize = 1 << 20;
+
+impl KeyspacesService {
+    /// Returns the group of the keyspace `name`, which may be the default keyspace. A nonzero `id`
+    /// must match the keyspace's ID.
+    pub(super) async fn identify(&self, name: &str, id: u64) -> Result<GroupId, ApiError> {
+        let find = || {
+            let group = self.node.cluster_state().catalogue.find(name);
+            group.filter(|group| id == 0 || keyspace_id(self.node.cluster_id(), *group).0 == id)
+        };
+        if find().is_none() {
+            self.node.read_barrier().await?;
+        }
+        let group = find().ok_or(ApiError::KeyspaceNotFound)?;
+        if group != GroupId::ROOT && self.phase(group) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading);
+        }
+        Ok(group)
+    }
+
+    pub(super) async fn probe_keyspace(
+        &self,
+        request: Request<pb::KeyspaceProbeRequest>,
+    ) -> Result<pb::KeyspaceProbeResponse, Status> {
+        let params = request.get_ref();
+        let group = self.identify(&params.name, params.cluster_id).await?;
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
+            return Ok(remote.probe(request).await?.into_inner());
+        }
+        let cluster_id = keyspace_id(self.node.cluster_id(), group).0;
+        if let Some(stats) = self.node.stats(group)
+            && params.unless_applied > 0
+            && params.unless_applied == stats.applied.0
+            && !stats.leader.is_none()
+        {
+            // Respond without a read barrier, so that an idle keyspace can stay quiesced and
+            // evicted.
+            return Ok(pb::KeyspaceProbeResponse {
+                cluster_id,
+                unchanged: true,
+                ..Default::default()
+            });
+        }
+        let local_replica = self.local_replica(group).await?;
+        local_replica.read_barrier_in_any_phase().await?;
+        // The order matters: the view must be at least as new as the index, and `has_state` then
+        // detects a replica that was removed meanwhile.
+        let (applied_index, view) = (local_replica.status().applied_index, local_replica.view());
+        if !local_replica.has_state() {
+            return Err(ApiError::KeyspaceElsewhere.into());
+        }
+        let mut response = pb::KeyspaceProbeResponse {
+            cluster_id,
+            revision: view.revision(),
+            compact_revision: view.compact_revision(),
+            applied_index,
+            members: if local_replica.is_default() {
+                member_fingerprints(&local_replica)
+            } else {
+                Vec::new()
+            },
+            ..Default::default()
+        };
+        let failed = |error: StorageError| self.node.read_failed(error.into());
+        if let Some(revision) = params.hash_revision {
+            let mut read = view.read_hash(revision)?;
+            let _place = self.node.place().await?;
+            let hash = self.node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?;
+            response.hash = hash.map_err(failed)?.hash;
+        }
+        if params.details || !params.lease_ids.is_empty() {
+            let (params, mut response) = (request.into_inner(), Some(response));
+            let read = move || Some(add_details(&view, &params, response.take()?));
+            return Ok(self.node.in_turns(read).await?.map_err(failed)?);
+        }
+        Ok(response)
+    }
+
+    pub(super) async fn follow_keyspace(
+        &self,
+        request: Request<pb::KeyspaceFollowRequest>,
+    ) -> Result<BoxStream<WatchResponse>, Status> {
+        let params = request.get_ref();
+        if params.start_revision < 1 {
+            return Err(Status::invalid_argument("quorate: start_revision must be at least 1"));
+        }
+        let group = self.identify(&params.name, params.cluster_id).await?;
+        if let Some((mut remote, request)) = self.forward_if_remote(group, &request, params) {
+            return Ok(Box::pin(remote.follow(request).await?.into_inner()));
+        }
+        let node = self.local_replica(group).await?;
+        let feed = Feed { node, next: params.start_revision, watch: None, is_created: false };
+        Ok(Box::pin(unfold(Some(feed), |feed: Option<Feed>| async move {
+            let mut feed = feed?;
+            let message = feed.next().await;
+            let continues = message.as_ref().is_ok_and(|message| !message.canceled);
+            Some((message, continues.then_some(feed)))
+        })))
+    }
+}
+
+fn short_digest(digest: Context) -> u64 {
+    u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes")).max(1)
+}
+
+/// Returns a fingerprint of each member's data directory. The incarnation is a secret, so only its
+/// hash is exposed.
+fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
+    let incarnations = node.members().into_iter().filter_map(|member| member.incarnation);
+    let fingerprints = incarnations.map(|incarnation| {
+        let mut digest = Context::new(&SHA256);
+        digest.update(b"quorate member fingerprint");
+        digest.update(&incarnation.0.to_be_bytes());
+        short_digest(digest)
+    });
+    fingerprints.collect()
+}
+
+fn add_details(
+    view: &KeyspaceView,
+    params: &pb::KeyspaceProbeRequest,
+    mut response: pb::KeyspaceProbeResponse,
+) -> Result<pb::KeyspaceProbeResponse, StorageError> {
+    if !params.details {
+        for id in &params.lease_ids {
+            let lease = view.lease(LeaseId(*id), false)?;
+            response
+                .leases
+                .extend(lease.map(|it| pb::KeyspaceLease { id: *id, ttl: it.ttl_seconds }));
+        }
+        return Ok(response);
+    }
+    let (leases, mut digest) = (view.leases()?, Context::new(&SHA256));
+    for lease in &leases {
+        digest.update(&lease.id.0.to_be_bytes());
+        digest.update(&lease.ttl_seconds.to_be_bytes());
+    }
+    response.leases_digest = short_digest(digest);
+    if response.leases_digest != params.leases_digest {
+        let all = leases.iter().map(|it| pb::KeyspaceLease { id: it.id.0, ttl: it.ttl_seconds });
+        response.leases = all.collect();
+    }
+    response.users_version = view.auth().revision() << 1 | u64::from(view.auth().is_enabled());
+    if response.users_version != params.users_version {
+        let rows = view.auth().rows().into_iter();
+        response.users = rows.map(|(key, value)| pb::KeyspaceRow { key, value }).collect();
+    }
+    Ok(response)
+}
+
+/// Streams all revisions of a keyspace, starting at `next`.
+///
+/// While the keyspace is served, the revisions come from a watcher, which receives each one before
+/// a compaction can remove it. Suspending the keyspace ends its watchers, so the remaining
+/// revisions are then read from its history.
+struct Feed {
+    node: NodeHandle,
+    next: i64,
+    watch: Option<WatchStream>,
+    is_created: bool,
+}
+
+impl Feed {
+    async fn next(&mut self) -> Result<WatchResponse, Status> {
+        loop {
+            if !self.node.has_state() || self.node.host_of(self.node.group()).is_some() {
+                return Err(ApiError::KeyspaceElsewhere.into());
+            }
+            if self.watch.is_none() && !self.node.is_closed() {
+                let watch = self.node.open_watch()?;
+                let all = Bytes::from_static(b"\0");
+                let (range, start_revision) = (KeyRange::new(all.clone(), all), self.next);
+                watch.create(CreateRequest { range, start_revision, ..Default::default() });
+                watch.exempt_from_limit();
+                self.watch = Some(watch);
+            }
+            if !std::mem::replace(&mut self.is_created, true) {
+                return Ok(WatchResponse { created: true, ..Default::default() });
+            }
+            let message = match &self.watch {
+                Some(watch) => match watch.next().await {
+                    Some(out) => self.convert(out)?,
+                    None => {
+                        self.watch = None;
+                        continue;
+                    }
+                },
+                None => self.read_history().await?,
+            };
+            if message.canceled || !message.events.is_empty() {
+                return Ok(message);
+            }
+        }
+    }
+
+    fn convert(&mut self, out: Vec<WatchOut>) -> Result<WatchResponse, Status> {
+        let mut message = WatchResponse::default();
+        for out in out {
+            match out {
+                WatchOut::Events { batches, .. } => {
+                    for batch in batches {
+                        message.events.extend(batch.iter().map(|it| event_to_proto(it, false)));
+                        self.next = batch.revision + 1;
+                    }
+                }
+                WatchOut::Canceled { compact_revision, .. } => {
+                    message.canceled = true;
+                    message.compact_revision = compact_revision.unwrap_or(0);
+                }
+                WatchOut::Refused { .. } => return Err(ApiError::TooManyWatchers.into()),
+                WatchOut::Created { .. } | WatchOut::Progress { .. } => {}
+            }
+        }
+        Ok(message)
+    }
+
+    async fn read_history(&mut self) -> Result<WatchResponse, Status> {
+        let (view, mut message) = (self.node.view(), WatchResponse::default());
+        if !self.node.has_state() {
+            return Err(ApiError::KeyspaceElsewhere.into());
+        }
+        if view.revision() < self.next {
+            drop(view);
+            return biased_select! {
+                () = self.node.stopping() => Err(ApiError::Stopped.into()),
+                () = self.node.sleep_until(self.node.now() + CLOSED_POLL) => Ok(message),
+            };
+        }
+        let wanted = &mut |key: &[u8]| !key.is_empty();
+        match view.feed(self.next, i64::MAX, BATCH_RECORDS, BATCH_BYTES, false, wanted) {
+            Ok(feed) => {
+                let events = feed.revisions.iter().flat_map(|revision| revision.events.iter());
+                message.events = events.map(|event| event_to_proto(event, false)).collect();
+                self.next = feed.next;
+            }
+            Err(ReadError::Api(ApiError::Compacted)) => {
+                (message.canceled, message.compact_revision) = (true, view.compact_revision());
+            }
+            Err(error) => return Err(self.node.read_failed(error).into()),
+        }
+        Ok(message)
+    }
+}

@@ -1,0 +1,358 @@
+//! The Keyspaces service, which creates, changes and deletes named keyspaces. etcd has no such
+//! service.
+
+mod backup_feed;
+pub mod health;
+mod placement;
+mod status;
+
+use super::snapshot;
+use crate::api::proto::etcdserverpb::{SnapshotResponse, WatchResponse};
+use crate::api::proto::quorate as pb;
+use crate::api::proto::quorate::keyspaces_server::Keyspaces;
+use crate::api::routing::forwarding::Relay;
+use crate::api::routing::keyspace_selection::Naming;
+use crate::kv::codec::load::decode_chunk;
+use crate::kv::types::keyspace::keyspace_id;
+use crate::kv::types::keyspace::{Limit, LoadId, is_keyspace_name};
+use crate::kv::types::reply::ClusterReply;
+use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, KeyspaceInfo, NodeId, Phase};
+use crate::member::GroupStats;
+use crate::member::NodeHandle;
+use health::Observer;
+use quorate_engine::codec::Reader;
+use quorate_engine::io::Mono;
+use quorate_engine::types::placement::PlaceCommand;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::codegen::{BoxStream, async_trait};
+use tonic::{Request, Response, Status};
+
+/// How long Create waits for the new keyspace to elect a leader before it responds anyway.
+const FIRST_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+pub struct KeyspacesService {
+    pub node: NodeHandle,
+    pub naming: Arc<Naming>,
+    pub relay: Arc<Relay>,
+}
+
+impl KeyspacesService {
+    /// Looks up a named keyspace after a read barrier.
+    async fn find(&self, name: &str) -> Result<GroupId, ApiError> {
+        self.node.read_barrier().await?;
+        let found = self.node.cluster_state().catalogue.find(name);
+        found.filter(|group| *group != GroupId::ROOT).ok_or(ApiError::KeyspaceNotFound)
+    }
+
+    /// Returns a handle to the local replica of `group`, loading the replica if it was evicted.
+    async fn local_replica(&self, group: GroupId) -> Result<NodeHandle, ApiError> {
+        self.node.load(group).await.filter(NodeHandle::has_state).ok_or(ApiError::KeyspaceElsewhere)
+    }
+
+    fn phase(&self, group: GroupId) -> Phase {
+        self.node.cluster_state().catalogue.phase(group)
+    }
+
+    async fn remove(&self, request: pb::KeyspaceDeleteRequest) -> Result<(), ApiError> {
+        let pb::KeyspaceDeleteRequest { name, now, cluster_id, only_loading } = request;
+        if !is_keyspace_name(&name) {
+            return Err(ApiError::BadKeyspaceName);
+        }
+        let group = self.find(&name).await?;
+        if cluster_id != 0 && cluster_id != keyspace_id(self.node.cluster_id(), group).0 {
+            return Err(ApiError::KeyspaceNotFound);
+        }
+        let destroy =
+            |only_in| self.node.propose_cluster(ClusterCommand::DestroyGroup { group, only_in });
+        // A partly restored keyspace is not worth recovering, so it is destroyed at once. The
+        // command checks the phase again, because the last chunk may be in flight.
+        if only_loading || self.phase(group) == Phase::Loading {
+            match destroy(Some(Phase::Loading)).await {
+                Err(ApiError::KeyspaceNotFound) if !only_loading => {}
+                done => return done.map(drop),
+            }
+        }
+        if now {
+            return destroy(None).await.map(drop);
+        }
+        let (quota_bytes, phase) = (None, Some(Phase::Deleted));
+        self.node
+            .propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase })
+            .await
+            .map(drop)
+    }
+
+    /// Describes a keyspace from the catalogue and this member's replica.
+    fn describe_local(&self, group: GroupId) -> Result<pb::Keyspace, ApiError> {
+        self.describe_from(&Observer::of(&self.node), group)
+    }
+
+    /// Returns the keyspace's catalogue entry and health, with the statistics of the local replica
+    /// if there is one.
+    fn describe_from(&self, observer: &Observer, group: GroupId) -> Result<pb::Keyspace, ApiError> {
+        let listed =
+            observer.root.catalogue.groups.get(&group).ok_or(ApiError::KeyspaceNotFound)?;
+        let KeyspaceInfo { name, quota_bytes, phase, limits } = listed.keyspace.clone();
+        let replicated = pb::Keyspace {
+            name,
+            phase: phase_to_proto(phase) as i32,
+            quota_bytes,
+            limits: Some(pb::KeyspaceLimits {
+                keys: limits.of(Limit::Keys),
+                leases: limits.of(Limit::Leases),
+                watchers: limits.of(Limit::Watchers),
+                requests_per_second: limits.of(Limit::RequestsPerSecond),
+                bytes_per_second: limits.of(Limit::BytesPerSecond),
+                history_ms: limits.of(Limit::HistoryMs),
+                history_revisions: limits.of(Limit::HistoryRevisions),
+            }),
+            placement: listed.placement.as_deref().map(placement::placement_to_proto),
+            cluster_id: keyspace_id(self.node.cluster_id(), group).0,
+            health: Some(observer.health(&self.node, group)),
+            ..pb::Keyspace::default()
+        };
+        // A replica that is catching up may be behind what this member reported earlier, so its
+        // statistics are omitted.
+        let stats = self
+            .node
+            .stats(group)
+            .filter(|stats| stats.applied.0 > 0 && self.node.is_group_current(group));
+        let GroupStats { bytes, keys, revision, leader, .. } = stats.unwrap_or_default();
+        Ok(pb::Keyspace { bytes, keys, revision, leader: leader.0, ..replicated })
+    }
+}
+
+#[async_trait]
+impl Keyspaces for KeyspacesService {
+    async fn create(
+        &self,
+        request: Request<pb::KeyspaceCreateRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let pb::KeyspaceCreateRequest { name, quota_bytes, to_load, load_id, copies } =
+            request.get_ref().clone();
+        let members = self.node.members();
+        let mut urls = members.iter().flat_map(|member| &member.client_urls);
+        if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
+            let why = format!(
+                "quorate: keyspace {name:?} would get a host name under --keyspace-domain that a \
+                 member already uses in its client URL {url}; choose another keyspace name"
+            );
+            return Err(Status::invalid_argument(why));
+        }
+        let command = match to_load.then_some(LoadId(load_id)) {
+            load if copies > 0 => {
+                let away = self.away();
+                ClusterCommand::Place(PlaceCommand::Create {
+                    name,
+                    quota_bytes,
+                    load,
+                    copies,
+                    away,
+                })
+            }
+            Some(load) => ClusterCommand::CreateToLoad { name, quota_bytes, load },
+            None => ClusterCommand::CreateGroup { name, quota_bytes },
+        };
+        let ClusterReply::Group(group) = self.node.propose_cluster(command).await? else {
+            unreachable!("a creation is answered with a group")
+        };
+        // Wait for a leader, so that the keyspace is usable when the client gets the response.
+        let deadline: Mono = self.node.now() + FIRST_LEADER_TIMEOUT;
+        loop {
+            let keyspace = self.describe(group, &request).await?;
+            if keyspace.leader != 0 || self.node.now() >= deadline {
+                return Ok(Response::new(keyspace));
+            }
+            self.node.sleep_until(self.node.now() + LEADER_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn list(
+        &self,
+        request: Request<pb::KeyspaceListRequest>,
+    ) -> Result<Response<pb::KeyspaceListResponse>, Status> {
+        let name = &request.get_ref().name;
+        let mut keyspaces: Vec<_> = if name.is_empty() {
+            self.node.read_barrier().await?;
+            let observer = Observer::of(&self.node);
+            let groups = observer.root.catalogue.groups.keys();
+            groups.map(|group| self.describe_from(&observer, *group)).collect::<Result<_, _>>()?
+        } else {
+            vec![self.describe(self.find(name).await?, &request).await?]
+        };
+        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(Response::new(pb::KeyspaceListResponse { keyspaces }))
+    }
+
+    async fn status(
+        &self,
+        request: Request<pb::KeyspaceStatusRequest>,
+    ) -> Result<Response<pb::KeyspaceStatusResponse>, Status> {
+        Ok(Response::new(self.report_status(&request).await?))
+    }
+
+    async fn change(
+        &self,
+        request: Request<pb::KeyspaceChangeRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let pb::KeyspaceChangeRequest { name, quota_bytes, phase, limits, copies, pins } =
+            request.get_ref().clone();
+        let phase = phase.map(phase_from_proto).transpose()?;
+        let limits = limits.map(limits_from_proto).transpose()?;
+        let group = self.find(&name).await?;
+        if phase.is_some() && self.phase(group) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+        if let Some(copies) = copies.or((!pins.is_empty()).then_some(pins.len() as u64)) {
+            let pins = pins.into_iter().map(NodeId).collect();
+            self.place(PlaceCommand::Want { group, copies, pins }).await?;
+        }
+        if let Some(limits) = limits {
+            let limits = limits.into_iter().map(|(limit, value)| (limit.into(), value)).collect();
+            self.node.propose_cluster(ClusterCommand::SetLimits { group, limits }).await?;
+        }
+        self.node
+            .propose_cluster(ClusterCommand::ChangeGroup { group, quota_bytes, phase })
+            .await?;
+        Ok(Response::new(self.describe(group, &request).await?))
+    }
+
+    async fn sites(
+        &self,
+        request: Request<pb::SitesRequest>,
+    ) -> Result<Response<pb::SitesResponse>, Status> {
+        match request.into_inner() {
+            pb::SitesRequest { member: 0, zone: None, drained: None } => {
+                self.node.read_barrier().await?
+            }
+            pb::SitesRequest { member, zone, drained: is_drained } => {
+                let member = NodeId(member);
+                self.place(PlaceCommand::Mark { member, zone, is_drained, is_full: None }).await?;
+            }
+        }
+        let moving =
+            self.node.cluster_state().catalogue.placements().filter(|it| it.1.is_moving()).count();
+        Ok(Response::new(pb::SitesResponse { sites: self.describe_sites(), moving: moving as u64 }))
+    }
+
+    async fn delete(
+        &self,
+        request: Request<pb::KeyspaceDeleteRequest>,
+    ) -> Result<Response<pb::KeyspaceDeleteResponse>, Status> {
+        let was_there = match self.remove(request.into_inner()).await {
+            Err(ApiError::KeyspaceNotFound) => false,
+            done => done.map(|()| true)?,
+        };
+        Ok(Response::new(pb::KeyspaceDeleteResponse { was_there }))
+    }
+
+    async fn export(
+        &self,
+        request: Request<pb::KeyspaceExportRequest>,
+    ) -> Result<Response<BoxStream<SnapshotResponse>>, Status> {
+        if request.get_ref().name == crate::kv::types::keyspace::DEFAULT_KEYSPACE {
+            self.node.read_barrier().await?;
+            return snapshot::stream(&self.node, &self.node).await;
+        }
+        let group = self.find(&request.get_ref().name).await?;
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
+            return Ok(Response::new(Box::pin(remote.export(request).await?.into_inner())));
+        }
+        let local_replica = self.local_replica(group).await?;
+        if self.phase(local_replica.group()) == Phase::Loading {
+            return Err(ApiError::KeyspaceLoading.into());
+        }
+        local_replica.read_barrier_in_any_phase().await?;
+        snapshot::stream(&self.node, &local_replica).await
+    }
+
+    async fn probe(
+        &self,
+        request: Request<pb::KeyspaceProbeRequest>,
+    ) -> Result<Response<pb::KeyspaceProbeResponse>, Status> {
+        self.probe_keyspace(request).await.map(Response::new)
+    }
+
+    async fn follow(
+        &self,
+        request: Request<pb::KeyspaceFollowRequest>,
+    ) -> Result<Response<BoxStream<WatchResponse>>, Status> {
+        self.follow_keyspace(request).await.map(Response::new)
+    }
+
+    async fn load(
+        &self,
+        request: Request<pb::KeyspaceLoadRequest>,
+    ) -> Result<Response<pb::Keyspace>, Status> {
+        let group = self.find(&request.get_ref().name).await?;
+        if let Some((mut remote, request)) =
+            self.forward_if_remote(group, &request, request.get_ref())
+        {
+            return Ok(Response::new(remote.load(request).await?.into_inner()));
+        }
+        let pb::KeyspaceLoadRequest { cluster_id, piece, .. } = request.into_inner();
+        let local_replica = self.local_replica(group).await?;
+        if local_replica.cluster_id().0 != cluster_id {
+            return Err(ApiError::KeyspaceNotFound.into());
+        }
+        let piece = decode_chunk(&mut Reader::new(&piece)).map_err(|_| ApiError::BadPiece)?;
+        let is_last = piece.end.is_some();
+        let listed = self.node.cluster_state().catalogue.groups.get(&group).cloned();
+        let listed = listed.ok_or(ApiError::KeyspaceNotFound)?;
+        match listed.keyspace.phase {
+            _ if listed.load.is_none() => return Err(ApiError::BadPiece.into()),
+            Phase::Loading => drop(local_replica.propose(Command::Load(Box::new(piece))).await?),
+            Phase::Deleted => return Err(ApiError::KeyspaceNotFound.into()),
+            // The restore has already finished: a response was lost, or another client uploaded the
+            // same chunks first.
+            Phase::Serving | Phase::Suspended => {}
+        }
+        if is_last {
+            self.node.propose_cluster(ClusterCommand::GroupLoaded { group }).await?;
+        }
+        Ok(Response::new(self.describe_local(group)?))
+    }
+}
+
+fn limits_from_proto(limits: pb::KeyspaceLimits) -> Result<Vec<(Limit, u64)>, Status> {
+    if limits.history_ms() > 0 && limits.history_revisions() > 0 {
+        let why = "quorate: set the history limit either as a duration or as a number of \
+                   revisions, not both";
+        return Err(Status::invalid_argument(why));
+    }
+    let has_history = limits.history_ms.or(limits.history_revisions).is_some();
+    let all = [
+        (Limit::Keys, limits.keys),
+        (Limit::Leases, limits.leases),
+        (Limit::Watchers, limits.watchers),
+        (Limit::RequestsPerSecond, limits.requests_per_second),
+        (Limit::BytesPerSecond, limits.bytes_per_second),
+        (Limit::HistoryMs, has_history.then(|| limits.history_ms())),
+        (Limit::HistoryRevisions, has_history.then(|| limits.history_revisions())),
+    ];
+    Ok(all.into_iter().filter_map(|(limit, max)| Some((limit, max?))).collect())
+}
+
+fn phase_to_proto(phase: Phase) -> pb::KeyspacePhase {
+    match phase {
+        Phase::Serving => pb::KeyspacePhase::Serving,
+        Phase::Suspended => pb::KeyspacePhase::Suspended,
+        Phase::Loading => pb::KeyspacePhase::Loading,
+        Phase::Deleted => pb::KeyspacePhase::Deleted,
+    }
+}
+
+fn phase_from_proto(phase: i32) -> Result<Phase, Status> {
+    match pb::KeyspacePhase::try_from(phase) {
+        Ok(pb::KeyspacePhase::Serving) => Ok(Phase::Serving),
+        Ok(pb::KeyspacePhase::Suspended) => Ok(Phase::Suspended),
+        Ok(pb::KeyspacePhase::Deleted) => Ok(Phase::Deleted),
+        _ => Err(Status::invalid_argument(format!(
+            "quorate: a keyspace cannot be set to phase {phase}; use SERVING, SUSPENDED or DELETED"
+        ))),
+    }
+}

@@ -1,0 +1,139 @@
+//! `Keyspaces.Status`: lists the keyspaces, even during an outage.
+//!
+//! Every wait has a timeout. If the default keyspace has no quorum, the response comes from the
+//! local catalogue. If a member does not respond, only the statistics of its keyspaces are missing.
+
+use super::KeyspacesService;
+use super::health::Observer;
+use crate::api::proto::quorate as pb;
+use crate::api::routing::forwarding;
+use crate::kv::types::{ApiError, GroupId, NodeId};
+use quorate_engine::io::biased_select;
+use quorate_engine::types::placement::Members;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::task::Poll;
+use std::time::Duration;
+use tonic::{Code, Request};
+
+/// How long to wait for the default keyspace's quorum. Added to `HOST_TIMEOUT`, it stays below a
+/// client's usual timeout of 5 s.
+const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long to wait for the statistics of keyspaces that are on other members.
+const HOST_TIMEOUT: Duration = Duration::from_secs(1);
+
+impl KeyspacesService {
+    pub(super) async fn report_status(
+        &self,
+        request: &Request<pb::KeyspaceStatusRequest>,
+    ) -> Result<pb::KeyspaceStatusResponse, ApiError> {
+        let pb::KeyspaceStatusRequest { name, serializable } = request.get_ref();
+        let linearizable = !serializable
+            && biased_select! {
+                outcome = self.node.read_barrier() => outcome.is_ok(),
+                () = self.node.sleep_until(self.node.now() + QUORUM_TIMEOUT) => false,
+            };
+        let observer = Observer::of(&self.node);
+        let catalogue = &observer.root.catalogue;
+        let wanted = catalogue.groups.iter().filter(|(group, listed)| {
+            let is_named = name.is_empty() || listed.keyspace.name == *name;
+            // A forwarding member already has the keyspaces that are replicated on every member.
+            is_named && (!is_relayed(request) || catalogue.placement(**group).is_some())
+        });
+        let mut keyspaces: BTreeMap<GroupId, pb::Keyspace> = wanted
+            .filter_map(|(group, _)| Some((*group, self.describe_from(&observer, *group).ok()?)))
+            .collect();
+        if keyspaces.is_empty() && !name.is_empty() {
+            // Without a quorum, the keyspace may exist although this member does not know it.
+            let is_certain = linearizable || *serializable;
+            return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
+        }
+        if is_relayed(request) {
+            keyspaces.retain(|group, _| self.node.host_of(*group).is_none());
+        } else {
+            self.add_remote_figures(&observer, &mut keyspaces, request).await;
+        }
+        let mut keyspaces: Vec<_> = keyspaces.into_values().collect();
+        keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(pb::KeyspaceStatusResponse { keyspaces, linearizable, members: self.describe_sites() })
+    }
+
+    /// Adds the statistics of the keyspaces that this member does not host, with one request to
+    /// each reachable host.
+    async fn add_remote_figures(
+        &self,
+        observer: &Observer,
+        keyspaces: &mut BTreeMap<GroupId, pb::Keyspace>,
+        request: &Request<pb::KeyspaceStatusRequest>,
+    ) {
+        let (mut hosts, mut remote) = (Members::new(), BTreeMap::new());
+        for (group, placement) in observer.root.catalogue.placements() {
+            if let Some(keyspace) = keyspaces.get(&group)
+                && !placement.homes.contains(&self.node.member_id())
+            {
+                hosts.extend(&placement.homes);
+                remote.insert(keyspace.cluster_id, group);
+            }
+        }
+        hosts.retain(|host| self.node.reaches(*host));
+        let mut reports = self.ask_hosts(hosts, request).await;
+        // The last report for a keyspace wins. Prefer a replica that knows a leader, then the
+        // highest revision.
+        reports.sort_by_key(|report| (report.leader != 0, report.revision));
+        for pb::Keyspace { cluster_id, bytes, keys, revision, leader, .. } in reports {
+            if let Some(group) = remote.get(&cluster_id).filter(|_| revision > 0)
+                && let Some(keyspace) = keyspaces.get_mut(group)
+            {
+                let health = Some(observer.assess(*group, Some(NodeId(leader))));
+                let listed = std::mem::take(keyspace);
+                *keyspace = pb::Keyspace { bytes, keys, revision, leader, health, ..listed };
+            }
+        }
+    }
+
+    /// Queries all hosts concurrently, and returns the reports that arrive within `HOST_TIMEOUT`.
+    async fn ask_hosts(
+        &self,
+        hosts: Members,
+        request: &Request<pb::KeyspaceStatusRequest>,
+    ) -> Vec<pb::Keyspace> {
+        let mut pending: Vec<_> =
+            hosts.into_iter().map(|host| Box::pin(self.ask_host(host, request))).collect();
+        let mut reports = Vec::new();
+        let all_answered = poll_fn(|cx| {
+            pending.retain_mut(|call| {
+                call.as_mut().poll(cx).map(|it| reports.extend(it)).is_pending()
+            });
+            if pending.is_empty() { Poll::Ready(()) } else { Poll::Pending }
+        });
+        biased_select! {
+            () = all_answered => {},
+            () = self.node.sleep_until(self.node.now() + HOST_TIMEOUT) => {},
+        }
+        reports
+    }
+
+    async fn ask_host(
+        &self,
+        host: NodeId,
+        original: &Request<pb::KeyspaceStatusRequest>,
+    ) -> Vec<pb::Keyspace> {
+        let name = original.get_ref().name.clone();
+        let status = pb::KeyspaceStatusRequest { name: name.clone(), serializable: true };
+        let (mut client, request) = self.forward_to(host, original, status);
+        match client.status(request).await {
+            Ok(reply) => reply.into_inner().keyspaces,
+            // The host runs an older release without the Status RPC.
+            Err(error) if error.code() == Code::Unimplemented => {
+                let (mut client, request) =
+                    self.forward_to(host, original, pb::KeyspaceListRequest { name });
+                client.list(request).await.map(|it| it.into_inner().keyspaces).unwrap_or_default()
+            }
+            Err(_) => Vec::new(),
+        }
+    }
+}
+
+fn is_relayed<T>(request: &Request<T>) -> bool {
+    forwarding::is_forwarded(request.metadata().as_ref())
+}

@@ -1,0 +1,183 @@
+//! The KV service: Range, Put, DeleteRange, Txn and Compact.
+
+pub(crate) mod range_stream;
+
+use super::common::{fresh_view, header, unexpected};
+use crate::api::admission::authentication::caller_of;
+use crate::api::convert;
+use crate::api::errors::{in_keyspace, not_for_learners};
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::proto::etcdserverpb::kv_server::Kv;
+use crate::api::responses::large_response::ResponsePlan;
+use crate::api::responses::range_reads;
+use crate::api::responses::range_reads::Ranges;
+use crate::kv::mvcc;
+use crate::kv::mvcc::{DeferredRange, RangeRead};
+use crate::kv::types::auth::Caller;
+use crate::kv::types::command::{Command, RangeRequest, RequestOp, TxnRequest};
+use crate::kv::types::reply::Reply;
+use crate::kv::types::summary;
+use crate::member::NodeHandle;
+use crate::member::long_reads::TURN_STEPS;
+use quorate_engine::io::Mono;
+use tonic::codegen::{BoxStream, async_trait};
+use tonic::{Request, Response, Status};
+
+pub struct KvService {
+    pub node: NodeHandle,
+}
+
+impl KvService {
+    /// Proposes a command and waits until it is applied. Returns the header, the command's reply,
+    /// and the deferred range reads that complete the reply.
+    async fn write(
+        &self,
+        caller: Option<Caller>,
+        command: Command,
+    ) -> Result<(pb::ResponseHeader, Reply, Vec<RangeRead>), Status> {
+        let done = self.node.propose_as(caller, command).await;
+        let done = done.map_err(|error| in_keyspace(&self.node, error))?;
+        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>()?;
+        Ok((header(&self.node, done.revision), done.reply, late))
+    }
+}
+
+/// Returns whether a read-only transaction may skip the read barrier, which requires every range in
+/// it to be serializable.
+fn may_be_stale(txn: &TxnRequest) -> bool {
+    let serializable = |op: &RequestOp| matches!(op, RequestOp::Range(r) if r.serializable);
+    txn.success.iter().chain(&txn.failure).all(serializable)
+}
+
+/// Times a range request, and logs it on drop if it was slow, whatever its outcome.
+struct Timed<'a> {
+    node: &'a NodeHandle,
+    began: Mono,
+    request: RangeRequest,
+}
+
+impl Drop for Timed<'_> {
+    fn drop(&mut self) {
+        let took = self.node.now() - self.began;
+        self.node.logger().read("read-only range ", took, || summary::read(&self.request));
+    }
+}
+
+#[async_trait]
+impl Kv for KvService {
+    async fn range(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
+        let caller = caller_of(&request);
+        if self.node.is_learner() && !request.get_ref().serializable {
+            let version = request.metadata().get("client-api-version");
+            return Err(not_for_learners(version.map(|version| version.as_encoded_bytes())));
+        }
+        let request = convert::range_from_proto(request.into_inner())?;
+        let _timed = Timed { node: &self.node, began: self.node.now(), request: request.clone() };
+        let view = fresh_view(&self.node, request.serializable).await?;
+        view.auth().check_read(caller.as_ref(), &request)?;
+        let header = Some(header(&self.node, view.revision()));
+        let mut read = view.read(request)?;
+        let reply = range_reads::try_read_inline(&mut read, &mut { TURN_STEPS });
+        if let Some(reply) = reply.map_err(|error| self.node.read_failed(error.into()))? {
+            return Ok(Response::new(convert::range_reply_to_proto(header, reply)));
+        }
+        match range_reads::ranges(&self.node, vec![read]).await? {
+            Ranges::Buffered(replies) => {
+                let reply = replies.into_iter().next().expect("an answer for each range");
+                Ok(Response::new(convert::range_reply_to_proto(header, reply)))
+            }
+            Ranges::Streamed(measured, place) => {
+                let range = measured.into_iter().next().expect("an answer for each range");
+                ResponsePlan::range(header, range).respond(&self.node, place)
+            }
+        }
+    }
+
+    async fn range_stream(
+        &self,
+        request: Request<pb::RangeRequest>,
+    ) -> Result<Response<BoxStream<pb::RangeStreamResponse>>, Status> {
+        let caller = caller_of(&request);
+        let request = range_stream::check(request.into_inner())?;
+        let view = fresh_view(&self.node, request.serializable).await?;
+        view.auth().check_read(caller.as_ref(), &request)?;
+        let read = view.read(request)?;
+        Ok(Response::new(range_stream::stream(&self.node, read)))
+    }
+
+    async fn put(
+        &self,
+        request: Request<pb::PutRequest>,
+    ) -> Result<Response<pb::PutResponse>, Status> {
+        let caller = caller_of(&request);
+        let put = convert::put_from_proto(request.into_inner())?;
+        let (header, reply, _) = self.write(caller, Command::Put(put)).await?;
+        let Reply::Put(reply) = reply else { unexpected(&reply) };
+        Ok(Response::new(convert::put_reply_to_proto(Some(header), reply)))
+    }
+
+    async fn delete_range(
+        &self,
+        request: Request<pb::DeleteRangeRequest>,
+    ) -> Result<Response<pb::DeleteRangeResponse>, Status> {
+        let caller = caller_of(&request);
+        let delete = convert::delete_from_proto(request.into_inner())?;
+        let (header, reply, late) = self.write(caller, Command::DeleteRange(delete)).await?;
+        let Reply::DeleteRange(mut reply) = reply else { unexpected(&reply) };
+        match range_reads::ranges(&self.node, late).await? {
+            Ranges::Buffered(ranges) => {
+                reply.fill(&mut ranges.into_iter());
+                Ok(Response::new(convert::delete_reply_to_proto(Some(header), reply)))
+            }
+            Ranges::Streamed(ranges, place) => {
+                let range = ranges.into_iter().next().expect("a long answer has a range");
+                ResponsePlan::delete(Some(header), reply.deleted, range).respond(&self.node, place)
+            }
+        }
+    }
+
+    async fn txn(
+        &self,
+        request: Request<pb::TxnRequest>,
+    ) -> Result<Response<pb::TxnResponse>, Status> {
+        let caller = caller_of(&request);
+        let ops_max = self.node.limits().txn_ops_max;
+        let txn = convert::txn_from_proto(request.into_inner(), ops_max)?;
+        mvcc::check_txn(&txn, ops_max)?;
+        let (header, mut reply, late) = if mvcc::is_read_only(&txn) {
+            let view = fresh_view(&self.node, may_be_stale(&txn)).await?;
+            view.permits_txn(caller.as_ref(), &txn)
+                .map_err(|error| self.node.read_failed(error))?;
+            let header = header(&self.node, view.revision());
+            let (reply, late) = range_reads::txn(&self.node, view.read_txn(txn)).await?;
+            (header, reply, late)
+        } else {
+            let (header, reply, late) = self.write(caller, Command::Txn(txn)).await?;
+            let Reply::Txn(reply) = reply else { unexpected(&reply) };
+            (header, reply, late)
+        };
+        match range_reads::ranges(&self.node, late).await? {
+            Ranges::Buffered(ranges) => {
+                reply.fill(&mut ranges.into_iter());
+                Ok(Response::new(convert::txn_reply_to_proto(header, reply)))
+            }
+            Ranges::Streamed(ranges, place) => {
+                let plan = ResponsePlan::txn(header, reply, &mut ranges.into_iter());
+                plan.respond(&self.node, place)
+            }
+        }
+    }
+
+    async fn compact(
+        &self,
+        request: Request<pb::CompactionRequest>,
+    ) -> Result<Response<pb::CompactionResponse>, Status> {
+        let caller = caller_of(&request);
+        let compact = convert::compact_from_proto(request.into_inner());
+        let (header, ..) = self.write(caller, Command::Compact(compact)).await?;
+        Ok(Response::new(pb::CompactionResponse { header: Some(header) }))
+    }
+}

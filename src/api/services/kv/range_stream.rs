@@ -1,0 +1,147 @@
+//! `KV.RangeStream` from etcd 3.7: streams a range in chunks that all reflect one revision, so that
+//! neither side has to hold the whole result.
+
+use crate::api::convert::{range_from_proto, range_reply_to_proto};
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::responses::chunk_stream::{NextChunk, suspendable_chunk_stream};
+use crate::api::responses::range_reads::Paused;
+use crate::api::services::common::header;
+use crate::kv::mvcc::{RangeRead, Totals};
+use crate::kv::types::StorageError;
+use crate::kv::types::command::RangeRequest;
+use crate::kv::types::reply::{KeyValue, RangeReply};
+use crate::member::NodeHandle;
+use crate::member::long_reads::{Patience, Place, TURN_STEPS};
+use tonic::Status;
+use tonic::codegen::BoxStream;
+
+/// Number of keys in the first chunk. The number doubles with each chunk while chunks stay small.
+const FIRST_CHUNK_KEYS: usize = 10;
+
+/// Converts the request, rejecting the options that etcd does not support for streaming. A request
+/// with no sort order but a sort target other than the key is sorted as Range would sort it.
+pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
+    use pb::range_request::{SortOrder, SortTarget};
+    let by_key = request.sort_target == SortTarget::Key as i32
+        && request.sort_order == SortOrder::Ascend as i32;
+    if request.sort_order != SortOrder::None as i32 && !by_key {
+        // An invalid sort order is reported as invalid, not as unsupported.
+        range_from_proto(request)?;
+        return Err(Status::unimplemented("RangeStream does not support custom sort orders"));
+    }
+    let filters = [
+        request.min_mod_revision,
+        request.max_mod_revision,
+        request.min_create_revision,
+        request.max_create_revision,
+    ];
+    if filters != [0; 4] {
+        return Err(Status::unimplemented("RangeStream does not support revision filters"));
+    }
+    Ok(range_from_proto(request)?)
+}
+
+/// The state of a stream between two chunks.
+struct Chunker {
+    /// The response header, which is sent with the last chunk and is `None` afterwards.
+    header: Option<pb::ResponseHeader>,
+    /// The stream's slot among the long reads. It is acquired once a chunk needs more than one time
+    /// slice, and released on suspension.
+    place: Option<Place>,
+    /// The entries collected for the next chunk.
+    kvs: Vec<KeyValue>,
+    bytes: usize,
+    /// The chunk is complete when it has this many keys, or `bytes_max` bytes.
+    keys: usize,
+    bytes_max: usize,
+}
+
+impl Chunker {
+    /// Reads for one time slice. Returns `None` if the chunk is incomplete, `Some(Some(totals))`
+    /// for the last chunk, and `Some(None)` for any other complete chunk. In that last case `kvs`
+    /// has one extra entry, which proves that another chunk follows.
+    fn advance(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
+        let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
+        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
+            let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
+            let kv = found.key_value()?;
+            *bytes += kv.key.len() + kv.value.len();
+            kvs.push(kv);
+            Ok(if is_enough { usize::MAX } else { 1 })
+        })?;
+        let is_enough = kvs.len() > *keys || (*bytes >= *bytes_max && kvs.len() > 1);
+        Ok((totals.is_some() || is_enough).then_some(totals))
+    }
+}
+
+/// Returns the stream of response messages for `read`.
+pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamResponse> {
+    let chunker = Chunker {
+        header: Some(header(node, read.revision())),
+        place: None,
+        kvs: Vec::new(),
+        bytes: 0,
+        keys: FIRST_CHUNK_KEYS,
+        bytes_max: node.limits().request_bytes_max,
+    };
+    let read = Paused::Pinned(Box::new(read));
+    suspendable_chunk_stream(node, (Some(read), chunker), Patience::ANSWER, suspend, next)
+}
+
+/// The paused read, which is `None` after the last chunk, and the stream's other state.
+type State = (Option<Paused>, Chunker);
+
+/// Suspends a stalled stream instead of ending it. A client decodes a whole chunk, and may buffer
+/// many, before the server sees any progress, so no idle period proves that the client has given
+/// up.
+fn suspend((read, chunker): State) -> Option<State> {
+    let read = match read {
+        Some(read) => Some(read.suspend()?),
+        None => None,
+    };
+    Some((read, Chunker { place: None, ..chunker }))
+}
+
+async fn next(
+    node: NodeHandle,
+    (read, mut chunker): State,
+) -> NextChunk<pb::RangeStreamResponse, State> {
+    let Some(read) = read else { return Ok(None) };
+    let mut read = read.resume(&node)?;
+    let failed = |error: StorageError| node.read_failed(error.into());
+    let inline =
+        if chunker.place.is_none() { chunker.advance(&mut read).map_err(failed)? } else { None };
+    let totals = match inline {
+        Some(totals) => totals,
+        None => {
+            if chunker.place.is_none() {
+                chunker.place = Some(node.place().await?);
+            }
+            let mut slot = Some((read, chunker));
+            let outcome = node.in_turns(move || {
+                let (read, chunker) = slot.as_mut()?;
+                let outcome = chunker.advance(read).transpose()?;
+                Some(outcome.map(|totals| (totals, slot.take())))
+            });
+            let outcome = outcome.await?.map_err(failed)?;
+            (read, chunker) = outcome.1.expect("the worker returns the read's state");
+            outcome.0
+        }
+    };
+    let mut kvs = std::mem::take(&mut chunker.kvs);
+    let range = match totals {
+        Some(Totals { more, count }) => {
+            range_reply_to_proto(chunker.header.take(), RangeReply { kvs, more, count })
+        }
+        None => {
+            chunker.kvs.extend(kvs.pop());
+            if chunker.bytes < chunker.bytes_max / 2 {
+                chunker.keys = chunker.keys.saturating_mul(2);
+            }
+            chunker.bytes = 0;
+            range_reply_to_proto(None, RangeReply { kvs, more: false, count: 0 })
+        }
+    };
+    let read = totals.is_none().then_some(Paused::Pinned(read));
+    Ok(Some((pb::RangeStreamResponse { range_response: Some(range) }, (read, chunker))))
+}

@@ -1,0 +1,220 @@
+//! The Lease service.
+
+use super::common::{fresh_view, header, unexpected};
+use crate::api::admission::authentication::{Credentials, caller_of};
+use crate::api::admission::tokens::AuthOptions;
+use crate::api::errors::in_keyspace;
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::proto::etcdserverpb::lease_server::Lease;
+use crate::api::responses::step_stream::unfold;
+use crate::api::routing::dispatch::{LeaderLost, leader_lost};
+use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
+use crate::kv::auth::Need;
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::auth::Caller;
+use crate::kv::types::command::Command;
+use crate::kv::types::reply::Reply;
+use crate::kv::types::{ApiError, LeaseId, StorageError};
+use crate::member::NodeHandle;
+use crate::member::long_reads::TURN_STEPS;
+use bytes::Bytes;
+use quorate_engine::io::biased_select;
+use std::sync::Arc;
+use tonic::codegen::{BoxStream, async_trait};
+use tonic::{Request, Response, Status, Streaming};
+
+pub struct LeaseService {
+    pub node: NodeHandle,
+    pub options: Arc<AuthOptions>,
+    pub counters: Arc<Counters>,
+}
+
+#[async_trait]
+impl Lease for LeaseService {
+    async fn lease_grant(
+        &self,
+        request: Request<pb::LeaseGrantRequest>,
+    ) -> Result<Response<pb::LeaseGrantResponse>, Status> {
+        let request = request.into_inner();
+        // The node raises a TTL that is too short, rejects one that is too long, and chooses an ID
+        // if the ID is 0.
+        let command = Command::LeaseGrant { id: LeaseId(request.id), ttl_seconds: request.ttl };
+        let done =
+            self.node.propose(command).await.map_err(|error| in_keyspace(&self.node, error))?;
+        let Reply::LeaseGrant { id, ttl_seconds } = done.reply else { unexpected(&done.reply) };
+        Ok(Response::new(pb::LeaseGrantResponse {
+            header: Some(header(&self.node, done.revision)),
+            id: id.0,
+            ttl: ttl_seconds,
+            error: String::new(),
+        }))
+    }
+
+    async fn lease_revoke(
+        &self,
+        request: Request<pb::LeaseRevokeRequest>,
+    ) -> Result<Response<pb::LeaseRevokeResponse>, Status> {
+        let caller = caller_of(&request);
+        let ids = vec![LeaseId(request.into_inner().id)];
+        let command = Command::LeaseRevoke { ids, leader: None };
+        let done = self.node.propose_as(caller, command).await?;
+        let header = Some(header(&self.node, done.revision));
+        Ok(Response::new(pb::LeaseRevokeResponse { header }))
+    }
+
+    async fn lease_keep_alive(
+        &self,
+        request: Request<Streaming<pb::LeaseKeepAliveRequest>>,
+    ) -> Result<Response<BoxStream<pb::LeaseKeepAliveResponse>>, Status> {
+        let state = KeepAlive {
+            node: self.node.clone(),
+            options: self.options.clone(),
+            credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
+            counters: self.counters.clone(),
+            leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
+            requests: request.into_inner(),
+            is_finished: false,
+        };
+        Ok(Response::new(Box::pin(unfold(state, KeepAlive::next))))
+    }
+
+    async fn lease_time_to_live(
+        &self,
+        request: Request<pb::LeaseTimeToLiveRequest>,
+    ) -> Result<Response<pb::LeaseTimeToLiveResponse>, Status> {
+        let caller = caller_of(&request);
+        let request = request.into_inner();
+        let lease = LeaseId(request.id);
+        let mut keys = Vec::new();
+        if request.keys {
+            // Return exactly the keys that the permission check covered.
+            let view = fresh_view(&self.node, false).await?;
+            keys = keys_of(&self.node, &view, lease).await?;
+            permits(&view, caller.as_ref(), Need::Read, &keys)?;
+        }
+        let info = self.node.lease_time_to_live(lease).await?;
+        if info.ttl < 0 {
+            keys.clear();
+        }
+        Ok(Response::new(pb::LeaseTimeToLiveResponse {
+            header: Some(header(&self.node, self.node.view().revision())),
+            id: request.id,
+            ttl: info.ttl,
+            granted_ttl: info.granted,
+            keys,
+        }))
+    }
+
+    async fn lease_leases(
+        &self,
+        request: Request<pb::LeaseLeasesRequest>,
+    ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
+        // As in etcd, this reads the member's applied state without a read barrier.
+        let view = self.node.view();
+        let leases = if view.lease_count() <= TURN_STEPS as u64 {
+            view.leases()
+        } else {
+            let view = view.clone();
+            self.node.in_turns(move || Some(view.leases())).await?
+        };
+        let leases = leases.map_err(|error| self.node.read_failed(error.into()))?;
+        let caller = caller_of(&request);
+        if let Err(error) = view.auth().check_admin(caller.as_ref()) {
+            if caller.is_none() {
+                return Err(error.into());
+            }
+            for info in &leases {
+                let keys = keys_of(&self.node, &view, info.id).await?;
+                permits(&view, caller.as_ref(), Need::Read, &keys)?;
+            }
+        }
+        Ok(Response::new(pb::LeaseLeasesResponse {
+            header: Some(header(&self.node, view.revision())),
+            leases: leases.into_iter().map(|info| pb::LeaseStatus { id: info.id.0 }).collect(),
+        }))
+    }
+}
+
+/// The state of one keep-alive stream. Each request gets one response, in order.
+struct KeepAlive {
+    node: NodeHandle,
+    options: Arc<AuthOptions>,
+    credentials: Credentials,
+    counters: Arc<Counters>,
+    requests: Streaming<pb::LeaseKeepAliveRequest>,
+    leader_lost: LeaderLost,
+    is_finished: bool,
+}
+
+type Item = Result<pb::LeaseKeepAliveResponse, Status>;
+
+impl KeepAlive {
+    async fn next(mut self) -> Option<(Item, KeepAlive)> {
+        if self.is_finished {
+            return None;
+        }
+        let message = biased_select! {
+            message = self.requests.message() => message,
+            () = &mut self.leader_lost => Err(Status::from(ApiError::NoLeader)),
+        };
+        let item = match message {
+            Ok(Some(request)) => {
+                self.counters.received(KEEP_ALIVE);
+                self.renew(LeaseId(request.id)).await
+            }
+            Ok(None) => return None,
+            Err(status) => Err(status),
+        };
+        match &item {
+            Ok(_) => self.counters.sent(KEEP_ALIVE, 1),
+            Err(_) => self.is_finished = true,
+        }
+        Some((item, self))
+    }
+
+    async fn renew(&mut self, lease: LeaseId) -> Item {
+        let node = &self.node;
+        // etcd fills in the header before it renews the lease.
+        let header = Some(header(node, node.view().revision()));
+        if node.auth_enabled() {
+            let caller = self.credentials.caller(node, &self.options).await?;
+            // Use a linearizable view, because a key that the caller may not write could just have
+            // been attached to the lease.
+            let view = fresh_view(node, false).await?;
+            // Administrators may renew any lease, so their keys need not be looked up.
+            let is_admin = view.auth().check_admin(caller.as_ref()).is_ok();
+            let keys = if is_admin { Vec::new() } else { keys_of(node, &view, lease).await? };
+            permits(&view, caller.as_ref(), Need::Write, &keys)?;
+        }
+        let ttl = node.keep_alive(lease).await?;
+        Ok(pb::LeaseKeepAliveResponse { header, id: lease.0, ttl })
+    }
+}
+
+/// Checks that the caller may inspect or renew a lease, which requires the permission `need` on
+/// every attached key.
+fn permits(
+    view: &KeyspaceView,
+    caller: Option<&Caller>,
+    need: Need,
+    keys: &[Bytes],
+) -> Result<(), ApiError> {
+    view.auth().check_authenticated(caller)?;
+    let permitted = view.auth().check_lease(caller, need, || Ok(keys.to_vec()));
+    permitted.expect("the keys are here")
+}
+
+/// Returns the keys attached to a lease. A lease with many keys is read on the long-read worker.
+async fn keys_of(
+    node: &NodeHandle,
+    view: &KeyspaceView,
+    lease: LeaseId,
+) -> Result<Vec<Bytes>, ApiError> {
+    let failed = |error: StorageError| node.read_failed(error.into());
+    let mut read = view.read_lease_keys(lease).map_err(failed)?;
+    if let Some(keys) = read.advance(TURN_STEPS).map_err(failed)? {
+        return Ok(keys);
+    }
+    let _place = node.place().await?;
+    node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?.map_err(failed)
+}

@@ -1,0 +1,287 @@
+//! Building blocks of the Lock and Election services. Each contender puts a key under a prefix and
+//! attaches it to a lease, and the oldest key wins.
+//!
+//! These services are clients that run inside the server: they call the node as a client's request
+//! would, with the caller's permissions. They use the same keys as etcd's client library
+//! (`<name>/<lease in hex>`), so locks taken through the service and through the library exclude
+//! each other.
+//!
+//! etcd runs these services through an internal client that loses error codes, so errors arrive as
+//! `Unknown` with their text. `unknown` reproduces that, whereas a plain `?` on an `ApiError` keeps
+//! its code.
+
+use super::common::{header, unexpected};
+use crate::api::errors::row;
+use crate::api::proto::etcdserverpb::ResponseHeader;
+use crate::api::responses::range_reads;
+use crate::kv::auth::Need;
+use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
+use crate::kv::mvcc::{DeferredRange, KeyspaceView};
+use crate::kv::types::auth::Caller;
+use crate::kv::types::command::{
+    Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, SortOrder,
+    SortTarget, TxnRequest,
+};
+use crate::kv::types::reply::{Event, EventKind, KeyValue, RangeReply, Reply, TxnReply};
+use crate::kv::types::{ApiError, Command, KeyRange, LeaseId};
+use crate::kv::{Committed, mvcc};
+use crate::member::{NodeHandle, WatchStream};
+use bytes::Bytes;
+use tonic::Status;
+
+/// TTL of the lease that is granted when the client supplies none.
+const SESSION_TTL_SECONDS: i64 = 60;
+/// Number of operations in the largest transaction built here. It is allowed even if the configured
+/// limit, which is meant for clients, is lower.
+const OPS_MAX: usize = 2;
+
+/// Converts an error as etcd's internal client does: the code is `Unknown`, and the text is kept.
+pub fn unknown(error: ApiError) -> Status {
+    Status::unknown(row(&error).1)
+}
+
+/// An in-process client of the keyspace that acts with one caller's permissions.
+#[derive(Clone)]
+pub struct Recipe {
+    pub node: NodeHandle,
+    pub caller: Option<Caller>,
+}
+
+impl Recipe {
+    pub fn header(&self, revision: i64) -> Option<ResponseHeader> {
+        Some(header(&self.node, revision))
+    }
+
+    async fn propose(&self, command: Command) -> Result<Committed, Status> {
+        self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
+    }
+
+    /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, a new lease is granted,
+    /// which only the client keeps alive. It is granted only if the caller may run the transaction,
+    /// and revoked if the transaction returns an error.
+    pub async fn txn_with_lease(
+        &self,
+        lease: i64,
+        txn: impl Fn(LeaseId) -> TxnRequest,
+    ) -> Result<LeaseTxn, Status> {
+        if lease != 0 {
+            let lease = LeaseId(lease);
+            let (reply, revision) = self.txn(txn(lease)).await?;
+            return Ok(LeaseTxn { lease, reply, revision, new_lease: None });
+        }
+        let id = LeaseId(self.node.random_id());
+        let txn = txn(id);
+        let view = self.linearizable_view().await?;
+        let permitted = view.permits_txn(self.caller.as_ref(), &txn);
+        permitted.map_err(|error| unknown(self.node.read_failed(error)))?;
+        // Create the guard before the grant, because the client may disconnect while the grant is
+        // in flight.
+        let revoke = Command::LeaseRevoke { ids: vec![id], leader: None };
+        let new_lease = Undo::new(self, revoke);
+        self.propose(Command::LeaseGrant { id, ttl_seconds: SESSION_TTL_SECONDS }).await?;
+        let (reply, revision) = self.txn(txn).await?;
+        Ok(LeaseTxn { lease: id, reply, revision, new_lease: Some(new_lease) })
+    }
+
+    pub async fn txn(&self, txn: TxnRequest) -> Result<(TxnReply, i64), Status> {
+        // The leader key comes from the client, so it may be invalid or empty.
+        mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
+        let done = self.propose(Command::Txn(txn)).await?;
+        let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
+        let late = done.late.into_iter().map(DeferredRange::read).collect::<Result<_, _>>();
+        let late = late.map_err(unknown)?;
+        reply.fill(&mut range_reads::small_ranges(&self.node, late).await?.into_iter());
+        Ok((reply, done.revision))
+    }
+
+    pub async fn delete(&self, key: Bytes) -> Result<i64, Status> {
+        Ok(self.propose(delete(key)).await?.revision)
+    }
+
+    async fn linearizable_view(&self) -> Result<KeyspaceView, Status> {
+        self.node.read_barrier().await.map_err(unknown)?;
+        Ok(self.node.view())
+    }
+
+    /// Runs a linearizable read, and returns the reply and its revision.
+    pub async fn range(&self, request: RangeRequest) -> Result<(RangeReply, i64), Status> {
+        let view = self.linearizable_view().await?;
+        view.auth().check_read(self.caller.as_ref(), &request).map_err(unknown)?;
+        let revision = view.revision();
+        let read = view.read(request).map_err(unknown)?;
+        let reply = range_reads::small_ranges(&self.node, vec![read]).await?.pop();
+        Ok((reply.expect("an answer for each range"), revision))
+    }
+
+    /// Returns the oldest key under `prefix`, which is the current owner, and the revision of the
+    /// read.
+    pub async fn owner(&self, prefix: &KeyRange) -> Result<(Option<KeyValue>, i64), Status> {
+        let (reply, revision) = self.range(first_created(prefix)).await?;
+        Ok((reply.kvs.into_iter().next(), revision))
+    }
+
+    /// Waits until every key under `prefix` that was created at or before `revision` has been
+    /// deleted.
+    pub async fn wait_for_older(&self, prefix: &KeyRange, revision: i64) -> Result<(), Status> {
+        loop {
+            let request = RangeRequest {
+                range: prefix.clone(),
+                limit: 1,
+                sort_order: SortOrder::Descend,
+                sort_target: SortTarget::Create,
+                max_create_revision: revision,
+                ..RangeRequest::default()
+            };
+            let (reply, read_revision) = self.range(request).await?;
+            let Some(last) = reply.kvs.into_iter().next() else { return Ok(()) };
+            let mut range_watch = self.watch(KeyRange::single(last.key), read_revision)?;
+            while let Some(events) = range_watch.next().await? {
+                if events.iter().any(|event| event.kind == EventKind::Delete) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Watches `range` from revision `start`.
+    pub fn watch(&self, range: KeyRange, start: i64) -> Result<RangeWatch, Status> {
+        let auth = self.node.auth();
+        auth.check_range(self.caller.as_ref(), Need::Read, &range).map_err(unknown)?;
+        self.node.check_watchers()?;
+        let stream = self.node.open_watch().map_err(unknown)?;
+        stream.create(CreateRequest { range, start_revision: start, ..CreateRequest::default() });
+        Ok(RangeWatch { stream })
+    }
+}
+
+/// The result of `Recipe::txn_with_lease`.
+pub struct LeaseTxn {
+    pub lease: LeaseId,
+    pub reply: TxnReply,
+    pub revision: i64,
+    /// A guard that revokes the lease, if the lease is new. Call `Undo::keep` once the request has
+    /// succeeded.
+    pub new_lease: Option<Undo>,
+}
+
+/// A guard that undoes an intermediate step if the request fails or the client disconnects.
+pub struct Undo {
+    recipe: Recipe,
+    undo: Option<Command>,
+}
+
+impl Undo {
+    fn new(recipe: &Recipe, undo: Command) -> Undo {
+        Undo { recipe: recipe.clone(), undo: Some(undo) }
+    }
+    /// Returns a guard that deletes the key of a waiting contender.
+    pub fn put(recipe: &Recipe, key: Bytes) -> Undo {
+        Undo::new(recipe, delete(key))
+    }
+    /// Disarms the guard, so that the step is not undone.
+    pub fn keep(mut self) {
+        self.undo = None;
+    }
+}
+
+impl Drop for Undo {
+    fn drop(&mut self) {
+        // Skip the undo if the keyspace was closed here, for example because it moved. The client
+        // retries on another member, and must not lose its key there.
+        if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
+            // Nothing waits for the result.
+            let Recipe { node, caller } = &self.recipe;
+            node.propose_and_forget(caller.clone(), undo);
+        }
+    }
+}
+
+/// A watch on one key range.
+pub struct RangeWatch {
+    stream: WatchStream,
+}
+
+impl RangeWatch {
+    /// Returns the next events, or `None` if they were compacted, in which case the caller must
+    /// read again.
+    pub async fn next(&mut self) -> Result<Option<Vec<Event>>, Status> {
+        loop {
+            let Some(outputs) = self.stream.next().await else {
+                return Err(unknown(ApiError::Stopped));
+            };
+            let mut events = Vec::new();
+            for out in outputs {
+                match out {
+                    WatchOut::Events { batches, .. } => {
+                        events.extend(batches.iter().flat_map(|batch| batch.iter().cloned()));
+                    }
+                    WatchOut::Canceled { .. } | WatchOut::Refused { .. } => return Ok(None),
+                    WatchOut::Created { .. } | WatchOut::Progress { .. } => {}
+                }
+            }
+            if !events.is_empty() {
+                return Ok(Some(events));
+            }
+        }
+    }
+}
+
+fn delete(key: Bytes) -> Command {
+    let range = KeyRange::single(key);
+    Command::DeleteRange(crate::kv::types::command::DeleteRangeRequest { range, prev_kv: false })
+}
+
+/// Returns the range of all keys with the prefix `name/`.
+pub fn prefix_range(name: &[u8]) -> KeyRange {
+    // '0' is the byte after '/'.
+    KeyRange::new([name, b"/"].concat(), [name, b"0"].concat())
+}
+
+/// Returns the key for `lease` under `prefix`. The lease ID is in signed hexadecimal, as Go formats
+/// it.
+pub fn key_of(prefix: &KeyRange, lease: LeaseId) -> Bytes {
+    let sign = if lease.0 < 0 { "-" } else { "" };
+    let number = format!("{sign}{:x}", lease.0.unsigned_abs());
+    [&prefix.key[..], number.as_bytes()].concat().into()
+}
+
+pub fn first_created(prefix: &KeyRange) -> RangeRequest {
+    RangeRequest {
+        range: prefix.clone(),
+        limit: 1,
+        sort_order: SortOrder::Ascend,
+        sort_target: SortTarget::Create,
+        ..RangeRequest::default()
+    }
+}
+
+/// Returns a compare that succeeds if `key` was created at `revision`, or, for revision 0, does not
+/// exist.
+pub fn created_at(key: Bytes, revision: i64) -> Compare {
+    Compare {
+        range: KeyRange::single(key),
+        result: CompareResult::Equal,
+        target: CompareTarget::Create(revision),
+    }
+}
+
+pub fn get(key: Bytes) -> RequestOp {
+    RequestOp::Range(RangeRequest { range: KeyRange::single(key), ..RangeRequest::default() })
+}
+
+pub fn put(key: Bytes, value: Bytes, lease: LeaseId) -> RequestOp {
+    RequestOp::Put(PutRequest { key, value, lease, ..PutRequest::default() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_are_those_of_the_client_library() {
+        let prefix = prefix_range(b"my");
+        assert_eq!(prefix, KeyRange::new(&b"my/"[..], &b"my0"[..]));
+        assert_eq!(key_of(&prefix, LeaseId(0x694d_7e1c)), "my/694d7e1c");
+        assert_eq!(key_of(&prefix, LeaseId(-255)), "my/-ff");
+    }
+}

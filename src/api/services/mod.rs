@@ -1,0 +1,16 @@
+//! The gRPC services, one file or folder each.
+
+pub mod auth;
+pub mod cluster;
+pub mod common;
+pub mod election;
+pub mod grpc_health;
+pub mod keyspaces;
+pub mod kv;
+pub mod lease;
+pub mod lock;
+pub(crate) mod lock_recipe;
+pub mod maintenance;
+pub(crate) mod snapshot;
+pub(crate) mod upgrade;
+pub mod watch;

@@ -1,0 +1,279 @@
+//! Collects every keyspace of the cluster for one snapshot.
+//!
+//! Each keyspace comes from the first of these sources that works:
+//!
+//! 1. The local replica after a read barrier, or another member's export, which passes a barrier on
+//!    that member. Either contains every write that was acknowledged before the request.
+//! 2. The local replica without a barrier, recorded as unconfirmed, because a backup is needed most
+//!    when the quorum is lost. This does not apply if the keyspace has a quorum and only this
+//!    replica is behind.
+//! 3. No source: the file records that the keyspace is missing, and why.
+//!
+//! Step 1 is retried for a while, so that an election or a replica move does not make a snapshot
+//! incomplete.
+
+use super::remote::Fetcher;
+use super::with_timeout;
+use crate::api::errors;
+use crate::backup::{Contents, Image};
+use crate::kv::mvcc::KeyspaceView;
+use crate::kv::types::{GroupId, Phase};
+use crate::member::NodeHandle;
+use quorate_engine::cluster::catalogue::CatalogueEntry;
+use quorate_engine::io::{File, Mono};
+use quorate_engine::types::placement::Members;
+use std::collections::BTreeMap;
+use std::future::{Future, poll_fn};
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+use tonic::Status;
+
+/// How long a keyspace is retried while a majority of its replicas is reachable.
+const RETRY_WITH_MAJORITY: Duration = Duration::from_secs(10);
+/// How long a keyspace is retried while no majority of its replicas is reachable.
+const RETRY_WITHOUT_MAJORITY: Duration = Duration::from_secs(2);
+/// Timeout of one read barrier while a majority of the replicas is reachable.
+const WAIT_WITH_MAJORITY: Duration = Duration::from_secs(30);
+/// Timeout of one read barrier while no majority of the replicas is reachable.
+const WAIT_WITHOUT_MAJORITY: Duration = Duration::from_secs(1);
+const RETRY_PAUSE: Duration = Duration::from_millis(200);
+/// Maximum number of concurrent read barriers.
+const BARRIERS_MAX: usize = 256;
+
+enum Source {
+    Confirmed(KeyspaceView),
+    Export(Arc<dyn File>),
+    Unconfirmed(KeyspaceView),
+    Missing(String),
+}
+
+struct Gathering<'a> {
+    node: &'a NodeHandle,
+    fetcher: Fetcher,
+    /// Whether a read barrier has confirmed that the default keyspace has a quorum.
+    is_confirmed: bool,
+    /// The start time of each group's first failed attempt.
+    failing: BTreeMap<GroupId, Mono>,
+}
+
+/// Collects all keyspaces into a snapshot image, each from the best available source. `node` is the
+/// default keyspace's handle.
+pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status> {
+    let unix_ms = node.wall_ms();
+    let mut gathering = Gathering { node, fetcher, is_confirmed: true, failing: BTreeMap::new() };
+    gathering.is_confirmed = gathering.confirm_default().await;
+    if !gathering.is_confirmed && gathering.has_quorum(GroupId::ROOT) {
+        return Err(Status::unavailable(
+            "quorate: this member is behind the cluster, so its snapshot would lack acknowledged \
+             writes; take the snapshot from another member",
+        ));
+    }
+    let root = node.cluster_state();
+    let mut found = BTreeMap::new();
+    let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
+    while !pending.is_empty() {
+        // Fetch remote keyspaces first, because a local view prevents its pages from being reused
+        // until the snapshot ends.
+        let (local, remote): (Vec<_>, Vec<_>) =
+            std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
+        for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
+            let listed = |group: &GroupId| &*root.catalogue.groups[group];
+            let tried = groups.iter().map(|group| gathering.try_local(*group, listed(group)));
+            for (group, local) in groups.iter().zip(join_all(tried.collect()).await) {
+                match gathering.resolve(*group, listed(group), local).await {
+                    Some(it) => drop(found.insert(*group, it)),
+                    None => pending.push(*group),
+                }
+            }
+        }
+        if !pending.is_empty() {
+            node.sleep_until(node.now() + RETRY_PAUSE).await;
+        }
+    }
+    // Refresh the catalogue: exports are requested by name, and a new keyspace can take over the
+    // name of a destroyed one.
+    if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
+        gathering.confirm_default().await;
+    }
+    node.check_served()?;
+    let now = node.cluster_state();
+    let mut image = Image::from(Contents::of_default(node));
+    image.set_time(unix_ms);
+    if !gathering.is_confirmed {
+        image.mark_default_unconfirmed();
+    }
+    for (group, found) in found {
+        let Some(listed) = now.catalogue.groups.get(&group) else { continue };
+        match found {
+            Source::Confirmed(view) => image.add_view(group, listed, view, true),
+            Source::Unconfirmed(view) => image.add_view(group, listed, view, false),
+            Source::Missing(reason) => image.add_missing(group, listed, reason),
+            Source::Export(file) => {
+                if let Err(error) = image.add_export(group, listed, file) {
+                    image.add_missing(group, listed, error.to_string());
+                }
+            }
+        }
+    }
+    Ok(image)
+}
+
+impl Gathering<'_> {
+    /// Returns the group's voters according to this member's catalogue.
+    fn voters(&self, group: GroupId) -> Members {
+        let root = self.node.cluster_state();
+        root.catalogue.placement(group).map_or_else(|| root.staying(), |it| it.homes.clone())
+    }
+
+    fn reaches_majority(&self, group: GroupId) -> bool {
+        let voters = self.voters(group);
+        voters.iter().filter(|id| self.node.reaches(**id)).count() > voters.len() / 2
+    }
+
+    /// Returns whether this member reaches a majority of the group's voters and knows its leader.
+    fn has_quorum(&self, group: GroupId) -> bool {
+        self.reaches_majority(group)
+            && self.node.stats(group).is_some_and(|stats| !stats.leader.is_none())
+    }
+
+    fn timeout(&self, has_majority: bool) -> Duration {
+        if has_majority { WAIT_WITH_MAJORITY } else { WAIT_WITHOUT_MAJORITY }
+    }
+
+    /// Records the failure of an attempt that started at `began`. Returns whether to try again.
+    fn should_retry(&mut self, group: GroupId, began: Mono) -> bool {
+        let limit = match self.reaches_majority(group) {
+            true => RETRY_WITH_MAJORITY,
+            false => RETRY_WITHOUT_MAJORITY,
+        };
+        self.node.now() - *self.failing.entry(group).or_insert(began) < limit
+    }
+
+    async fn confirm_default(&mut self) -> bool {
+        let node = self.node;
+        self.failing.remove(&GroupId::ROOT);
+        loop {
+            let (began, timeout) = (node.now(), self.timeout(self.reaches_majority(GroupId::ROOT)));
+            if with_timeout(node, timeout, node.read_barrier()).await == Some(Ok(())) {
+                return true;
+            }
+            if !self.should_retry(GroupId::ROOT, began) {
+                return false;
+            }
+            node.sleep_until(node.now() + RETRY_PAUSE).await;
+        }
+    }
+
+    /// Returns a view of the local replica after a read barrier, or the reason why the barrier
+    /// failed. Returns `None` if there is no usable local replica.
+    async fn try_local(
+        &self,
+        group: GroupId,
+        listed: &CatalogueEntry,
+    ) -> Option<Result<KeyspaceView, String>> {
+        if listed.keyspace.phase == Phase::Loading || self.node.host_of(group).is_some() {
+            return None;
+        }
+        let replica = self.node.load(group).await.filter(NodeHandle::has_state)?;
+        let has_majority = self.reaches_majority(group);
+        if !has_majority && !self.is_confirmed {
+            return Some(Err("no quorum".into()));
+        }
+        let barrier = replica.read_barrier_in_any_phase();
+        Some(match with_timeout(self.node, self.timeout(has_majority), barrier).await {
+            Some(Ok(())) => Ok(complete_view(&replica, listed)?),
+            Some(Err(error)) => Err(errors::row(&error).1.to_string()),
+            None => Err("no quorum".into()),
+        })
+    }
+
+    /// Chooses a keyspace's source, given the result of `try_local`. Returns `None` if the keyspace
+    /// should be retried.
+    async fn resolve(
+        &mut self,
+        group: GroupId,
+        listed: &CatalogueEntry,
+        local: Option<Result<KeyspaceView, String>>,
+    ) -> Option<Source> {
+        let (node, root) = (self.node, self.node.cluster_state());
+        if listed.keyspace.phase == Phase::Loading {
+            return Some(Source::Missing("the keyspace's restore has not finished".into()));
+        }
+        if root.catalogue.is_destroyed(group) {
+            return Some(Source::Missing("the keyspace was deleted".into()));
+        }
+        let mut failures = Vec::new();
+        let mut failed = |member, why: &str| {
+            failures.push(format!("{}: {why}", root.names_of(&Members::from([member]))));
+        };
+        let mut others = self.voters(group);
+        others.remove(&node.member_id());
+        match local {
+            Some(Ok(view)) => return Some(Source::Confirmed(view)),
+            Some(Err(why)) => {
+                // The other replicas depend on the same quorum, so they are tried only if the local
+                // replica is unusable.
+                if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
+                    others.clear();
+                }
+                failed(node.member_id(), &why);
+            }
+            None => {}
+        }
+        // An export also needs the default keyspace's quorum.
+        let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
+        let began = node.now();
+        for member in others {
+            if !node.reaches(member) {
+                failed(member, "unreachable");
+                continue;
+            }
+            match self.fetcher.fetch(&listed.keyspace.name, member, timeout).await {
+                Ok(file) => return Some(Source::Export(file)),
+                Err(why) => failed(member, &why),
+            }
+        }
+        if self.should_retry(group, began) {
+            return None;
+        }
+        Some(match self.fallback(group, listed).await {
+            Some(view) => Source::Unconfirmed(view),
+            None if failures.is_empty() => {
+                Source::Missing("no member has a complete replica".into())
+            }
+            None => Source::Missing(failures.join("; ")),
+        })
+    }
+
+    /// Returns a view of the local replica without a read barrier, unless the replica is still
+    /// catching up or the group has a quorum.
+    async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
+        let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
+        let replica = self.node.load(group).await.filter(|_| is_usable)?;
+        complete_view(&replica, listed)
+    }
+}
+
+fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
+    // Take the view before checking `has_state`, because a removed replica's view is empty.
+    let view = replica.view();
+    (replica.has_state() && view.is_whole(listed.load.is_some())).then_some(view)
+}
+
+/// Runs the futures concurrently, polling them in order.
+async fn join_all<F: Future>(futures: Vec<F>) -> Vec<F::Output> {
+    let mut running: Vec<_> = futures.into_iter().map(|it| (Box::pin(it), None)).collect();
+    poll_fn(|cx| {
+        for (future, output) in running.iter_mut().filter(|(_, output)| output.is_none()) {
+            if let Poll::Ready(value) = future.as_mut().poll(cx) {
+                *output = Some(value);
+            }
+        }
+        match running.iter().all(|(_, output)| output.is_some()) {
+            true => Poll::Ready(running.drain(..).filter_map(|(_, output)| output).collect()),
+            false => Poll::Pending,
+        }
+    })
+    .await
+}

@@ -1,0 +1,164 @@
+//! `Maintenance.Snapshot` and `Keyspaces.Export`: streams a backup of the cluster (`gather`) or of
+//! one keyspace, generating the file as the client reads it.
+//!
+//! A snapshot blocks no other request: it pins a view, and reads the view's pages on the long-read
+//! worker. Pinned pages cannot be reused, so the store file grows with the writes made during the
+//! download. If it grows by more than `GROWTH_BYTES_MAX`, the snapshot fails, because a failed
+//! backup is better than a full disk.
+
+mod gather;
+mod remote;
+mod spool;
+
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
+use crate::api::routing::forwarding::Relay;
+use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
+use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter};
+use crate::kv::types::StorageError;
+use crate::kv::types::etcd_version::STORAGE_VERSION;
+use crate::member::NodeHandle;
+use crate::member::long_reads::{InTurns, Patience, Place, TURN_STEPS};
+use quorate_engine::io::biased_select;
+use std::future::Future;
+use std::sync::Arc;
+use std::time::Duration;
+use tonic::codegen::BoxStream;
+use tonic::{Response, Status};
+
+/// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
+/// snapshot file lists all missing keyspaces.
+const MISSING_NAMES_MAX: usize = 50;
+/// Maximum number of bytes by which the store file may grow while a snapshot pins it.
+const GROWTH_BYTES_MAX: u64 = 1 << 30;
+
+/// The state of a snapshot stream between two messages.
+struct Download {
+    /// The next chunk, which is produced while the previous one is sent. It is `None` once the
+    /// checksum has been sent.
+    next: Option<InTurns<WriterStep>>,
+    sent_bytes: u64,
+    sum: SnapshotHasher,
+    /// Bytes of the store file that held no live data when the snapshot began.
+    spare_bytes: u64,
+    _place: Place,
+}
+
+/// The writer's output, and the writer itself for producing the next chunk.
+type WriterStep = Result<(Progress, SnapshotWriter), StorageError>;
+
+fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<WriterStep> {
+    let mut writer = Some(writer);
+    node.in_turns(move || match writer.as_mut()?.advance(TURN_STEPS) {
+        Ok(Progress::Working) => None,
+        Ok(progress) => Some(Ok((progress, writer.take()?))),
+        Err(error) => Some(Err(error)),
+    })
+}
+
+/// Returns the future's result, or `None` if it takes longer than `limit`.
+async fn with_timeout<T>(
+    node: &NodeHandle,
+    limit: Duration,
+    future: impl Future<Output = T>,
+) -> Option<T> {
+    biased_select! {
+        value = future => Some(value),
+        () = node.sleep_until(node.now() + limit) => None,
+    }
+}
+
+/// Streams a snapshot of the single keyspace `of`. The read is charged to the keyspace of `node`,
+/// which received the request.
+pub async fn stream(
+    node: &NodeHandle,
+    of: &NodeHandle,
+) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
+    let place = node.place().await?;
+    let contents = if of.is_default() { Contents::of_default(of) } else { Contents::of_node(of)? };
+    let mut image = Image::from(contents);
+    if let Some(listed) = node.cluster_state().catalogue.groups.get(&of.group()) {
+        image.describe_export(listed);
+    } else if of.is_default() {
+        image.describe_default_export();
+    }
+    Ok(send(node, image, place))
+}
+
+/// Streams a snapshot of every keyspace. `user` must already have been verified as an
+/// administrator.
+pub async fn of_cluster(
+    node: &NodeHandle,
+    relay: Arc<Relay>,
+    user: Option<String>,
+) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
+    let place = node.place().await?;
+    let image = gather::gather(node, remote::Fetcher::new(node, relay, user)).await?;
+    let missing = image.missing();
+    let mut response = send(node, image, place);
+    if !missing.is_empty() {
+        let named = &missing[..missing.len().min(MISSING_NAMES_MAX)];
+        tracing::warn!(
+            count = missing.len(),
+            missing = MissingKeyspace::list(named),
+            "the snapshot is incomplete"
+        );
+        let names: Vec<&str> = named.iter().map(|keyspace| keyspace.name.as_str()).collect();
+        response.metadata_mut().insert(LEFT_OUT_HEADER, missing.len().into());
+        if let Ok(names) = names.join(",").parse() {
+            response.metadata_mut().insert(MISSING_HEADER, names);
+        }
+    }
+    Ok(response)
+}
+
+fn send(
+    node: &NodeHandle,
+    image: Image,
+    place: Place,
+) -> Response<BoxStream<pb::SnapshotResponse>> {
+    let download = Download {
+        next: Some(start_next_chunk(node, SnapshotWriter::of_image(image))),
+        sent_bytes: 0,
+        sum: SnapshotHasher::default(),
+        spare_bytes: node.spare_bytes(),
+        _place: place,
+    };
+    Response::new(chunk_stream(node, download, Patience::BACKUP, next))
+}
+
+async fn next(
+    node: NodeHandle,
+    mut download: Download,
+) -> NextChunk<pb::SnapshotResponse, Download> {
+    let Some(pending) = download.next.take() else { return Ok(None) };
+    node.check_served()?;
+    let growth_bytes = node.spare_bytes().saturating_sub(download.spare_bytes);
+    if growth_bytes > GROWTH_BYTES_MAX {
+        return Err(Status::resource_exhausted(format!(
+            "quorate: snapshot aborted because the client read it too slowly, and the store grew \
+             by {} MB during the download. Retry over a faster connection, or when the cluster \
+             receives fewer writes",
+            growth_bytes >> 20
+        )));
+    }
+    let (progress, writer) =
+        pending.await?.map_err(|error| match spool::is_spool_error(&error) {
+            true => Status::unavailable(format!("quorate: the snapshot failed: {error}")),
+            false => node.read_failed(error.into()).into(),
+        })?;
+    let all_bytes = writer.file_bytes().expect("the size is known before the first chunk");
+    let blob = match progress {
+        Progress::Piece(bytes) => {
+            download.next = Some(start_next_chunk(&node, writer));
+            download.sent_bytes += bytes.len() as u64;
+            download.sum.add(&bytes);
+            bytes
+        }
+        Progress::End => std::mem::take(&mut download.sum).finish(),
+        Progress::Working => unreachable!("the worker runs until there is output"),
+    };
+    let remaining_bytes = all_bytes - download.sent_bytes;
+    let version = STORAGE_VERSION.to_string();
+    Ok(Some((pb::SnapshotResponse { header: None, remaining_bytes, blob, version }, download)))
+}

@@ -1,0 +1,113 @@
+//! Fetches a keyspace from another member with `Keyspaces.Export`, through the peer tunnel.
+//!
+//! The request carries the name of the user that this member authenticated, in the relay's header
+//! for certificate names. The other member checks that user's permissions again. The client's token
+//! is not forwarded, because it may expire while earlier keyspaces are fetched, and a restarted
+//! member does not know a simple token.
+
+use super::spool::Spool;
+use super::with_timeout;
+use crate::api::admission::authentication::CertificateName;
+use crate::api::connection::server::ConnectionInfo;
+use crate::api::proto::etcdserverpb::SnapshotResponse;
+use crate::api::proto::quorate::KeyspaceExportRequest;
+use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use crate::api::routing::forwarding;
+use crate::api::routing::forwarding::Relay;
+use crate::backup::SnapshotHasher;
+use crate::kv::types::NodeId;
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use crate::member::NodeHandle;
+use quorate_engine::io::File;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Streaming};
+
+/// This timeout is long because the other member reads the keyspace's whole history before it sends
+/// the first message.
+const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Fetches the exports for one snapshot, one at a time.
+pub struct Fetcher {
+    node: NodeHandle,
+    relay: Arc<Relay>,
+    /// The authenticated user, or `None` while auth is disabled.
+    user: Option<String>,
+    spool: Arc<Mutex<Spool>>,
+}
+
+impl Fetcher {
+    pub fn new(node: &NodeHandle, relay: Arc<Relay>, user: Option<String>) -> Fetcher {
+        let view = node.view();
+        let dir = view.store_path().parent().expect("the store is in a directory");
+        let spool = Arc::new(Mutex::new(Spool::new(node.disk(), dir)));
+        Fetcher { node: node.clone(), relay, user, spool }
+    }
+
+    /// Fetches a keyspace's export from `member` and verifies its checksum. `timeout` limits how
+    /// long that member may take to confirm with a quorum that its replica is current.
+    pub async fn fetch(
+        &self,
+        name: &str,
+        member: NodeId,
+        timeout: Duration,
+    ) -> Result<Arc<dyn File>, String> {
+        let mut headers = http::HeaderMap::new();
+        let via = ConnectionInfo {
+            certificate: self.user.clone().map(CertificateName),
+            ..ConnectionInfo::default()
+        };
+        forwarding::write_origin_headers(&mut headers, DEFAULT_KEYSPACE, &via);
+        let mut request = Request::new(KeyspaceExportRequest { name: name.into() });
+        *request.metadata_mut() = MetadataMap::from_headers(headers);
+        let mut client = KeyspacesClient::new(self.relay.to(&self.node, member));
+        let response = with_timeout(&self.node, timeout, client.export(request)).await;
+        let response = response.ok_or("the request timed out")?;
+        let mut stream = response.map_err(|status| status.message().to_string())?.into_inner();
+
+        let mut message = self.receive(&mut stream, FIRST_MESSAGE_TIMEOUT).await?;
+        let len = message.remaining_bytes.saturating_add(message.blob.len() as u64);
+        let mut section = self.with_spool(move |spool| spool.reserve(len)).await?;
+        let mut sum = SnapshotHasher::default();
+        while section.remaining() > 0 {
+            let blob = message.blob;
+            sum.add(&blob);
+            section = self.with_spool(move |_| section.append(&blob).map(|()| section)).await?;
+            message = self.receive(&mut stream, MESSAGE_TIMEOUT).await?;
+        }
+        if message.blob != sum.finish() {
+            return Err("the export failed its checksum".into());
+        }
+        // Read the stream to its end, so that the other member does not count the call as
+        // cancelled.
+        let _ = with_timeout(&self.node, MESSAGE_TIMEOUT, stream.message()).await;
+        self.with_spool(move |spool| Ok(spool.keep(section))).await
+    }
+
+    async fn receive(
+        &self,
+        stream: &mut Streaming<SnapshotResponse>,
+        timeout: Duration,
+    ) -> Result<SnapshotResponse, String> {
+        match with_timeout(&self.node, timeout, stream.message()).await {
+            Some(Ok(Some(message))) => Ok(message),
+            Some(Ok(None)) => Err("the export ended early".into()),
+            Some(Err(status)) => Err(format!("the export failed: {}", status.message())),
+            None => Err("the export stalled".into()),
+        }
+    }
+
+    /// Runs blocking disk work on the long-read worker instead of a client thread.
+    async fn with_spool<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,
+    ) -> Result<T, String> {
+        let (spool, mut work) = (self.spool.clone(), Some(work));
+        let done = self.node.in_turns(move || {
+            Some(work.take()?(&mut spool.lock().unwrap_or_else(PoisonError::into_inner)))
+        });
+        done.await.map_err(|_| "this member is stopping")?
+    }
+}

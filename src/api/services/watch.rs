@@ -1,0 +1,395 @@
+//! The Watch service. One client stream carries many watchers.
+//!
+//! The node's watch hub decides which events a watcher gets, and when. This module turns requests
+//! into calls to the hub, and the hub's output into etcd's exact responses. It also splits
+//! responses into fragments, and shares encoded events between the watchers of a thread.
+
+use super::common::header;
+use crate::api::admission::authentication::Credentials;
+use crate::api::admission::tokens::AuthOptions;
+use crate::api::errors::in_keyspace;
+use crate::api::proto::etcdserverpb as pb;
+use crate::api::proto::etcdserverpb::watch_request::RequestUnion;
+use crate::api::proto::etcdserverpb::watch_server::Watch;
+use crate::api::responses::encoding::{Encodings, WatchFrame, split};
+use crate::api::responses::step_stream::{flat, unfold};
+use crate::api::routing::dispatch::{LeaderLost, leader_lost};
+use crate::api::routing::rpc_table::{CODE_NAMES, Counters, WATCH};
+use crate::kv::auth::Need;
+use crate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};
+use crate::kv::types::{ApiError, KeyRange};
+use crate::member::{NodeHandle, WatchStream};
+use bytes::Bytes;
+use quorate_engine::io::biased_select;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+use tonic::codegen::{BoxStream, async_trait};
+use tonic::{Request, Response, Status, Streaming};
+
+pub struct WatchService {
+    node: NodeHandle,
+    options: Arc<AuthOptions>,
+    /// Maximum size of one fragment of a response, in bytes.
+    fragment_bytes_max: usize,
+    counters: Arc<Counters>,
+    /// Shared only by the streams of this thread, so the lock is never contended.
+    encodings: Arc<Mutex<Encodings>>,
+}
+
+impl WatchService {
+    pub fn new(
+        node: NodeHandle,
+        options: Arc<AuthOptions>,
+        fragment_bytes_max: usize,
+        counters: Arc<Counters>,
+    ) -> WatchService {
+        WatchService { node, options, fragment_bytes_max, counters, encodings: Arc::default() }
+    }
+}
+
+#[async_trait]
+impl Watch for WatchService {
+    async fn watch(
+        &self,
+        request: Request<Streaming<pb::WatchRequest>>,
+    ) -> Result<Response<BoxStream<WatchFrame>>, Status> {
+        let hub = self.node.open_watch()?;
+        let session = Session {
+            node: self.node.clone(),
+            options: self.options.clone(),
+            credentials: Credentials::of(request.metadata().as_ref(), request.extensions()),
+            hub,
+            leader_lost: leader_lost(&self.node, request.metadata().as_ref()),
+            requests: Some(request.into_inner()),
+            responses: VecDeque::new(),
+            fragment_bytes_max: self.fragment_bytes_max,
+            counters: self.counters.clone(),
+            encodings: self.encodings.clone(),
+            is_finished: false,
+        };
+        Ok(Response::new(Box::pin(flat(unfold(session, Session::next)))))
+    }
+}
+
+/// The state of one watch stream.
+struct Session {
+    node: NodeHandle,
+    options: Arc<AuthOptions>,
+    credentials: Credentials,
+    hub: WatchStream,
+    /// Resolves when the stream must fail with "no leader". It never resolves unless the client
+    /// requires a leader.
+    leader_lost: LeaderLost,
+    /// The client's requests, or `None` once the client has closed its side of the stream.
+    requests: Option<Streaming<pb::WatchRequest>>,
+    /// Responses that are ready to be sent.
+    responses: VecDeque<WatchFrame>,
+    fragment_bytes_max: usize,
+    counters: Arc<Counters>,
+    encodings: Arc<Mutex<Encodings>>,
+    is_finished: bool,
+}
+
+/// A batch of responses. A separate async step for each would cost more than sending the response.
+type Item = Result<VecDeque<WatchFrame>, Status>;
+
+impl Session {
+    async fn next(mut self) -> Option<(Item, Session)> {
+        loop {
+            if !self.responses.is_empty() {
+                let responses = std::mem::take(&mut self.responses);
+                let bytes: usize = responses.iter().map(|response| response.events.len()).sum();
+                if bytes > 0
+                    && let Some(at) = self.node.pace_bytes(bytes as u64)
+                {
+                    self.node.sleep_until(at).await;
+                }
+                self.counters.sent(WATCH, responses.len() as u64);
+                return Some((Ok(responses), self));
+            }
+            if self.is_finished {
+                return None;
+            }
+            let step = {
+                let (hub, requests) = (&self.hub, &mut self.requests);
+                // Requests have priority, unless the client has left too many responses unread.
+                let takes_requests = !hub.is_full();
+                biased_select! {
+                    request = async {
+                        match requests {
+                            Some(requests) if takes_requests => requests.message().await,
+                            _ => std::future::pending().await,
+                        }
+                    } => Step::ClientRequest(request),
+                    out = hub.next() => Step::HubOutput(out),
+                    () = &mut self.leader_lost => Step::LeaderLost,
+                }
+            };
+            match step {
+                Step::ClientRequest(Ok(Some(request))) => {
+                    self.counters.received(WATCH);
+                    self.handle_request(request).await;
+                }
+                // The client has closed its side of the stream. As in etcd, its watchers continue.
+                Step::ClientRequest(Ok(None)) => self.requests = None,
+                Step::ClientRequest(Err(status)) => {
+                    self.is_finished = true;
+                    return Some((Err(status), self));
+                }
+                Step::LeaderLost => {
+                    self.is_finished = true;
+                    return Some((Err(ApiError::NoLeader.into()), self));
+                }
+                Step::HubOutput(Some(out)) => self.queue_responses(out),
+                Step::HubOutput(None) => {
+                    self.is_finished = true;
+                    return Some((Err(ApiError::Stopped.into()), self));
+                }
+            }
+        }
+    }
+
+    async fn handle_request(&mut self, request: pb::WatchRequest) {
+        match request.request_union {
+            Some(RequestUnion::CreateRequest(create)) => {
+                let create = create_from_proto(create);
+                // The hub rejects a negative start revision for any caller, so no permission check
+                // is needed.
+                let refused = match create.start_revision {
+                    ..0 => None,
+                    _ => self.permits(&create.range).await.err(),
+                };
+                match refused {
+                    None => self.hub.create(create),
+                    Some(refused) => self.refuse(refused),
+                }
+            }
+            Some(RequestUnion::CancelRequest(cancel)) => self.hub.cancel(cancel.watch_id),
+            Some(RequestUnion::ProgressRequest(_)) => self.hub.progress(),
+            // A request type that this server does not know. etcd ignores it too.
+            None => {}
+        }
+    }
+
+    /// Checks the watcher limit and the caller's permission for a new watcher. As in etcd, existing
+    /// watchers are not checked again. The error is the response to send.
+    async fn permits(&mut self, range: &KeyRange) -> Result<(), WatchFrame> {
+        let node = &self.node;
+        // An empty key stands for the smallest possible key.
+        let first =
+            if range.key.is_empty() { Bytes::from_static(b"\0") } else { range.key.clone() };
+        let range = KeyRange { key: first, end: range.end.clone() };
+        let checked = async {
+            node.check_watchers()?;
+            if !node.auth_enabled() {
+                return Ok(());
+            }
+            let caller = self.credentials.caller(node, &self.options).await?;
+            node.auth().check_range(caller.as_ref(), Need::Read, &range)
+        };
+        checked.await.map_err(|error| {
+            let status = in_keyspace(node, error);
+            let revision = node.view().revision();
+            WatchFrame {
+                header: Some(header(node, revision)),
+                watch_id: -1,
+                created: true,
+                canceled: true,
+                // This is how grpc-go formats an error.
+                cancel_reason: format!(
+                    "rpc error: code = {} desc = {}",
+                    CODE_NAMES[status.code() as usize],
+                    status.message()
+                ),
+                ..WatchFrame::default()
+            }
+        })
+    }
+
+    /// Queues the rejection of a create request. Clients match responses to requests by their
+    /// order, so the hub's responses to earlier requests are queued first.
+    fn refuse(&mut self, refused: WatchFrame) {
+        loop {
+            let said = self.hub.said();
+            if said.is_empty() {
+                break;
+            }
+            self.queue_responses(said);
+        }
+        self.responses.push_back(refused);
+    }
+
+    fn queue_responses(&mut self, out: Vec<WatchOut>) {
+        let fragment_bytes_max = self.fragment_bytes_max;
+        let mut encodings = self.encodings.lock().unwrap_or_else(PoisonError::into_inner);
+        let header = |revision| header(&self.node, revision);
+        for out in out {
+            messages(out, header, &mut encodings, fragment_bytes_max, &mut self.responses);
+        }
+    }
+}
+
+/// Converts one output of the hub to the responses that etcd would send.
+fn messages(
+    out: WatchOut,
+    header: impl Fn(i64) -> pb::ResponseHeader,
+    encodings: &mut Encodings,
+    fragment_bytes_max: usize,
+    responses: &mut VecDeque<WatchFrame>,
+) {
+    let head = |watch_id, revision| WatchFrame {
+        header: Some(header(revision)),
+        watch_id,
+        ..WatchFrame::default()
+    };
+    match out {
+        WatchOut::Created { watch_id, revision } => {
+            responses.push_back(WatchFrame { created: true, ..head(watch_id, revision) });
+        }
+        WatchOut::Refused { reason, revision } => {
+            let reason = match reason {
+                WatchRefusal::EmptyRange => "mvcc: watcher range is empty",
+                WatchRefusal::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
+                WatchRefusal::Compacted => "etcdserver: mvcc: required revision has been compacted",
+                WatchRefusal::TooMany => "quorate: too many watchers on this stream or member",
+            };
+            responses.push_back(WatchFrame {
+                created: true,
+                canceled: true,
+                cancel_reason: reason.to_string(),
+                ..head(-1, revision)
+            });
+        }
+        WatchOut::Canceled { watch_id, compact_revision, revision } => {
+            responses.push_back(WatchFrame {
+                canceled: true,
+                compact_revision: compact_revision.unwrap_or(0),
+                ..head(watch_id, revision)
+            });
+        }
+        WatchOut::Progress { watch_id, revision } => {
+            responses.push_back(head(watch_id, revision));
+        }
+        WatchOut::Events { watch_id, revision, batches, prev_kv, fragment } => {
+            let events = encodings.of(&batches, prev_kv);
+            let bytes_max = if fragment { fragment_bytes_max } else { usize::MAX };
+            split(head(watch_id, revision), &events, bytes_max, responses);
+        }
+    }
+}
+
+enum Step {
+    ClientRequest(Result<Option<pb::WatchRequest>, Status>),
+    HubOutput(Option<Vec<WatchOut>>),
+    LeaderLost,
+}
+
+fn create_from_proto(r: pb::WatchCreateRequest) -> CreateRequest {
+    use pb::watch_create_request::FilterType;
+    let has = |filter: FilterType| r.filters.contains(&(filter as i32));
+    CreateRequest {
+        filters: Filters { no_put: has(FilterType::Noput), no_delete: has(FilterType::Nodelete) },
+        range: KeyRange { key: r.key, end: r.range_end },
+        start_revision: r.start_revision,
+        prev_kv: r.prev_kv,
+        progress_notify: r.progress_notify,
+        fragment: r.fragment,
+        watch_id: r.watch_id,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kv::mvcc::watch::{EventRefs, Picked};
+    use crate::kv::types::reply::{Event, EventKind, KeyValue};
+    use prost::Message as _;
+
+    fn responses_for(out: WatchOut, fragment_bytes_max: usize) -> Vec<pb::WatchResponse> {
+        let header = |revision| pb::ResponseHeader { member_id: 7, revision, ..Default::default() };
+        let mut responses = VecDeque::new();
+        messages(out, header, &mut Encodings::default(), fragment_bytes_max, &mut responses);
+        let decode =
+            |response: WatchFrame| pb::WatchResponse::decode(&response.encode_to_vec()[..]);
+        responses.into_iter().map(|response| decode(response).expect("our own")).collect()
+    }
+
+    #[test]
+    fn each_message_is_etcds() {
+        let at =
+            |revision| Some(pb::ResponseHeader { member_id: 7, revision, ..Default::default() });
+        let empty = pb::WatchResponse::default;
+        for (out, expected) in [
+            (
+                WatchOut::Created { watch_id: 0, revision: 5 },
+                pb::WatchResponse { header: at(5), created: true, ..empty() },
+            ),
+            (
+                WatchOut::Refused { reason: WatchRefusal::DuplicateId, revision: 5 },
+                pb::WatchResponse {
+                    header: at(5),
+                    watch_id: -1,
+                    created: true,
+                    canceled: true,
+                    cancel_reason: "mvcc: duplicate watch ID provided on the WatchStream".into(),
+                    ..empty()
+                },
+            ),
+            (
+                WatchOut::Canceled { watch_id: 2, compact_revision: None, revision: 5 },
+                pb::WatchResponse { header: at(5), watch_id: 2, canceled: true, ..empty() },
+            ),
+            (
+                WatchOut::Canceled { watch_id: 2, compact_revision: Some(9), revision: 0 },
+                pb::WatchResponse {
+                    header: at(0),
+                    watch_id: 2,
+                    canceled: true,
+                    compact_revision: 9,
+                    ..empty()
+                },
+            ),
+            (
+                WatchOut::Progress { watch_id: -1, revision: 6 },
+                pb::WatchResponse { header: at(6), watch_id: -1, ..empty() },
+            ),
+        ] {
+            assert_eq!(responses_for(out, 100), [expected]);
+        }
+    }
+
+    #[test]
+    fn responses_are_fragmented_only_on_request() {
+        let event = |key: &'static str| Event {
+            kind: EventKind::Put,
+            kv: KeyValue { key: key.into(), value: vec![0; 90].into(), ..KeyValue::default() },
+            prev_kv: None,
+        };
+        let batch = |revision, keys: &[&'static str]| EventRefs {
+            revision,
+            events: keys.iter().map(|key| event(key)).collect(),
+            picked: Picked::All,
+        };
+        let out = |fragment| WatchOut::Events {
+            watch_id: 1,
+            revision: 4,
+            batches: vec![batch(3, &["a", "b"]), batch(4, &["c"])],
+            prev_kv: false,
+            fragment,
+        };
+        let whole = responses_for(out(false), 100);
+        assert_eq!((whole.len(), whole[0].events.len(), whole[0].fragment), (1, 3, false));
+        let responses = responses_for(out(true), 100);
+        let shapes: Vec<_> = responses.iter().map(|p| (p.events.len(), p.fragment)).collect();
+        assert_eq!(shapes, [(1, true), (1, true), (1, false)]);
+    }
+
+    #[test]
+    fn filters_may_come_in_any_number() {
+        let create = create_from_proto(pb::WatchCreateRequest {
+            filters: vec![1, 1, 77],
+            ..Default::default()
+        });
+        assert_eq!(create.filters, Filters { no_put: false, no_delete: true });
+    }
+}

@@ -1,0 +1,114 @@
+//! The checks that a client's command passes before it is proposed.
+
+use super::deletions::Unproposed;
+use super::mvcc::quota_cost;
+use super::types::auth::AuthCommand;
+use super::types::command::RequestOp;
+use super::types::{ApiError, Command, GroupId, LeaseId};
+use super::{Core, Request, deletions};
+use crate::kv::types::limits;
+use quorate_engine::core::Admission;
+use quorate_engine::core::action::Token;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::types::AlarmKind;
+
+/// Checks a client's command, and proposes it or answers with an error.
+pub(super) fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
+    match prepare_proposal(core, group, &mut request.command) {
+        Ok(()) => deletions::propose_within_space(core, Unproposed { group, token, request }),
+        Err(error) => core.respond(token, Err(error)),
+    }
+}
+
+/// Proposes a client's command for which the store has space.
+pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unproposed) {
+    let command = &request.command;
+    let admission = Admission {
+        growth: quota_cost(command),
+        refusal: refused_by_state(core, group, command),
+        adds_metadata: adds_users_or_roles(command),
+        // A chunk of a backup may hold the largest possible put and a little more. gRPC has
+        // already limited its size.
+        may_be_oversized: matches!(command, Command::Load(_)),
+        // The decoder has no limits for a put.
+        is_decodable: matches!(command, Command::Put(_)),
+    };
+    core.propose(group, token, &request, admission);
+}
+
+/// Returns etcd's minimum lease TTL: one and a half election timeouts, rounded up to seconds.
+pub fn ttl_seconds_min(config: &CoreConfig) -> i64 {
+    i64::try_from((config.election_ms() * 3).div_ceil(2000)).unwrap_or(i64::MAX)
+}
+
+/// Runs the cheap checks that precede encoding. For a lease grant, also assigns an ID and
+/// enforces the minimum TTL.
+fn prepare_proposal(
+    core: &mut Core,
+    group: GroupId,
+    command: &mut Command,
+) -> Result<(), ApiError> {
+    let loads = matches!(command, Command::Load(_)) && core.group(group).is_some();
+    // A load is requested by a client of the default keyspace, not of the keyspace being
+    // loaded.
+    core.check_open(if loads { GroupId::ROOT } else { group })?;
+    if let Command::LeaseGrant { id, ttl_seconds } = command {
+        *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));
+        while id.is_none() {
+            *id = LeaseId((core.extension.lease_ids.next_u64() >> 1) as i64);
+        }
+    }
+    Ok(core.check_space(group, quota_cost(command))?)
+}
+
+/// Returns the error that etcd would return at apply time: alarms first, then invalid
+/// arguments. As in etcd, "request too large" takes precedence over this error.
+fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<ApiError> {
+    if core.has_alarm(group, AlarmKind::Corrupt) && changes_data(command) {
+        return Some(ApiError::Corrupt);
+    }
+    if core.has_alarm(group, AlarmKind::NoSpace) && quota_cost(command) > 0 {
+        return Some(ApiError::NoSpace);
+    }
+    match command {
+        Command::LeaseGrant { ttl_seconds, .. } if *ttl_seconds > limits::LEASE_TTL_SECONDS_MAX => {
+            Some(ApiError::LeaseTtlTooLarge)
+        }
+        _ => None,
+    }
+}
+
+fn adds_users_or_roles(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::Auth(
+            AuthCommand::UserAdd { .. }
+                | AuthCommand::UserGrantRole { .. }
+                | AuthCommand::RoleAdd { .. }
+                | AuthCommand::RoleGrantPermission { .. }
+        )
+    )
+}
+
+/// Returns whether a CORRUPT alarm blocks the command. That is every command that changes keys or
+/// leases, except for lease checkpoints.
+pub fn changes_data(command: &Command) -> bool {
+    match command {
+        Command::Put(_)
+        | Command::DeleteRange(_)
+        | Command::Compact(_)
+        | Command::Load(_)
+        | Command::LeaseGrant { .. }
+        | Command::LeaseRevoke { .. } => true,
+        Command::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
+        Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_) => false,
+    }
+}
+
+fn has_write(ops: &[RequestOp]) -> bool {
+    ops.iter().any(|op| match op {
+        RequestOp::Put(_) | RequestOp::DeleteRange(_) => true,
+        RequestOp::Range(_) => false,
+        RequestOp::Txn(txn) => has_write(&txn.success) || has_write(&txn.failure),
+    })
+}

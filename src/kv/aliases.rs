@@ -1,0 +1,27 @@
+//! The engine's generic types, for keyspaces.
+
+use super::Committed;
+use super::mvcc::Keyspace;
+
+/// An input of the core.
+pub type Action = quorate_engine::core::action::Action<Keyspace>;
+/// The successful end of a request.
+pub type Answer = quorate_engine::core::action::Answer<Keyspace>;
+/// The result of one apply job.
+pub type AppliedBatch = quorate_engine::apply::AppliedBatch<Keyspace>;
+/// The result of one log entry.
+pub type AppliedEntry = quorate_engine::apply::AppliedEntry<Keyspace>;
+/// The keyspaces of a member, in its store.
+pub type Applier = quorate_engine::apply::Applier<Keyspace>;
+/// The worker that applies entries.
+pub type ApplyWorker = quorate_engine::workers::ApplyWorker<Keyspace>;
+/// The settings for opening a data directory.
+pub type BootConfig = quorate_engine::boot::BootConfig<Keyspace>;
+/// A member's core.
+pub type Core = quorate_engine::core::Core<Keyspace>;
+/// An output of the core or a worker.
+pub type Effect = quorate_engine::core::effect::Effect<Keyspace>;
+/// A member's core and workers.
+pub type Engine = quorate_engine::boot::engine::Engine<Keyspace>;
+/// The outcome of a successful log entry.
+pub type Outcome = quorate_engine::apply::Outcome<Committed>;

@@ -1,0 +1,244 @@
+//! What the apply worker does for a keyspace beyond applying commands: it collects watch events,
+//! lease changes and token changes, and compacts the history in the background.
+
+use super::codec::command::{decode_proposal, encode_request};
+use super::compactor::Progress;
+use super::deletions::Counting;
+use super::mvcc::{BY_KEY_BUFFER, DeferredRange, Keyspace, LeaseChange, quota_cost};
+use super::types::auth::TokenChange;
+use super::types::command::CompactRequest;
+use super::types::reply::{Event, Reply};
+use super::types::{AnyCommand, ApiError, Command, GroupId, LogIndex, RequestId, StorageError};
+use super::{AppliedBatch, Applier, Effect, KvExtension, Outcome, Output, Request};
+use bytes::Bytes;
+use quorate_engine::apply::BatchBuilder;
+use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::codec::DecodeError;
+use quorate_engine::extension::{ApplyHooks, Compaction};
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{Payload, Proposal};
+use quorate_storage::btree::{TreeKind, View};
+use std::path::Path;
+
+/// The result of a command that was committed and applied on this member.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committed {
+    pub reply: Reply,
+    /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
+    pub late: Vec<DeferredRange>,
+    /// The keyspace's revision after the command (etcd's header revision).
+    pub revision: i64,
+}
+
+/// The watch events of one applied batch.
+#[derive(Debug, Default)]
+pub struct Events {
+    /// The events of each revision, in ascending order.
+    pub events: Vec<(i64, Vec<Event>)>,
+    /// The newest revision.
+    pub revision: i64,
+    pub has_prev_kv: bool,
+    /// The state was replaced by a snapshot or loaded from a backup, so `events` is incomplete.
+    pub has_leapt: bool,
+}
+
+/// What the commands of one batch have changed, in log order. After a start or a snapshot it lists
+/// every lease instead.
+#[derive(Debug, Default)]
+pub struct Changes {
+    pub events: Events,
+    pub lease_changes: Vec<LeaseChange>,
+    /// How many of `lease_changes` are expiries.
+    pub leases_expired: u64,
+    pub tokens: Vec<TokenChange>,
+    /// The keyspace's revision and compacted revision after the batch.
+    pub revision: i64,
+    pub compact_revision: i64,
+    /// Whether an alarm was raised or disarmed.
+    pub alarms_changed: bool,
+}
+
+/// The effects that only keyspaces have.
+#[derive(Debug)]
+pub enum KvEffect {
+    /// Auth tokens have changed, up to the log index `applied`.
+    Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
+    /// Events for the keyspace's watchers, which `Effect::Wake` wakes later.
+    Events { group: GroupId, events: Events },
+    /// An automatic compaction has begun or ended. It is only logged.
+    AutoCompaction(GroupId, Progress),
+}
+
+impl ApplyHooks<Keyspace> for KvExtension {
+    type Response = Committed;
+    type Error = ApiError;
+    type Changes = Changes;
+    type Job = Box<Counting>;
+    type Effect = KvEffect;
+
+    /// A snapshot has the buffered keys merged into the key index.
+    const LOCAL_TREES: &'static [TreeKind] = &[BY_KEY_BUFFER];
+
+    fn encode(id: RequestId, request: &Request) -> Bytes {
+        encode_request(id, request.caller.as_ref(), &request.command)
+    }
+
+    fn decode(bytes: &Bytes) -> Result<Proposal<Request>, DecodeError> {
+        let proposal = decode_proposal(bytes)?;
+        let payload = match proposal.command {
+            AnyCommand::Keyspace(command) => {
+                Payload::Machine(Request { caller: proposal.caller, command })
+            }
+            AnyCommand::Root(command) => Payload::Cluster(command),
+        };
+        Ok(Proposal { id: proposal.id, payload })
+    }
+
+    fn min_version(request: &Request) -> ClusterVersion {
+        request.command.min_version()
+    }
+
+    fn growth(request: &Request) -> u64 {
+        quota_cost(&request.command)
+    }
+
+    fn begin_batch(keyspace: &mut Keyspace, policy: &CheckpointPolicy) {
+        keyspace.set_buffer_bytes(policy.buffer_bytes);
+    }
+
+    fn collect(
+        Output { command, applied }: Output,
+        batch: &mut BatchBuilder<Keyspace>,
+    ) -> Result<Outcome, ApiError> {
+        batch.count(command.name(), applied.reply.is_ok());
+        batch.starts_compaction |=
+            matches!(command, Command::Compact(_) | Command::Load(_)) && applied.reply.is_ok();
+        let changes = &mut batch.changes;
+        if let Command::LeaseRevoke { leader: Some(_), .. } = command {
+            changes.leases_expired += applied.lease_changes.len() as u64;
+        }
+        for event in applied.events {
+            let revision = event.kv.mod_revision;
+            match changes.events.events.last_mut() {
+                Some((newest, events)) if *newest == revision => events.push(event),
+                _ => changes.events.events.push((revision, vec![event])),
+            }
+        }
+        changes.lease_changes.extend(applied.lease_changes);
+        changes.tokens.extend(applied.tokens);
+        changes.alarms_changed |= applied.alarm_changed;
+        changes.events.has_leapt |= matches!(command, Command::Load(_));
+
+        let committed =
+            Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
+        Ok(match command {
+            // The core refuses writes based on the alarms it knows, so it must see the change
+            // before the client does.
+            Command::Alarm(_) => Outcome::Followed(committed),
+            Command::Compact(CompactRequest { physical: true, .. }) => {
+                Outcome::AfterCompaction(committed)
+            }
+            _ => Outcome::Reply(committed),
+        })
+    }
+
+    fn end_batch(keyspace: &Keyspace, before: LogIndex, batch: &mut AppliedBatch) {
+        let changes = &mut batch.changes;
+        (changes.revision, changes.compact_revision) =
+            (keyspace.revision(), keyspace.compact_revision());
+        (changes.events.revision, changes.events.has_prev_kv) =
+            (keyspace.revision(), keyspace.wants_prev_kv());
+        batch.alarms = changes.alarms_changed.then(|| batch.view.alarms(None));
+        batch.sampled_hashes = keyspace.sampled_hashes(before);
+    }
+
+    fn describe(
+        keyspace: &Keyspace,
+        applied: LogIndex,
+        path: &Path,
+        is_snapshot: bool,
+    ) -> Result<Changes, StorageError> {
+        let mut lease_changes = Vec::new();
+        for info in keyspace.view().leases()? {
+            if info.granted > applied {
+                // No leader could ever expire this lease (see `LeaseLeader`).
+                let found = format!(
+                    "lease {}, granted by log entry {}, which this replica has not applied yet",
+                    info.id, info.granted
+                );
+
+                return Err(StorageError::corrupt(
+                    path,
+                    0,
+                    "only leases granted by applied log entries of this replica",
+                    found,
+                ));
+            }
+            lease_changes.push(LeaseChange::Granted { id: info.id, ttl_seconds: info.ttl_seconds });
+            if info.remaining_seconds > 0 {
+                lease_changes.push(LeaseChange::Checkpoint {
+                    id: info.id,
+                    remaining_seconds: info.remaining_seconds,
+                });
+            }
+        }
+        let mut changes = Changes { lease_changes, alarms_changed: true, ..Changes::default() };
+        if is_snapshot {
+            changes.events.has_leapt = true;
+            // The skipped entries may have revoked tokens, and the snapshot does not say which.
+            changes.tokens.push(TokenChange::AllGone);
+        }
+        Ok(changes)
+    }
+
+    /// The events precede the answers, so a client that starts a watch after its put has returned
+    /// does not see that put.
+    fn publish(batch: &mut AppliedBatch, effects: &mut Vec<Effect>) {
+        let (group, applied) = (batch.group, batch.index);
+        let (changes, events) =
+            (std::mem::take(&mut batch.changes.tokens), std::mem::take(&mut batch.changes.events));
+        effects.push(Effect::Extension(KvEffect::Tokens { group, applied, changes }));
+        effects.push(Effect::Extension(KvEffect::Events { group, events }));
+    }
+
+    fn run_job(applier: &mut Applier, counting: Box<Counting>) -> Result<Effect, StorageError> {
+        super::deletions::count(applier, counting)
+    }
+
+    fn compaction(keyspace: &Keyspace) -> Compaction {
+        Compaction {
+            target: keyspace.compact_revision(),
+            reached: keyspace.compacted_revision(),
+            records: keyspace.versions(),
+        }
+    }
+
+    fn compact_step(keyspace: &mut Keyspace, budget: usize) -> Result<bool, StorageError> {
+        keyspace.compact_step(budget)
+    }
+
+    /// Leases expire whether or not the disk has room.
+    fn reserved_bytes(keyspace: &Keyspace) -> u64 {
+        keyspace.expiry_cost()
+    }
+
+    fn snapshot_trees(keyspace: &mut Keyspace) -> Result<Vec<(TreeKind, View)>, StorageError> {
+        keyspace.trees_to_send()
+    }
+
+    fn on_checkpoint(keyspace: &mut Keyspace) {
+        keyspace.age_pins();
+    }
+
+    fn release_views(keyspace: &Keyspace) {
+        keyspace.release_pins();
+    }
+
+    fn is_flushed(keyspace: &Keyspace) -> bool {
+        keyspace.is_flushed()
+    }
+
+    fn may_evict(keyspace: &Keyspace) -> bool {
+        keyspace.opens_quickly()
+    }
+}

@@ -1,0 +1,12 @@
+//! The binary encoding of a keyspace's commands in the Raft log.
+//!
+//! It uses the building blocks of `quorate_engine::codec`, and follows the same rules: decoders never
+//! panic, each value has exactly one encoding, and tags are never reused.
+
+#[cfg(test)]
+pub mod arbitrary;
+mod auth;
+pub mod command;
+pub mod load;
+#[cfg(test)]
+mod tests;

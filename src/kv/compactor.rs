@@ -1,0 +1,233 @@
+//! Decides when, and at which revision, a leader compacts automatically. The retention comes from
+//! etcd's `--auto-compaction-*` flags or from the keyspace's own limits.
+//!
+//! With retention by time, every revision that was current within the retention period stays
+//! readable. So a member compacts nothing until it has observed revisions for that long. Followers
+//! observe too, so that a new leader can continue where the previous one stopped. With retention by
+//! count, the given number of newest revisions is kept.
+
+use super::types::auth::{Caller, ROOT};
+use super::types::command::CompactRequest;
+use super::types::keyspace::{Limit, Limits};
+use super::types::{Command, GroupId, Phase};
+use super::{Core, Effect, KvEffect, Request};
+use std::collections::VecDeque;
+use std::fmt;
+
+/// How much history is kept.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Retention {
+    Time { ms: u64 },
+    Revisions(i64),
+}
+
+impl Retention {
+    /// Returns the retention that a keyspace's limits specify, if any.
+    pub fn of(limits: &Limits) -> Option<Retention> {
+        let count = limits.of(Limit::HistoryRevisions).map(|it| it.try_into().unwrap_or(i64::MAX));
+        let time = limits.of(Limit::HistoryMs).map(|ms| Retention::Time { ms });
+        time.or(count.map(Retention::Revisions))
+    }
+}
+
+/// Maximum interval between compactions by time, even for longer retentions (etcd: 1 hour).
+const INTERVAL_MS_MAX: u64 = 3_600_000;
+/// Number of revision samples per interval. Up to one sampling period of extra history may be kept.
+const SAMPLES_PER_INTERVAL: u64 = 10;
+/// Interval between compactions by count (etcd: 5 minutes).
+const COUNT_INTERVAL_MS: u64 = 300_000;
+
+/// The automatic compaction schedule of one keyspace.
+#[derive(Clone, Debug)]
+pub struct Compactor {
+    pub retention: Retention,
+    /// Samples of the time and the newest revision, oldest first. At most one is older than the
+    /// retention.
+    samples: VecDeque<(u64, i64)>,
+    /// Start of the current interval between compactions.
+    since_ms: Option<u64>,
+    /// The revision and start time of the proposed compaction.
+    running: Option<(i64, u64)>,
+}
+
+/// The start or end of an automatic compaction, for logging.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Progress {
+    pub retention: Retention,
+    pub revision: i64,
+    /// The duration, or `None` if the compaction is starting.
+    pub took_ms: Option<u64>,
+}
+
+/// Uses etcd's log messages.
+impl fmt::Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let what = if self.took_ms.is_some() { "completed" } else { "starting" };
+        let mode = match self.retention {
+            Retention::Time { .. } => "periodic",
+            Retention::Revisions(_) => "revision",
+        };
+        write!(f, "{what} auto {mode} compaction")
+    }
+}
+
+impl Compactor {
+    /// Creates a compactor without any samples.
+    pub fn new(retention: Retention) -> Compactor {
+        Compactor { retention, samples: VecDeque::new(), since_ms: None, running: None }
+    }
+
+    fn interval_ms(&self) -> u64 {
+        match self.retention {
+            Retention::Time { ms } => ms.clamp(1, INTERVAL_MS_MAX),
+            Retention::Revisions(_) => COUNT_INTERVAL_MS,
+        }
+    }
+
+    /// Samples the newest revision, and returns the compaction to propose now, if any. `compacted`
+    /// is the last compacted revision. Always returns `None` unless `leads` is set.
+    pub fn look(
+        &mut self,
+        now_ms: u64,
+        revision: i64,
+        compacted: i64,
+        leads: bool,
+    ) -> Option<Progress> {
+        let interval_ms = self.interval_ms();
+        let since_ms = *self.since_ms.get_or_insert(now_ms);
+        let at = match self.retention {
+            Retention::Time { ms } => {
+                let last = self.samples.back().map(|(at, _)| *at);
+                if last.is_none_or(|last| {
+                    now_ms >= last.saturating_add(interval_ms / SAMPLES_PER_INTERVAL)
+                }) {
+                    self.samples.push_back((now_ms, revision));
+                }
+                let old = |at: u64| at.saturating_add(ms) <= now_ms;
+                while self.samples.get(1).is_some_and(|(at, _)| old(*at)) {
+                    self.samples.pop_front();
+                }
+                self.samples.front().filter(|(at, _)| old(*at)).map(|(_, revision)| *revision)
+            }
+            Retention::Revisions(count) => Some(revision.saturating_sub(count)),
+        };
+        if !leads {
+            self.running = None;
+            return None;
+        }
+        if now_ms < since_ms.saturating_add(interval_ms) {
+            return None;
+        }
+        // If there is nothing new to compact, keep the interval expired so that the next call
+        // checks again.
+        let at = at.filter(|at| *at > compacted.max(0))?;
+        self.since_ms = Some(now_ms);
+        self.running = Some((at, now_ms));
+        Some(Progress { retention: self.retention, revision: at, took_ms: None })
+    }
+
+    /// Returns whether a compaction can become due without further writes.
+    pub fn has_work(&self, revision: i64, compacted: i64) -> bool {
+        match self.retention {
+            Retention::Time { .. } => revision > compacted.max(0),
+            Retention::Revisions(count) => revision.saturating_sub(count) > compacted.max(0),
+        }
+    }
+
+    /// Records that the history is compacted up to `compacted`. Returns the completion event if
+    /// this compactor's pending compaction is covered.
+    pub fn compacted(&mut self, now_ms: u64, compacted: i64) -> Option<Progress> {
+        let (revision, since_ms) = self.running.filter(|(revision, _)| *revision <= compacted)?;
+        self.running = None;
+        let took_ms = Some(now_ms.saturating_sub(since_ms));
+        Some(Progress { retention: self.retention, revision, took_ms })
+    }
+}
+
+/// Proposes an automatic compaction if one is due. A keyspace that is not serving is left alone.
+pub(super) fn compact_history(core: &mut Core, group: GroupId) {
+    let default = core.extension.config.auto_compaction;
+    let retention = match core.root().catalogue.groups.get(&group).map(|it| &it.keyspace) {
+        Some(keyspace) if keyspace.phase != Phase::Serving => None,
+        Some(keyspace) => Retention::of(&keyspace.limits).or(default),
+        None => default,
+    };
+    let now = core.now_ms();
+    let entry = core.group_mut(group);
+    let (leads, state) = (entry.leads(), &mut entry.extension);
+    let Some(retention) = retention else { return state.compactor = None };
+    let compactor = state.compactor.get_or_insert_with(|| Compactor::new(retention));
+    // Keep the compactor's samples when the retention changes, so that a shorter retention frees
+    // space immediately.
+    compactor.retention = retention;
+    let Some(progress) = compactor.look(now, state.revision, state.compacted, leads) else {
+        return;
+    };
+    core.emit(Effect::Extension(KvEffect::AutoCompaction(group, progress)));
+    let command = Command::Compact(CompactRequest { revision: progress.revision, physical: false });
+    // With auth enabled, only root may compact. The operator who configured the server has root's
+    // rights.
+    let caller = Some(Caller { user: ROOT.to_string(), auth_revision: 0 });
+    core.propose_internal(group, &Request { caller, command });
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Simulates a leader whose revision equals the time in milliseconds. Returns the time and
+    /// revision of each compaction.
+    fn compactions(retention: Retention, until_ms: u64, step_ms: u64) -> Vec<(u64, i64)> {
+        let mut compactor = Compactor::new(retention);
+        let (mut compacted, mut all) = (-1, Vec::new());
+        for now_ms in (0..=until_ms).step_by(step_ms as usize) {
+            let looked = compactor.look(now_ms, now_ms as i64, compacted, true);
+            if let Some(Progress { revision, .. }) = looked {
+                all.push((now_ms, revision));
+                compacted = revision;
+                assert!(compactor.compacted(now_ms, compacted).is_some());
+            }
+        }
+        all
+    }
+
+    #[test]
+    fn by_time_the_retention_stays_readable_and_little_more() {
+        for (ms, interval_ms) in [(10_000, 10_000), (3 * INTERVAL_MS_MAX, INTERVAL_MS_MAX)] {
+            let step_ms = interval_ms / 100;
+            let all = compactions(Retention::Time { ms }, 10 * ms, step_ms);
+            assert!(all.len() as u64 >= 8 * ms / interval_ms, "{all:?}");
+            for (now_ms, revision) in all {
+                let kept_ms = now_ms - revision as u64;
+                let slack_ms = interval_ms / SAMPLES_PER_INTERVAL + step_ms;
+                assert!((ms..=ms + slack_ms).contains(&kept_ms), "{now_ms}: {kept_ms} ms are kept");
+            }
+        }
+    }
+
+    #[test]
+    fn by_count_the_newest_stay() {
+        let all = compactions(Retention::Revisions(1_000), 3 * COUNT_INTERVAL_MS, 500);
+        let at = |n: u64| (n * COUNT_INTERVAL_MS, (n * COUNT_INTERVAL_MS) as i64 - 1_000);
+        assert_eq!(all, [at(1), at(2), at(3)]);
+        assert_eq!(compactions(Retention::Revisions(i64::MAX), COUNT_INTERVAL_MS * 2, 500), []);
+    }
+
+    #[test]
+    fn a_new_leader_goes_on_at_once_and_nothing_is_compacted_twice() {
+        let mut compactor = Compactor::new(Retention::Time { ms: 1_000 });
+        for now_ms in (0..5_000).step_by(100) {
+            assert_eq!(compactor.look(now_ms, 7, -1, false), None);
+        }
+        let retention = Retention::Time { ms: 1_000 };
+        let started = Progress { retention, revision: 7, took_ms: None };
+        assert_eq!(compactor.look(5_000, 9, -1, true), Some(started));
+        // The proposal is lost, so the compactor retries one interval later.
+        assert_eq!(compactor.look(5_900, 9, -1, true), None);
+        assert!(compactor.look(6_000, 9, -1, true).is_some());
+        assert_eq!(compactor.compacted(6_100, 3), None, "somebody else's");
+        let completed = Progress { retention, revision: 9, took_ms: Some(200) };
+        assert_eq!(compactor.compacted(6_200, 9), Some(completed));
+        assert_eq!(compactor.look(8_000, 9, 9, true), None, "nothing is new");
+    }
+}

@@ -1,0 +1,125 @@
+//! Admits a deletion only if the disk has enough space for it.
+//!
+//! Deleting keys uses space before it frees any (`mvcc::Deletion`). A deletion may use half of the
+//! free space, which leaves the other half for the following compaction. A larger deletion is
+//! refused before it is proposed, with the number of keys that would fit. If nothing is left to
+//! compact, a small deletion is admitted however full the disk is; otherwise the store could not be
+//! emptied.
+//!
+//! The core cannot read the trees. If the size of a range or lease matters, the apply worker
+//! computes it first.
+
+use super::mvcc::{DeleteCost, Deletion};
+use super::types::auth::Caller;
+use super::types::{ApiError, Command, GroupId, StorageError};
+use super::{Action, Applier, Core, Effect, KvAction, Request, admission};
+use quorate_engine::core::action::Token;
+use std::collections::BTreeMap;
+
+/// Bytes that a deletion may always use when nothing is left to compact.
+const LAST_RESORT_BYTES: u64 = 1 << 20;
+
+/// A client's command, before it is proposed.
+#[derive(Debug)]
+pub struct Unproposed {
+    pub(super) group: GroupId,
+    pub(super) token: Token,
+    pub(super) request: Request,
+}
+
+/// A deletion that the core sends to the apply worker to have its cost computed.
+#[derive(Debug)]
+pub struct Counting {
+    pub(super) request: Unproposed,
+    pub(super) deletion: Deletion,
+    pub(super) limit: u64,
+    /// Filled in by the apply worker.
+    pub(super) cost: DeleteCost,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Deletions {
+    /// The bytes that each pending deletion needs, by sequence number. `pending_bytes` is their
+    /// sum.
+    pending_costs: BTreeMap<u64, u64>,
+    pending_bytes: u64,
+    counting: usize,
+}
+
+impl Deletions {
+    /// Releases the space reserved for a request that has ended.
+    pub fn forget(&mut self, seq: u64) {
+        self.pending_bytes -= self.pending_costs.remove(&seq).unwrap_or(0);
+    }
+}
+
+/// Returns the bytes that all pending deletions may use together.
+fn deletion_limit(core: &Core, group: GroupId) -> u64 {
+    let limit = core.store_free_bytes().saturating_sub(core.config().disk_reserve_bytes / 8) / 2;
+    let entry = &core.group(group).expect("the request's group is hosted").extension;
+    let is_compacted = entry.compacted >= entry.revision;
+    if is_compacted { limit.max(LAST_RESORT_BYTES) } else { limit }
+}
+
+/// Proposes the command, unless it is a deletion that needs more disk space than is available.
+pub(super) fn propose_within_space(core: &mut Core, unproposed: Unproposed) {
+    let Some(deletion) = Deletion::of(&unproposed.request.command) else {
+        return admission::propose(core, unproposed);
+    };
+    let limit = deletion_limit(core, unproposed.group);
+    let left = limit.saturating_sub(core.extension.deletions.pending_bytes);
+    if Deletion::cost_at_most(core.pressure().in_use_bytes) <= left {
+        return admission::propose(core, unproposed);
+    }
+    if let Some(bytes) = deletion.cost_of_single_keys().filter(|bytes| *bytes <= left) {
+        return propose_deletion(core, unproposed, bytes);
+    }
+    if core.extension.deletions.counting >= core.config().pending_max {
+        return core.respond(unproposed.token, Err(ApiError::TooManyRequests));
+    }
+    core.extension.deletions.counting += 1;
+    let counting = Counting { request: unproposed, deletion, limit, cost: DeleteCost::default() };
+    core.run_on_apply_worker(Box::new(counting));
+}
+
+pub(super) fn counted(core: &mut Core, counting: Counting) {
+    let Counting { request: unproposed, limit, cost, .. } = counting;
+    core.extension.deletions.counting -= 1;
+    if let Err(error) = core.check_open(unproposed.group) {
+        return core.respond(unproposed.token, Err(error.into()));
+    }
+    // A single key must be deletable regardless of its size.
+    let is_usable = limit >= LAST_RESORT_BYTES;
+    if cost.bytes > limit && !(cost.keys == 1 && is_usable) {
+        let keys_max = cost.keys_in_half.max(is_usable.into());
+        let keys_max = u32::try_from(keys_max).unwrap_or(u32::MAX);
+        return core.respond(unproposed.token, Err(ApiError::DeleteTooLarge { keys_max }));
+    }
+    let others = core.extension.deletions.pending_bytes;
+    if others > 0 && others + cost.bytes > deletion_limit(core, unproposed.group) {
+        return core.respond(unproposed.token, Err(ApiError::TooManyRequests));
+    }
+    propose_deletion(core, unproposed, cost.bytes);
+}
+
+fn propose_deletion(core: &mut Core, unproposed: Unproposed, bytes: u64) {
+    let seq = unproposed.token.0;
+    admission::propose(core, unproposed);
+    if core.is_pending(seq) {
+        core.extension.deletions.pending_costs.insert(seq, bytes);
+        core.extension.deletions.pending_bytes += bytes;
+    }
+}
+
+/// Computes the cost of a deletion on the apply worker, and returns it to the core.
+pub(super) fn count(
+    applier: &mut Applier,
+    mut counting: Box<Counting>,
+) -> Result<Effect, StorageError> {
+    let group = counting.request.group;
+    applier.load(group)?;
+    if let Some(keyspace) = applier.machine(group) {
+        counting.cost = keyspace.delete_cost(&counting.deletion, counting.limit)?;
+    }
+    Ok(Effect::Core(Action::Extension(KvAction::DeletionCounted(counting))))
+}

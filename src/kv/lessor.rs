@@ -1,0 +1,367 @@
+//! Lease expiry. Every member learns of leases by applying entries, but only the group's leader
+//! runs their timers, on its own monotonic clock.
+//!
+//! A lease never expires early: it lasts at least its TTL after the last acknowledged keepalive. A
+//! new leader cannot know when that was. So once it has applied all entries of previous terms, it
+//! restarts every lease with the full or checkpointed TTL, plus one election timeout, during which
+//! the old leader may still have acknowledged keepalives. A leader acknowledges a keepalive only
+//! after confirming its leadership since the keepalive arrived, so a deposed leader cannot extend a
+//! lease.
+//!
+//! A lease always expires eventually: expired leases are revoked through the Raft log in batches,
+//! and lost revocations are retried. A lease cannot be renewed while its revocation is pending.
+//!
+//! A revocation names a lease by its ID, which may be granted again in entries that the leader has
+//! not applied yet. So a revocation carries the leader's applied index, and skips leases granted
+//! after that index (`LeaseLeader`). It is retried only when the first attempt can no longer reach
+//! the log, and all entries that could contain it have been applied.
+
+use super::mvcc::LeaseChange;
+use super::types::{LeaseId, LogIndex};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of leases per revocation (etcd: 500 per scan).
+pub const REVOKES_MAX: usize = 500;
+/// Maximum number of leases per lease checkpoint (etcd: 1000 per batch).
+pub const CHECKPOINTS_MAX: usize = 1_000;
+
+#[derive(Clone, Copy, Debug)]
+struct Lease {
+    ttl_seconds: i64,
+    /// The checkpointed remaining TTL, or 0 if there is none.
+    remaining_seconds: i64,
+    /// The expiry time. Valid only while this member leads.
+    deadline_ms: u64,
+    /// Sequence number of the pending revocation of this lease, if any.
+    revoking: Option<u64>,
+    /// Whether a TTL checkpoint was proposed and may not be applied yet.
+    checkpointing: bool,
+    /// When the lease was last checkpointed, granted, renewed or restarted.
+    counted_ms: u64,
+}
+
+impl Lease {
+    /// Returns the TTL with which a new leader restarts the lease.
+    fn restart_ttl_seconds(&self) -> i64 {
+        if self.remaining_seconds > 0 {
+            self.remaining_seconds.min(self.ttl_seconds)
+        } else {
+            self.ttl_seconds
+        }
+    }
+}
+
+/// The leases of one group.
+#[derive(Debug, Default)]
+pub struct Lessor {
+    leases: BTreeMap<LeaseId, Lease>,
+    /// All leases ordered by deadline. Empty unless this member leads.
+    deadlines: BTreeSet<(u64, LeaseId)>,
+    leading: bool,
+    revokes: Vec<Revoke>,
+}
+
+/// A revocation that this member has proposed as the leader.
+#[derive(Debug)]
+struct Revoke {
+    /// Sequence number of the proposal.
+    seq: u64,
+    ids: Vec<LeaseId>,
+    /// Set once the request has ended: if the revocation is in the log at all, it is at or before
+    /// this index.
+    not_after: Option<LogIndex>,
+}
+
+/// The result of a keepalive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Renewal {
+    /// The lease was renewed. If `checkpointed` is set, its checkpointed TTL must be cleared
+    /// through the Raft log before the client is answered.
+    Renewed { ttl_seconds: i64, checkpointed: bool },
+    /// No such lease.
+    Gone,
+    /// The lease is being revoked or its timer is stopped, so the Raft log must decide. This leader
+    /// may have been paused and replaced by one that has since renewed the lease.
+    Ending,
+}
+
+/// Converts a TTL to milliseconds. Adds 1 ms, because the current time is rounded down and a lease
+/// must never expire early.
+fn seconds_to_ms(seconds: i64) -> u64 {
+    u64::try_from(seconds).unwrap_or(0).saturating_mul(1000).saturating_add(1)
+}
+
+impl Lessor {
+    /// Returns whether the group has no leases.
+    pub fn is_empty(&self) -> bool {
+        self.leases.is_empty()
+    }
+
+    /// Starts the timers when this member becomes leader. Every lease restarts with `grace_ms` of
+    /// extra time.
+    pub fn promote(&mut self, now_ms: u64, grace_ms: u64) {
+        self.leading = true;
+        self.deadlines.clear();
+        // Revocations from earlier terms are rejected when they are applied.
+        self.revokes.clear();
+        for (&id, lease) in &mut self.leases {
+            let time_ms = seconds_to_ms(lease.restart_ttl_seconds());
+            lease.deadline_ms = now_ms.saturating_add(grace_ms).saturating_add(time_ms);
+            lease.revoking = None;
+            lease.checkpointing = false;
+            lease.counted_ms = now_ms;
+            self.deadlines.insert((lease.deadline_ms, id));
+        }
+    }
+
+    /// Stops the timers, for example when this member loses leadership.
+    pub fn demote(&mut self) {
+        self.leading = false;
+        self.deadlines.clear();
+    }
+
+    /// Removes all leases, before those of an installed snapshot are added.
+    pub fn clear(&mut self) {
+        self.leases.clear();
+        self.deadlines.clear();
+        self.revokes.clear();
+    }
+
+    /// Records an applied grant, revocation or TTL checkpoint.
+    pub fn changed(&mut self, change: LeaseChange, now_ms: u64) {
+        match change {
+            LeaseChange::Granted { id, ttl_seconds } => {
+                let lease = Lease {
+                    ttl_seconds,
+                    remaining_seconds: 0,
+                    deadline_ms: now_ms.saturating_add(seconds_to_ms(ttl_seconds)),
+                    revoking: None,
+                    checkpointing: false,
+                    counted_ms: now_ms,
+                };
+                let before = self.leases.insert(id, lease);
+                self.deadline_moved(id, before.map(|lease| lease.deadline_ms), lease.deadline_ms);
+            }
+            LeaseChange::Revoked { id } => {
+                if let Some(lease) = self.leases.remove(&id) {
+                    self.deadlines.remove(&(lease.deadline_ms, id));
+                }
+            }
+            LeaseChange::Checkpoint { id, remaining_seconds } => {
+                if let Some(lease) = self.leases.get_mut(&id) {
+                    lease.remaining_seconds = remaining_seconds.max(0);
+                    lease.checkpointing &= remaining_seconds <= 0;
+                    if remaining_seconds <= 0 && lease.revoking.is_none() {
+                        let (before, ttl) = (lease.deadline_ms, seconds_to_ms(lease.ttl_seconds));
+                        lease.deadline_ms = before.max(now_ms.saturating_add(ttl));
+                        let after = lease.deadline_ms;
+                        self.deadline_moved(id, Some(before), after);
+                    }
+                }
+            }
+        }
+    }
+
+    fn deadline_moved(&mut self, id: LeaseId, before: Option<u64>, after: u64) {
+        if let Some(before) = before {
+            self.deadlines.remove(&(before, id));
+        }
+        if self.leading {
+            self.deadlines.insert((after, id));
+        }
+    }
+
+    /// Renews a lease. The caller must have confirmed its leadership after the keepalive arrived.
+    pub fn renew(&mut self, id: LeaseId, now_ms: u64) -> Renewal {
+        let Some(lease) = self.leases.get_mut(&id) else { return Renewal::Gone };
+        if !self.leading || lease.revoking.is_some() {
+            return Renewal::Ending;
+        }
+        let before = lease.deadline_ms;
+        lease.deadline_ms = before.max(now_ms.saturating_add(seconds_to_ms(lease.ttl_seconds)));
+        let (ttl_seconds, after) = (lease.ttl_seconds, lease.deadline_ms);
+        // A pending TTL checkpoint would be applied after this renewal, so it must be cleared too.
+        let checkpointed = lease.remaining_seconds > 0 || lease.checkpointing;
+        lease.counted_ms = now_ms;
+        self.deadline_moved(id, Some(before), after);
+        Renewal::Renewed { ttl_seconds, checkpointed }
+    }
+
+    /// Returns whether a revocation of the lease is pending.
+    pub fn is_ending(&self, id: LeaseId) -> bool {
+        self.leases.get(&id).is_some_and(|lease| lease.revoking.is_some())
+    }
+
+    /// Returns the granted and the remaining TTL in whole seconds. While the timers are stopped, as
+    /// in a suspended keyspace, the remaining TTL is the one that the lease will restart with.
+    pub fn time_to_live(&self, id: LeaseId, now_ms: u64) -> Option<(i64, i64)> {
+        let lease = self.leases.get(&id)?;
+        if !self.leading {
+            return Some((lease.ttl_seconds, lease.restart_ttl_seconds()));
+        }
+        let left = lease.deadline_ms.saturating_sub(now_ms) / 1000;
+        Some((lease.ttl_seconds, i64::try_from(left).unwrap_or(i64::MAX)))
+    }
+
+    /// Returns the remaining TTLs to checkpoint, in seconds rounded up, and marks them as proposed.
+    /// Selects leases that have more than `interval_ms` left and were not checkpointed or renewed
+    /// for that long.
+    pub fn checkpoints(&mut self, now_ms: u64, interval_ms: u64) -> Vec<(LeaseId, i64)> {
+        let mut remaining = Vec::new();
+        // Skip leases that expire within the interval.
+        let later = (now_ms.saturating_add(interval_ms).saturating_add(1), LeaseId(i64::MIN));
+        for &(deadline_ms, id) in self.deadlines.range(later..) {
+            let lease = self.leases.get_mut(&id).expect("a deadline belongs to a lease");
+            if now_ms < lease.counted_ms.saturating_add(interval_ms) || lease.revoking.is_some() {
+                continue;
+            }
+            let left = (deadline_ms - now_ms).div_ceil(1000);
+            let left = i64::try_from(left).unwrap_or(i64::MAX).min(lease.ttl_seconds);
+            lease.checkpointing = true;
+            lease.counted_ms = now_ms;
+            remaining.push((id, left));
+            if remaining.len() == CHECKPOINTS_MAX {
+                break;
+            }
+        }
+        remaining
+    }
+
+    /// Returns up to `REVOKES_MAX` expired leases that are not being revoked yet. After proposing
+    /// their revocation, call `revoking`.
+    pub fn expired(&self, now_ms: u64) -> Vec<LeaseId> {
+        let due = self.deadlines.range(..=(now_ms, LeaseId(i64::MAX))).map(|&(_, id)| id);
+        due.filter(|id| self.leases[id].revoking.is_none()).take(REVOKES_MAX).collect()
+    }
+
+    /// Records that request `seq` proposes revoking these leases.
+    pub fn revoking(&mut self, ids: Vec<LeaseId>, seq: u64) {
+        for id in &ids {
+            self.leases.get_mut(id).expect("a lease that has just expired").revoking = Some(seq);
+        }
+        self.revokes.push(Revoke { seq, ids, not_after: None });
+    }
+
+    /// Detects lost revocations, so that their leases can expire again. `is_open` returns whether a
+    /// request may still reach the log, `last` is the last log index, and `applied` is the index up
+    /// to which this lessor has seen the results.
+    pub fn settle(&mut self, applied: LogIndex, last: LogIndex, is_open: impl Fn(u64) -> bool) {
+        let leases = &mut self.leases;
+        self.revokes.retain_mut(|revoke| {
+            if revoke.not_after.is_none() && !is_open(revoke.seq) {
+                revoke.not_after = Some(last);
+            }
+            let settled = revoke.not_after.is_some_and(|index| index <= applied);
+            for id in revoke.ids.iter().filter(|_| settled) {
+                let lease = leases.get_mut(id).filter(|lease| lease.revoking == Some(revoke.seq));
+                if let Some(lease) = lease {
+                    lease.revoking = None;
+                }
+            }
+            !settled
+        });
+        let is_settled = |revoke: &Revoke| revoke.not_after.is_some_and(|last| last <= applied);
+        assert!(!self.revokes.iter().any(is_settled), "a lost revoke is not proposed again");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: LeaseId = LeaseId(7);
+
+    fn granted(lessor: &mut Lessor, now_ms: u64) {
+        lessor.changed(LeaseChange::Granted { id: ID, ttl_seconds: 10 }, now_ms);
+    }
+
+    fn renewed(checkpointed: bool) -> Renewal {
+        Renewal::Renewed { ttl_seconds: 10, checkpointed }
+    }
+
+    #[test]
+    fn a_lease_expires_once_after_its_time_and_again_if_the_revoke_is_lost() {
+        let mut lessor = Lessor::default();
+        lessor.promote(0, 1000);
+        granted(&mut lessor, 0);
+        assert!(lessor.expired(10_000).is_empty());
+        assert_eq!(lessor.renew(ID, 5_000), renewed(false));
+        assert_eq!(lessor.time_to_live(ID, 6_500), Some((10, 8)));
+        assert!(lessor.expired(15_000).is_empty());
+        assert_eq!(lessor.expired(15_001), [ID]);
+        lessor.revoking(vec![ID], 1);
+        assert_eq!(lessor.renew(ID, 15_002), Renewal::Ending);
+        assert!(lessor.expired(15_500).is_empty());
+        // The request has ended without revoking the lease.
+        lessor.settle(LogIndex(4), LogIndex(4), |_| false);
+        assert_eq!(lessor.expired(18_001), [ID]);
+        lessor.revoking(vec![ID], 2);
+        lessor.changed(LeaseChange::Revoked { id: ID }, 18_002);
+        assert!(lessor.expired(99_000).is_empty() && lessor.is_empty());
+    }
+
+    #[test]
+    fn a_lease_that_is_granted_again_behind_its_end_is_not_ended_by_a_second_revoke() {
+        let mut lessor = Lessor::default();
+        lessor.promote(0, 1000);
+        granted(&mut lessor, 0);
+        assert_eq!(lessor.expired(10_001), [ID]);
+        lessor.revoking(vec![ID], 1);
+        // Apply lags behind the log, which has the revocation at index 7 and a new grant at index
+        // 8.
+        lessor.settle(LogIndex(3), LogIndex(7), |seq| seq == 1);
+        lessor.settle(LogIndex(3), LogIndex(9), |_| false);
+        assert!(lessor.expired(60_000).is_empty(), "the request is given up, the log has it");
+        lessor.settle(LogIndex(8), LogIndex(12), |_| false);
+        assert!(lessor.expired(60_500).is_empty(), "nor while the log is applied");
+        lessor.changed(LeaseChange::Revoked { id: ID }, 61_000);
+        granted(&mut lessor, 61_000);
+        lessor.settle(LogIndex(9), LogIndex(12), |_| false);
+        assert!(lessor.expired(71_000).is_empty());
+        assert_eq!(lessor.expired(71_001), [ID]);
+    }
+
+    #[test]
+    fn a_new_leader_starts_anew_and_a_follower_expires_nothing() {
+        let mut lessor = Lessor::default();
+        granted(&mut lessor, 0);
+        assert!(lessor.expired(1_000_000).is_empty());
+        assert_eq!(lessor.time_to_live(ID, 1_000_000), Some((10, 10)));
+        lessor.promote(1_000_000, 1_000);
+        assert!(lessor.expired(1_011_000).is_empty());
+        assert_eq!(lessor.expired(1_011_001), [ID]);
+        lessor.demote();
+        assert_eq!(lessor.renew(ID, 1_011_001), Renewal::Ending);
+        lessor.changed(LeaseChange::Revoked { id: ID }, 1_011_001);
+        assert_eq!(lessor.renew(ID, 1_011_001), Renewal::Gone);
+    }
+
+    #[test]
+    fn ttls_are_checkpointed_periodically_and_a_keepalive_overrides_them() {
+        let mut lessor = Lessor::default();
+        lessor.promote(0, 0);
+        granted(&mut lessor, 0);
+        assert!(lessor.checkpoints(2_999, 3_000).is_empty(), "too early");
+        assert_eq!(lessor.checkpoints(3_500, 3_000), [(ID, 7)], "6.5 s, rounded up");
+        assert!(lessor.checkpoints(4_000, 3_000).is_empty(), "already checkpointed");
+        // The TTL checkpoint is still pending, so a keepalive must be followed by a checkpoint that
+        // clears it.
+        assert_eq!(lessor.renew(ID, 4_000), renewed(true));
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 7 }, 4_100);
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 4_200);
+        assert_eq!(lessor.renew(ID, 5_000), renewed(false));
+        assert!(lessor.checkpoints(12_500, 3_000).is_empty(), "it ends within the interval");
+    }
+
+    #[test]
+    fn a_checkpointed_remainder_counts_until_it_is_cleared() {
+        let mut lessor = Lessor::default();
+        granted(&mut lessor, 0);
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 3 }, 0);
+        lessor.promote(0, 0);
+        assert_eq!(lessor.renew(ID, 1_000), renewed(true));
+        lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 2_000);
+        assert!(lessor.expired(12_000).is_empty());
+        assert_eq!(lessor.expired(12_001), [ID]);
+    }
+}

@@ -1,0 +1,67 @@
+//! A keyspace as the engine's state machine.
+
+use super::KvExtension;
+use super::mvcc::{Applied, Keyspace, KeyspaceView, TREE_KINDS};
+use super::types::auth::Caller;
+use super::types::{Command, GroupId, StorageError};
+use quorate_engine::{ApplyContext, StateMachine};
+use quorate_storage::btree::{Tree, TreeKind};
+
+/// A keyspace's command, with the user on whose behalf it runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Request {
+    /// `None` if the client is not authenticated, or the member itself proposes the command.
+    pub caller: Option<Caller>,
+    pub command: Command,
+}
+
+impl From<Command> for Request {
+    fn from(command: Command) -> Request {
+        Request { caller: None, command }
+    }
+}
+
+/// An applied command and its results.
+#[derive(Debug)]
+pub struct Output {
+    pub command: Command,
+    pub applied: Applied,
+}
+
+impl StateMachine for Keyspace {
+    type Command = Request;
+    type Reply = Output;
+    type View = KeyspaceView;
+    type Extension = KvExtension;
+
+    const TREES: &'static [TreeKind] = &TREE_KINDS;
+
+    fn open(group: GroupId, trees: Vec<Tree>) -> Result<Keyspace, StorageError> {
+        Keyspace::from_trees(group, TREE_KINDS.into_iter().zip(trees).collect())
+    }
+
+    fn apply(
+        &mut self,
+        Request { caller, command }: Request,
+        at: ApplyContext,
+    ) -> Result<Output, StorageError> {
+        let applied = self.apply_for(caller.as_ref(), &command, &at)?;
+        Ok(Output { command, applied })
+    }
+
+    fn view(&self) -> KeyspaceView {
+        Keyspace::view(self)
+    }
+
+    fn trees(&mut self) -> Vec<&mut Tree> {
+        self.all_trees().into()
+    }
+
+    fn flush(&mut self) -> Result<(), StorageError> {
+        self.flush_counters()
+    }
+
+    fn state_hash(&self) -> u64 {
+        Keyspace::state_hash(self)
+    }
+}

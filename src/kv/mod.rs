@@ -1,0 +1,29 @@
+//! etcd's semantics, as a state machine of the engine. Like the engine's core, this code is
+//! synchronous and deterministic.
+//!
+//! Each keyspace is one Raft group. [`mvcc::Keyspace`] is its state, and `machine` implements the
+//! engine's `StateMachine` trait for it. [`KvExtension`] adds what etcd does outside the log:
+//! admission checks, lease timers and automatic compaction.
+
+pub mod admission;
+mod aliases;
+mod apply_hooks;
+pub mod auth;
+pub mod codec;
+pub mod compactor;
+pub mod deletions;
+mod extension;
+pub mod lease_messages;
+pub mod leases;
+pub mod lessor;
+mod machine;
+pub mod mvcc;
+pub mod types;
+
+pub use aliases::{
+    Action, Answer, AppliedBatch, AppliedEntry, Applier, ApplyWorker, BootConfig, Core, Effect,
+    Engine, Outcome,
+};
+pub use apply_hooks::{Changes, Committed, Events, KvEffect};
+pub use extension::{KvAction, KvAnswer, KvConfig, KvExtension, KvGroup};
+pub use machine::{Output, Request};

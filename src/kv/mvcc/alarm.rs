@@ -1,0 +1,61 @@
+//! Alarms: raising and clearing them, and rejecting commands while they are raised.
+
+use super::apply::Write;
+use super::check::quota_cost;
+use super::key::alarm_key;
+use crate::kv::types::command::{AlarmAction, AlarmKind, AlarmRequest, Command};
+use crate::kv::types::{ApiError, NodeId, StorageError};
+use bytes::Bytes;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+/// The raised alarms, by member.
+pub(super) type Alarms = BTreeSet<(NodeId, AlarmKind)>;
+
+/// Returns the error with which the raised alarms reject `command`, if any. CORRUPT blocks every
+/// command that changes keys or leases. NOSPACE blocks only commands that add data, so that an
+/// operator can still free space.
+pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
+    let raised = |kind| alarms.iter().any(|alarm| alarm.1 == kind);
+    let changes_data =
+        !matches!(command, Command::LeaseCheckpoint { .. } | Command::Alarm(_) | Command::Auth(_));
+    if changes_data && raised(AlarmKind::Corrupt) {
+        return Some(ApiError::Corrupt);
+    }
+    (raised(AlarmKind::NoSpace) && quota_cost(command) > 0).then_some(ApiError::NoSpace)
+}
+
+/// Returns the raised alarms of `kind`, or all of them if `kind` is `None`.
+pub(super) fn list(alarms: &Alarms, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
+    alarms.iter().filter(|alarm| kind.is_none_or(|k| k == alarm.1)).copied().collect()
+}
+
+impl Write<'_> {
+    pub(super) fn alarm(
+        &mut self,
+        request: &AlarmRequest,
+    ) -> Result<Vec<(NodeId, AlarmKind)>, StorageError> {
+        let keyspace = &mut *self.keyspace;
+        // etcd's alarm type NONE names no alarm, and is meaningful only for Get.
+        let pair = request.kind.map(|kind| (request.member, kind));
+        match (request.action, pair) {
+            (AlarmAction::Get, _) => Ok(list(&keyspace.alarms, request.kind)),
+            (_, None) => Ok(Vec::new()),
+            (AlarmAction::Activate, Some(pair)) => {
+                if Arc::make_mut(&mut keyspace.alarms).insert(pair) {
+                    keyspace.meta.put(&alarm_key(pair.0, pair.1), Bytes::new(), true)?;
+                    self.alarm_changed = true;
+                }
+                Ok(vec![pair])
+            }
+            (AlarmAction::Deactivate, Some(pair)) => {
+                if !Arc::make_mut(&mut keyspace.alarms).remove(&pair) {
+                    return Ok(Vec::new());
+                }
+                keyspace.meta.remove(&alarm_key(pair.0, pair.1))?;
+                self.alarm_changed = true;
+                Ok(vec![pair])
+            }
+        }
+    }
+}

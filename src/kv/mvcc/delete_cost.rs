@@ -1,0 +1,152 @@
+//! Estimates the disk space that deleting keys needs.
+//!
+//! A deletion frees nothing until it is compacted. It adds a tombstone for each key, and the next checkpoint writes
+//! a copy of each leaf that it changes. The estimates are meant to be too high rather than too low. They decide only
+//! whether a command is proposed, never what it does.
+
+use super::key::lease_key;
+use super::keyspace::Keyspace;
+use crate::kv::types::command::{Command, RequestOp};
+use crate::kv::types::{KeyRange, LeaseId, StorageError};
+
+const LEAF_BYTES: u64 = 8 << 10;
+/// Fixed cost of a range: the leaves at its edges and the paths above them.
+const RANGE_BYTES: u64 = 3 * LEAF_BYTES;
+
+/// Cost of one key: a tombstone and an index entry, each in a leaf that may be half full.
+fn key_bytes(key: &[u8]) -> u64 {
+    4 * (key.len() as u64 + 64)
+}
+
+/// The keys that a command may delete, in either branch of a transaction.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Deletion {
+    ranges: Vec<KeyRange>,
+    leases: Vec<LeaseId>,
+}
+
+/// The estimated disk space for a deletion. The counts are partial if they reached the limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct DeleteCost {
+    /// Estimated bytes. Counting stops once this exceeds the limit and more than one key was
+    /// counted.
+    pub bytes: u64,
+    pub keys: u64,
+    /// Number of leading keys whose cost fits in half of the limit.
+    pub keys_in_half: u64,
+}
+
+impl Deletion {
+    /// Returns the keys that `command` may delete, or `None` if it deletes none.
+    pub fn of(command: &Command) -> Option<Deletion> {
+        let mut deletion = Deletion::default();
+        match command {
+            Command::DeleteRange(request) => deletion.ranges.push(request.range.clone()),
+            Command::Txn(txn) => deletion.add(txn.success.iter().chain(&txn.failure)),
+            Command::LeaseRevoke { ids, .. } => deletion.leases.clone_from(ids),
+            _ => {}
+        }
+        (!deletion.ranges.is_empty() || !deletion.leases.is_empty()).then_some(deletion)
+    }
+
+    fn add<'a>(&mut self, ops: impl Iterator<Item = &'a RequestOp>) {
+        for op in ops {
+            match op {
+                RequestOp::DeleteRange(request) => self.ranges.push(request.range.clone()),
+                RequestOp::Txn(txn) => self.add(txn.success.iter().chain(&txn.failure)),
+                RequestOp::Put(_) | RequestOp::Range(_) => {}
+            }
+        }
+    }
+
+    /// Returns the cost in bytes without reading the keyspace, if only single keys are deleted.
+    /// Returns `None` for ranges and leases.
+    pub fn cost_of_single_keys(&self) -> Option<u64> {
+        let is_single = self.leases.is_empty() && self.ranges.iter().all(KeyRange::is_single);
+        is_single.then(|| self.ranges.iter().map(|it| RANGE_BYTES + key_bytes(&it.key)).sum())
+    }
+
+    /// Returns an upper bound on the cost of any deletion in a keyspace of `held_bytes` bytes.
+    pub fn cost_at_most(held_bytes: u64) -> u64 {
+        held_bytes.saturating_mul(8).saturating_add(RANGE_BYTES)
+    }
+}
+
+struct Counter {
+    cost: DeleteCost,
+    limit: u64,
+    /// Bytes not yet charged of the tree in which the deleted keys are scattered. Each key is
+    /// charged one leaf of that tree, until the whole tree has been charged.
+    scattered_left: u64,
+}
+
+impl Counter {
+    fn count(&mut self, bytes: u64) {
+        let scattered = self.scattered_left.min(LEAF_BYTES);
+        self.scattered_left -= scattered;
+        self.cost.bytes += bytes + scattered;
+        self.cost.keys += 1;
+        self.cost.keys_in_half += u64::from(self.cost.bytes <= self.limit / 2);
+    }
+
+    fn exceeds_limit(&self) -> bool {
+        self.cost.bytes > self.limit && self.cost.keys > 1
+    }
+}
+
+impl Keyspace {
+    /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
+    pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
+        // A range's keys are scattered over the lease-keys tree, and a lease's keys over the by-key
+        // tree.
+        let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
+        let scattered_left =
+            if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };
+        let mut counter = Counter { cost: DeleteCost::default(), limit, scattered_left };
+        let mut index_cursor = self.by_key.parts()[0].view().cursor();
+        for range in deletion.ranges.iter().filter(|range| !range.is_empty_range()) {
+            index_cursor.seek(&range.key)?;
+            let is_inside = |key: &[u8]| match range.is_single() {
+                true => key == range.key,
+                false => range.is_from_key() || key < &range.end[..],
+            };
+            // Tombstones between live keys are copied with their leaves.
+            let mut passed = RANGE_BYTES;
+            while !counter.exceeds_limit()
+                && let Some((key, _, live)) = index_cursor.next()?
+                && is_inside(&key)
+            {
+                if live {
+                    counter.count(std::mem::take(&mut passed) + key_bytes(&key));
+                } else {
+                    passed = passed.max((passed + key_bytes(&key) / 2).min(LEAF_BYTES));
+                }
+            }
+        }
+        let mut attachments = self.lease_keys.view().cursor();
+        for &lease in &deletion.leases {
+            let prefix = lease_key(lease);
+            attachments.seek(&prefix)?;
+            while !counter.exceeds_limit()
+                && let Some((key, _, _)) = attachments.next()?
+                && key.starts_with(&prefix)
+            {
+                counter.count(key_bytes(&key));
+            }
+        }
+        Ok(counter.cost)
+    }
+
+    /// Estimates the bytes needed if all leases expired. An expiry cannot be rejected.
+    pub fn expiry_cost(&self) -> u64 {
+        let keys = self.lease_keys.len();
+        let by_key: u64 = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
+        2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
+    }
+
+    /// Releases the roots pinned by paginated lists. Pins are only an optimization, and they keep
+    /// pages from being reused.
+    pub fn release_pins(&self) {
+        self.pins.expire(u64::MAX);
+    }
+}

@@ -1,0 +1,232 @@
+//! Builds a keyspace from the history in a backup.
+//!
+//! Versions arrive in revision order and go straight into the by-revision tree. The by-key tree
+//! needs the latest version of each key in key order, so its entries go through an external sort:
+//! they are collected in memory, spilled as a sorted run when they grow too large, and merged at
+//! the end. Memory use is thus bounded and pages are written sequentially, whatever the size.
+//!
+//! Each record points to its key's previous version (see `record`). The runs are searched for it
+//! only if it can exist: version 1 of a key that the history has not deleted has no predecessor.
+
+use super::auth::auth_row_key;
+use super::index_entries::IndexEntries;
+use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
+use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, State};
+use super::lease::LeaseInfo;
+use super::record::{NewRecord, Record, tombstone_and_lease};
+use crate::kv::auth::AuthState;
+use crate::kv::types::command::AlarmKind;
+use crate::kv::types::{GroupId, LeaseId, NodeId, Revision, StorageError};
+use bytes::Bytes;
+use quorate_storage::btree::{BulkLoader, Cursor, Store, Tree};
+use quorate_storage::types::map::SecretState;
+use std::collections::BTreeSet;
+
+/// Memory for index entries before they are spilled as a run. Fits a few million small keys.
+const RUN_BYTES: usize = 512 << 20;
+/// Maximum number of deleted keys to track.
+const DELETED_MAX: usize = 200_000;
+
+/// The parts of an imported keyspace other than its history.
+#[derive(Debug, Default)]
+pub struct ImportedState {
+    /// The keyspace's revision. Ignored if the history contains a later one.
+    pub revision: i64,
+    /// Whether the history still contains versions that the last compaction should remove.
+    pub compaction_pending: bool,
+    pub leases: Vec<LeaseInfo>,
+    /// Leases in `leases` that are imported only if keys are still attached to them.
+    pub ended_leases: BTreeSet<LeaseId>,
+    pub alarms: Vec<(NodeId, AlarmKind)>,
+    pub auth: AuthState,
+}
+
+#[derive(Debug)]
+pub struct Import {
+    store: Store,
+    group: GroupId,
+    by_rev: BulkLoader,
+    index_entries: IndexEntries,
+    /// Scratch buffers for the record being added and its index entry.
+    record: Vec<u8>,
+    index_entry: Vec<u8>,
+    pub(super) run_bytes: usize,
+    /// The sorted runs spilled so far, oldest first.
+    runs: Vec<Tree>,
+    /// Keys deleted so far in the history, or `None` once there are more than `DELETED_MAX`.
+    deleted: Option<BTreeSet<Bytes>>,
+    compact_revision: i64,
+    newest: i64,
+}
+
+impl Import {
+    /// Starts an import into the trees of `group`, which must be empty. A `compact_revision` of −1
+    /// means that the history was never compacted.
+    pub fn new(store: &Store, group: GroupId, compact_revision: i64) -> Import {
+        // Seed the hash table with the incarnation, which clients cannot know.
+        let secret = store.identity().incarnation.0;
+        Import {
+            store: store.clone(),
+            group,
+            by_rev: store.bulk_loader(group, BY_REV),
+            index_entries: IndexEntries::new(SecretState(secret)),
+            record: Vec::new(),
+            index_entry: Vec::new(),
+            run_bytes: RUN_BYTES,
+            runs: Vec::new(),
+            deleted: Some(BTreeSet::new()),
+            compact_revision,
+            newest: 1,
+        }
+    }
+
+    /// Adds the next version. Revisions must ascend.
+    pub fn push(&mut self, new: &NewRecord<'_>) -> Result<(), StorageError> {
+        let is_tombstone = new.value.is_none();
+        let key = || Bytes::copy_from_slice(new.key);
+        let (found, index_entry) = self.index_entries.find(new.key);
+        let parent = match index_entry {
+            Some(index_entry) => {
+                Some(Record::decode_index_entry(key(), Bytes::copy_from_slice(index_entry))?)
+            }
+            None if self.runs.is_empty() => None,
+            None => {
+                let was_deleted =
+                    self.deleted.as_ref().is_none_or(|deleted| deleted.contains(new.key));
+                let has_parent = is_tombstone || new.version > 1 || was_deleted;
+                if has_parent { newest(&self.runs, &key())? } else { None }
+            }
+        };
+        if parent.as_ref().is_some_and(|parent| parent.revision >= new.revision) {
+            let path = self.store.path();
+            return Err(StorageError::corrupt(
+                path,
+                0,
+                "revisions in ascending order",
+                "a revision out of order",
+            ));
+        }
+        self.record.clear();
+        let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);
+        self.by_rev.push(&revision_key(new.revision), &self.record, new.is_live())?;
+        self.newest = new.revision.main;
+        if is_tombstone && let Some(deleted) = &mut self.deleted {
+            deleted.insert(key());
+            if deleted.len() > DELETED_MAX {
+                self.deleted = None;
+            }
+        }
+        self.index_entry.clear();
+        parts.put_index_entry(&self.record, &mut self.index_entry);
+        self.index_entries.set(found, new.key, &self.index_entry);
+        if self.index_entries.cost_bytes() > self.run_bytes {
+            self.end_run()?;
+        }
+        Ok(())
+    }
+
+    fn end_run(&mut self) -> Result<(), StorageError> {
+        let mut run = self.store.bulk_loader(self.group, BY_KEY);
+        self.index_entries.drain(|key, index_entry| run.push(key, index_entry, true))?;
+        self.runs.push(run.finish()?);
+        Ok(())
+    }
+
+    /// Builds the remaining trees and returns the keyspace, with no log entries applied.
+    pub fn finish(mut self, state: ImportedState) -> Result<Keyspace, StorageError> {
+        if !self.runs.is_empty() {
+            self.end_run()?;
+        }
+        let mut by_key = self.store.bulk_loader(self.group, BY_KEY);
+        let mut attached = self.store.tree(self.group, LEASE_KEYS);
+        let mut in_use = BTreeSet::new();
+        let mut add = |key: &[u8], index_entry: &[u8]| -> Result<(), StorageError> {
+            let (is_tombstone, lease) = tombstone_and_lease(index_entry)?;
+            if lease != LeaseId::NONE {
+                in_use.insert(lease);
+                attached.put(&attachment_key(lease, key), Bytes::new(), true)?;
+            }
+            by_key.push(key, index_entry, !is_tombstone && !key.is_empty())
+        };
+        self.index_entries.drain(&mut add)?;
+        let mut merge = Merge::new(&self.runs)?;
+        while let Some((key, index_entry)) = merge.next()? {
+            add(&key, &index_entry)?;
+        }
+        let mut leases = self.store.tree(self.group, LEASES);
+        let is_present = |lease: &&LeaseInfo| {
+            in_use.contains(&lease.id) || !state.ended_leases.contains(&lease.id)
+        };
+        for lease in state.leases.iter().filter(is_present) {
+            leases.put(&lease_key(lease.id), lease.encode(), true)?;
+        }
+        let mut meta = self.store.tree(self.group, META);
+        for (member, kind) in &state.alarms {
+            meta.put(&alarm_key(*member, *kind), Bytes::new(), true)?;
+        }
+        for (row, value) in state.auth.rows() {
+            meta.put(&auth_row_key(&row), value, true)?;
+        }
+        let compact_revision = self.compact_revision;
+        let compacted = if state.compaction_pending { -1 } else { compact_revision };
+        let counters = State {
+            revision: state.revision.max(self.newest),
+            compact_revision,
+            compacted,
+            compact_scan: Revision::new(compacted.max(0), 0),
+            ..State::new()
+        };
+        meta.put(META_STATE, counters.encode(), true)?;
+        let trees = [
+            (BY_REV, self.by_rev.finish()?),
+            (BY_KEY, by_key.finish()?),
+            (META, meta),
+            (LEASES, leases),
+            (LEASE_KEYS, attached),
+            (BY_KEY_BUFFER, self.store.tree(self.group, BY_KEY_BUFFER)),
+        ];
+        Keyspace::from_trees(self.group, trees.into_iter().collect())
+    }
+}
+
+/// Returns the latest version of `key` in the spilled runs.
+fn newest(runs: &[Tree], key: &Bytes) -> Result<Option<Record>, StorageError> {
+    for run in runs.iter().rev() {
+        if let Some(item) = run.get(key)? {
+            return Record::decode_index_entry(key.clone(), item.value).map(Some);
+        }
+    }
+    Ok(None)
+}
+
+/// Merges the runs in key order, and yields only the latest index entry of each key.
+struct Merge {
+    /// For each run, its cursor and its next entry.
+    runs: Vec<(Cursor, Option<(Bytes, Bytes)>)>,
+}
+
+impl Merge {
+    fn new(runs: &[Tree]) -> Result<Merge, StorageError> {
+        let mut merge = Merge { runs: Vec::new() };
+        for run in runs {
+            let mut cursor = run.view().cursor();
+            cursor.seek_first()?;
+            let first = cursor.next()?.map(|(key, index_entry, _)| (key, index_entry));
+            merge.runs.push((cursor, first));
+        }
+        Ok(merge)
+    }
+
+    fn next(&mut self) -> Result<Option<(Bytes, Bytes)>, StorageError> {
+        let keys = self.runs.iter().filter_map(|(_, next)| Some(&next.as_ref()?.0));
+        let Some(key) = keys.min().cloned() else { return Ok(None) };
+        let mut newest = None;
+        for (cursor, next) in &mut self.runs {
+            if next.as_ref().is_some_and(|(this, _)| *this == key) {
+                newest = next.take();
+                *next = cursor.next()?.map(|(key, index_entry, _)| (key, index_entry));
+            }
+        }
+        Ok(newest)
+    }
+}

@@ -1,0 +1,139 @@
+//! Restores a backup into a new keyspace through its Raft log, one chunk at a time. `import` is the
+//! offline equivalent.
+//!
+//! The keyspace records which chunk is next, so chunks are idempotent: a sender can retry after a
+//! timeout, and a late duplicate changes nothing, even after clients have begun to write. The
+//! backup file is untrusted, so each chunk is validated in full before any of it is written.
+
+use super::ApplyContext;
+use super::apply::{ReadError, Write};
+use super::auth::auth_row_key;
+use super::key::META_LOADED;
+use super::keyspace::Keyspace;
+use super::record::{NewRecord, Record};
+use crate::kv::auth::AuthState;
+use crate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
+use crate::kv::types::load::{End, LoadChunk, Version};
+use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
+use bytes::Bytes;
+use std::sync::Arc;
+
+/// Limit on revisions and versions in a backup. No real keyspace reaches it, and a counter that
+/// starts just below it cannot overflow.
+const NUMBER_MAX: i64 = 1 << 61;
+/// Stored as the next chunk number once the last chunk has been applied.
+const ALL_LOADED: u64 = u64::MAX;
+
+/// How much of a backup has been restored into a keyspace through its Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loaded {
+    Nothing,
+    /// Some chunks have been applied. The last revision may be incomplete, and there are no users
+    /// yet.
+    Part,
+    All,
+}
+
+impl<'a> From<&'a Version> for NewRecord<'a> {
+    fn from(from: &'a Version) -> NewRecord<'a> {
+        let Version { revision, create, version, lease, .. } = *from;
+        NewRecord { revision, create, version, lease, key: &from.key, value: from.value.as_deref() }
+    }
+}
+
+impl Write<'_> {
+    pub(super) fn load(&mut self, chunk: &LoadChunk, at: &ApplyContext) -> Result<(), ReadError> {
+        let next = self.keyspace.next_chunk;
+        // Acknowledge duplicates. A final chunk with an old number is not a duplicate:
+        // acknowledging it would open the keyspace to clients before the restore is complete.
+        if next == ALL_LOADED || chunk.number < next && chunk.end.is_none() {
+            return Ok(());
+        }
+        if chunk.number != next || !self.keyspace.accepts_chunk(chunk)? {
+            return Err(ApiError::BadPiece.into());
+        }
+        for version in &chunk.versions {
+            let latest = self.keyspace.latest_version(&version.key)?;
+            self.store_record(latest.as_ref(), &version.into())?;
+            self.detach(latest.map_or(LeaseId::NONE, |latest| latest.lease), &version.key)?;
+            self.attach(version.lease, &version.key)?;
+            self.keyspace.state.revision = version.revision.main;
+        }
+        for &(id, ttl_seconds) in &chunk.leases {
+            if !self.keyspace.has_lease(id)? {
+                self.lease_grant(id, ttl_seconds, at)?;
+            }
+        }
+        if let Some(end) = &chunk.end {
+            self.end_load(end)?;
+        }
+        self.main = self.keyspace.state.revision + 1;
+        let next = if chunk.end.is_some() { ALL_LOADED } else { next + 1 };
+        self.keyspace.next_chunk = next;
+        self.keyspace.meta.put(META_LOADED, Bytes::copy_from_slice(&next.to_le_bytes()), true)?;
+        Ok(())
+    }
+
+    fn end_load(&mut self, end: &End) -> Result<(), ReadError> {
+        let auth = AuthState::load(end.users.clone()).expect("the chunk was validated");
+        for (row, value) in auth.rows() {
+            self.digest.row(&row, Some(&value));
+            self.keyspace.meta.put(&auth_row_key(&row), value, true)?;
+        }
+        self.keyspace.auth = Arc::new(auth);
+        if end.skip_revisions > 0 {
+            self.keyspace.skip_revisions(end.skip_revisions)?;
+        } else if end.compact_revision >= 0 {
+            self.keyspace.compact(end.compact_revision)?;
+        }
+        Ok(())
+    }
+}
+
+impl Keyspace {
+    pub(super) fn loaded(&self) -> Loaded {
+        match self.next_chunk {
+            0 => Loaded::Nothing,
+            ALL_LOADED => Loaded::All,
+            _ => Loaded::Part,
+        }
+    }
+
+    pub(super) fn stored_next_chunk(&self) -> Result<u64, StorageError> {
+        let Some(item) = self.meta.get(META_LOADED)? else { return Ok(0) };
+        let number = item.value[..].try_into().map(u64::from_le_bytes);
+        number.map_err(|_| {
+            StorageError::corrupt("keyspace", 0, "a restore chunk number", "invalid data")
+        })
+    }
+
+    /// Whether the chunk continues the stored history and all its numbers are in range.
+    fn accepts_chunk(&self, chunk: &LoadChunk) -> Result<bool, StorageError> {
+        let mut cursor = self.by_rev.view().cursor();
+        cursor.seek_last()?;
+        let last = cursor.prev()?.map(|(_, value, _)| Record::decode(value)).transpose()?;
+        let is_unused = self.state.compact_revision < 0 && (chunk.number > 0 || last.is_none());
+        // The first write creates revision 2.
+        let mut newest = last.map_or(Revision::new(1, i64::MAX), |last| last.revision);
+        let mut follows = |it: &Version| std::mem::replace(&mut newest, it.revision) < it.revision;
+        let is_lease = |(id, ttl): &(LeaseId, i64)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX;
+        Ok(is_unused
+            && chunk.versions.iter().all(|version| follows(version) && is_valid(version))
+            && chunk.leases.iter().all(is_lease)
+            && chunk.end.as_ref().is_none_or(|end| {
+                let users = AuthState::load(end.users.clone());
+                end.compact_revision <= newest.main
+                    && (0..NUMBER_MAX).contains(&end.skip_revisions)
+                    && users.is_ok_and(|users| users.revision() < NUMBER_MAX as u64)
+            }))
+    }
+}
+
+fn is_valid(it: &Version) -> bool {
+    let numbers = [it.revision.main, it.revision.sub, it.create, it.version];
+    numbers.iter().all(|number| (0..NUMBER_MAX).contains(number))
+        && match NewRecord::from(it).is_live() {
+            true => it.version >= 1 && (1..=it.revision.main).contains(&it.create),
+            false => it.lease.is_none(),
+        }
+}

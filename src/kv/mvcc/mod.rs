@@ -1,0 +1,104 @@
+//! etcd's v3 semantics for one keyspace, as a deterministic state machine over B+trees.
+//!
+//! A [`Keyspace`] is a replicated state machine. The same commands at the same log indexes give the
+//! same replies, events and state hash on every node and after every restart. Applying a command
+//! reads no clock, uses no randomness, and never depends on the progress of background work.
+//!
+//! ```text
+//!   Command + (index, term) ──▶ Keyspace::apply ──▶ Applied { reply, revision, events, … }
+//!                                   │ view()
+//!                                   ▼
+//!   RangeRequest ────────────▶ KeyspaceView ──▶ RangeRead   (any thread, never blocks apply)
+//!                                   │ feed
+//!                                   ▼
+//!   events ──────────────────▶ watch::Hub ──▶ WatchOut per stream
+//! ```
+//!
+//! ## Trees
+//!
+//! | kind | key | value |
+//! |---|---|---|
+//! | `BY_REV` | main, sub | every version of every key (`record`), for the history, the feed and HashKV |
+//! | `BY_KEY` | user key | the key's latest version, which is *live* unless it is a tombstone |
+//! | `BY_KEY_BUFFER` | user key | recent overwrites in a large keyspace, read as part of `BY_KEY` until merged into it |
+//! | `META` | see `key` | counters, state hashes, alarms, users and roles |
+//! | `LEASES` | lease | TTL, checkpointed remaining TTL, index of the granting entry |
+//! | `LEASE_KEYS` | lease, key | empty; records that the key is attached to the lease |
+//!
+//! Two puts and a delete of `a`, then a put of `b`, leave:
+//!
+//! ```text
+//!   BY_REV  2.0 a=x v1      3.0 a=y v2 ←2.0     4.0 a ✝ ←3.0,2.0     5.0 b=z v1
+//!   BY_KEY  a → 4.0 ✝ (not live)      b → 5.0 =z v1 (live)
+//! ```
+//!
+//! The B+tree counts live keys in O(log n). A range at the latest revision reads only `BY_KEY` if
+//! the values are small. A read at an older revision starts at the key's latest version and follows
+//! the ancestor pointers in the records.
+//!
+//! ## Invariants
+//!
+//! - A main revision with at least one change is exactly one effective transaction; `sub` numbers
+//!   its changes from 0. Commands that change nothing leave the revision alone.
+//! - An error reply means that nothing was written.
+//! - A compaction takes effect logically when it is applied. The progress of `compact_step` is
+//!   never visible: reads below the compact revision are rejected, and feeds and hashes skip
+//!   versions that await removal.
+//! - `LEASE_KEYS` holds (lease, key) exactly while the key is live with that lease.
+//!
+//! ## Out of scope
+//!
+//! `node` handles clocks, lease expiry and minimum TTLs, quotas, passwords and tokens, membership
+//! and wire encodings. Whatever apply needs from these is carried in the command.
+//!
+//! ## Why not one revision for an expiry of many leases?
+//!
+//! One `LeaseRevoke` may name many leases, to save log entries. Clients expect etcd's behaviour of
+//! one revision per lease, and a watcher should see the same events whether leases expire together
+//! or one by one. So each lease that has keys gets its own revision within the command.
+//!
+//! Read first: `apply`, then `put`, `range`, `record`.
+
+mod alarm;
+mod apply;
+mod auth;
+mod check;
+mod compact;
+mod delete;
+mod delete_cost;
+mod feed;
+mod hash;
+mod history;
+mod import;
+mod index_entries;
+mod key;
+mod keyspace;
+mod lease;
+mod load;
+mod put;
+mod range;
+mod range_read;
+mod record;
+mod txn;
+mod view;
+pub mod watch;
+
+#[cfg(test)]
+mod tests;
+
+pub use apply::{Applied, LeaseChange, ReadError};
+pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+pub use delete_cost::{DeleteCost, Deletion};
+pub use feed::{Feed, FeedRevision};
+pub use hash::{HashKv, HashRead};
+pub use history::{HistoryRead, HistoryValue};
+pub use import::{Import, ImportedState};
+pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, TREE_KINDS};
+pub use lease::{LeaseInfo, LeaseKeysRead};
+pub use quorate_engine::ApplyContext;
+pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
+pub use record::NewRecord;
+#[cfg(any(test, feature = "inside"))]
+pub use txn::complete;
+pub use txn::{DeferredRange, TxnRead};
+pub use view::KeyspaceView;

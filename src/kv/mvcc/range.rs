@@ -1,0 +1,230 @@
+//! Iterates over the records of a key range in key order, at the latest or an older revision.
+
+use super::key::{before_end, bounds, revision_key};
+use super::keyspace::Keyspace;
+use super::record::Record;
+use crate::kv::types::reply::KeyValue;
+use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
+use bytes::Bytes;
+use quorate_storage::btree::{Cursor, View};
+
+/// Looks up records by revision, which is enough to walk a key's history.
+pub(super) trait Versions {
+    fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError>;
+
+    /// Returns a key's version at the end of revision `main`, searching back from `record`. The
+    /// result is a tombstone if the key was deleted and the deletion is not compacted. `main` must
+    /// not be below the compact revision.
+    fn find_at(&self, mut record: Record, main: i64) -> Result<Option<Record>, StorageError> {
+        while record.revision.main > main {
+            let too_new = record.ancestors().take_while(|a| a.main > main).last();
+            let Some(next) = too_new.or_else(|| record.parent()) else { return Ok(None) };
+            match self.version(next)? {
+                Some(found) => record = found,
+                // A missing version at or before `main` is a compacted tombstone: the key did not
+                // exist.
+                None if next.main <= main => return Ok(None),
+                None => return Err(missing(next)),
+            }
+        }
+        Ok(Some(record))
+    }
+
+    /// Returns a record's value, from the by-revision tree if it is not inline.
+    fn value_of(&self, record: &Record) -> Result<Bytes, StorageError> {
+        if let Some(value) = record.value() {
+            return Ok(value);
+        }
+        let whole = self.version(record.revision)?.and_then(|whole| whole.value());
+        whole.ok_or_else(|| missing(record.revision))
+    }
+
+    /// Returns the length of a record's value. Reads the value only if the record lacks the length.
+    fn value_len(&self, record: &Record) -> Result<usize, StorageError> {
+        match record.value_len() {
+            Some(len) => Ok(len),
+            None => Ok(self.value_of(record)?.len()),
+        }
+    }
+
+    fn key_value(&self, record: &Record) -> Result<KeyValue, StorageError> {
+        Ok(record.key_value(self.value_of(record)?))
+    }
+
+    /// Returns a key's key-value pair at the end of revision `main`, or `None` if the key did not
+    /// exist then. See `find_at`.
+    fn key_value_at(&self, record: Record, main: i64) -> Result<Option<KeyValue>, StorageError> {
+        let found = self.find_at(record, main)?.filter(|found| !found.tombstone());
+        found.map(|found| self.key_value(&found)).transpose()
+    }
+}
+
+pub(super) fn missing(revision: Revision) -> StorageError {
+    StorageError::corrupt("keyspace", 0, format!("a record at revision {revision}"), "none")
+}
+
+impl Versions for Keyspace {
+    fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
+        self.record_at(revision)
+    }
+}
+
+impl Keyspace {
+    /// Returns a reader of the current state that treats `revision` as the latest revision.
+    pub(super) fn reads(&self, revision: i64) -> TreeReader {
+        TreeReader {
+            by_key: self.by_key.view(),
+            by_rev: self.by_rev.view(),
+            revision,
+            compact_revision: self.state.compact_revision,
+        }
+    }
+}
+
+/// A consistent, immutable view of the by-key and by-revision trees.
+#[derive(Clone, Debug)]
+pub(super) struct TreeReader {
+    pub by_key: View,
+    pub by_rev: View,
+    /// The latest revision in `by_key`.
+    pub revision: i64,
+    pub compact_revision: i64,
+}
+
+impl Versions for TreeReader {
+    fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
+        self.by_rev.get(&revision_key(revision))?.map(|item| Record::decode(item.value)).transpose()
+    }
+}
+
+impl TreeReader {
+    /// Validates a request's revision and returns the revision to read. 0 or less means the latest.
+    pub fn resolve(&self, revision: i64) -> Result<i64, ApiError> {
+        match revision {
+            r if r <= 0 => Ok(self.revision),
+            r if r > self.revision => Err(ApiError::FutureRevision),
+            r if r < self.compact_revision => Err(ApiError::Compacted),
+            r => Ok(r),
+        }
+    }
+
+    /// Counts the live keys of a range at the latest revision.
+    pub fn count(&self, range: &KeyRange) -> Result<i64, StorageError> {
+        if range.is_empty_range() {
+            return Ok(0);
+        }
+        let (lower, upper) = bounds(range);
+        Ok(self.by_key.count_live(lower, upper)? as i64)
+    }
+
+    /// Returns the latest version of each live key in a range.
+    pub fn live(&self, range: &KeyRange) -> Result<Vec<Record>, StorageError> {
+        let mut walk = Walk::new(None, false);
+        let mut records = Vec::new();
+        loop {
+            match walk.step(self, range)? {
+                WalkStep::Live(record) => records.push(record),
+                WalkStep::Absent => {}
+                WalkStep::End => return Ok(records),
+            }
+        }
+    }
+}
+
+/// A cursor that visits the keys of a range, one key per step.
+#[derive(Debug)]
+pub(super) struct Walk {
+    /// The revision to read at. `None` means the latest, which needs only the by-key tree.
+    past: Option<i64>,
+    reverse: bool,
+    place: Place,
+}
+
+#[derive(Debug)]
+enum Place {
+    Start,
+    At(Cursor),
+    End,
+}
+
+/// The result of one step of a `Walk`.
+#[derive(Debug)]
+pub(super) enum WalkStep {
+    /// A key that exists at the revision, with its version there.
+    Live(Record),
+    /// A key that does not exist at the revision.
+    Absent,
+    End,
+}
+
+impl Walk {
+    pub fn new(past: Option<i64>, reverse: bool) -> Walk {
+        Walk { past, reverse, place: Place::Start }
+    }
+
+    /// Moves back to the start of the range.
+    pub fn restart(&mut self) {
+        self.place = Place::Start;
+    }
+
+    /// Whether the walk is known to have reached the end of the range.
+    pub fn is_done(&self) -> bool {
+        matches!(self.place, Place::End)
+    }
+
+    /// Visits the next key. `reads` and `range` must be the same in every call.
+    pub fn step(&mut self, reads: &TreeReader, range: &KeyRange) -> Result<WalkStep, StorageError> {
+        if let Place::Start = self.place {
+            if range.is_single() || range.is_empty_range() {
+                self.place = Place::End;
+            }
+            if range.is_single()
+                && let Some(item) = reads.by_key.get(&range.key)?
+            {
+                return self.visit(reads, range.key.clone(), item.value, item.live);
+            }
+            if self.is_done() {
+                return Ok(WalkStep::End);
+            }
+            let mut cursor = reads.by_key.cursor();
+            match (self.reverse, range.is_from_key()) {
+                (false, _) => cursor.seek(&range.key)?,
+                (true, true) => cursor.seek_last()?,
+                (true, false) => cursor.seek(&range.end)?,
+            }
+            self.place = Place::At(cursor);
+        }
+        let Place::At(cursor) = &mut self.place else { return Ok(WalkStep::End) };
+        let entry = if self.reverse { cursor.prev()? } else { cursor.next()? };
+        let is_inside = |key: &Bytes| match self.reverse {
+            true => *key >= range.key,
+            false => before_end(range, key),
+        };
+        match entry {
+            Some((key, index_entry, live)) if is_inside(&key) => {
+                self.visit(reads, key, index_entry, live)
+            }
+            _ => {
+                self.place = Place::End;
+                Ok(WalkStep::End)
+            }
+        }
+    }
+
+    fn visit(
+        &self,
+        reads: &TreeReader,
+        key: Bytes,
+        index_entry: Bytes,
+        live: bool,
+    ) -> Result<WalkStep, StorageError> {
+        let record = match self.past {
+            None if live => Some(Record::decode_index_entry(key, index_entry)?),
+            None => None,
+            Some(at) => reads
+                .find_at(Record::decode_index_entry(key, index_entry)?, at)?
+                .filter(|r| !r.tombstone()),
+        };
+        Ok(record.map_or(WalkStep::Absent, WalkStep::Live))
+    }
+}

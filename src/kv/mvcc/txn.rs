@@ -1,0 +1,296 @@
+//! Txns run in three phases: the compares select a branch at every nesting level, the selected
+//! operations are validated, and then they are executed.
+//!
+//! Ranges cannot affect a txn's outcome, so apply does not read them. It captures the state that
+//! each range sees (`DeferredRange`), and the member that serves the client reads it afterwards. The
+//! other members read nothing.
+
+use super::apply::{ReadError, Write};
+use super::key::lease_key;
+use super::range::{TreeReader, Versions, Walk, WalkStep};
+use super::range_read::{RangeRead, Source};
+use super::record::Record;
+use super::view::KeyspaceView;
+use crate::kv::types::command::{
+    Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+#[cfg(any(test, feature = "inside"))]
+use crate::kv::types::reply::Reply;
+use crate::kv::types::reply::{ReplyOp, TxnReply};
+use crate::kv::types::{ApiError, StorageError};
+use quorate_storage::btree::View;
+use std::cmp::Ordering;
+
+/// The branches that a txn and its nested txns take. They are all decided against the state before
+/// the txn, so that none of its operations can affect its compares.
+struct Plan {
+    succeeded: bool,
+    /// The plan of each nested txn in the selected branch, in order.
+    nested: Vec<Plan>,
+}
+
+fn taken<'a>(txn: &'a TxnRequest, plan: &Plan) -> &'a [RequestOp] {
+    if plan.succeeded { &txn.success } else { &txn.failure }
+}
+
+fn nested_of(ops: &[RequestOp]) -> impl Iterator<Item = &TxnRequest> {
+    ops.iter().filter_map(|op| match op {
+        RequestOp::Txn(nested) => Some(nested),
+        _ => None,
+    })
+}
+
+/// Evaluates the compares of a txn incrementally.
+#[derive(Debug, Default)]
+struct CompareEvaluator {
+    /// Number of compares that have succeeded so far.
+    satisfied: usize,
+    /// The walk over the current compare's range, and whether it has found a live key.
+    current: Option<(Walk, bool)>,
+}
+
+impl CompareEvaluator {
+    /// Checks up to `steps` keys. Returns whether all compares hold, once that is known.
+    fn advance(
+        &mut self,
+        reads: &TreeReader,
+        compares: &[Compare],
+        steps: usize,
+    ) -> Result<Option<bool>, StorageError> {
+        for _ in 0..steps {
+            let Some(compare) = compares.get(self.satisfied) else { return Ok(Some(true)) };
+            let new = || (Walk::new(None, false), false);
+            let (walk, any) = self.current.get_or_insert_with(new);
+            match walk.step(reads, &compare.range)? {
+                WalkStep::Live(latest) => {
+                    *any = true;
+                    if !reads.holds(compare, Some(&latest))? {
+                        return Ok(Some(false));
+                    }
+                }
+                WalkStep::Absent => {}
+                WalkStep::End if *any || reads.holds(compare, None)? => {
+                    self.satisfied += 1;
+                    self.current = None;
+                }
+                WalkStep::End => return Ok(Some(false)),
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl TreeReader {
+    fn plan(&self, txn: &TxnRequest) -> Result<Plan, StorageError> {
+        let verdict = CompareEvaluator::default().advance(self, &txn.compare, usize::MAX)?;
+        let succeeded = verdict.expect("an unlimited step budget runs to completion");
+        let mut plan = Plan { succeeded, nested: Vec::new() };
+        for nested in nested_of(taken(txn, &plan)) {
+            plan.nested.push(self.plan(nested)?);
+        }
+        Ok(plan)
+    }
+
+    /// Evaluates one compare against one key. For a missing key, all numeric fields are zero and
+    /// every value compare fails.
+    fn holds(&self, compare: &Compare, latest: Option<&Record>) -> Result<bool, StorageError> {
+        let number = |of: fn(&Record) -> i64, with: i64| latest.map_or(0, of).cmp(&with);
+        let order = match &compare.target {
+            CompareTarget::Version(with) => number(|r| r.version, *with),
+            CompareTarget::Create(with) => number(|r| r.create, *with),
+            CompareTarget::Mod(with) => number(|r| r.revision.main, *with),
+            CompareTarget::Lease(with) => number(|r| r.lease.0, *with),
+            CompareTarget::Value(with) => match latest {
+                None => return Ok(false),
+                Some(latest) => self.value_of(latest)?.as_ref().cmp(with.as_ref()),
+            },
+            CompareTarget::Unknown => Ordering::Equal,
+        };
+        Ok(match compare.result {
+            CompareResult::Equal => order == Ordering::Equal,
+            CompareResult::Greater => order == Ordering::Greater,
+            CompareResult::Less => order == Ordering::Less,
+            CompareResult::NotEqual => order != Ordering::Equal,
+        })
+    }
+
+    /// Checks everything that could fail in the selected branches, before any operation runs.
+    /// Revisions are checked against the logical compact revision, which is the same on all
+    /// replicas.
+    fn preflight(
+        &self,
+        txn: &TxnRequest,
+        plan: &Plan,
+        check_put: &dyn Fn(&PutRequest) -> Result<(), ReadError>,
+    ) -> Result<(), ReadError> {
+        let mut nested = plan.nested.iter();
+        for op in taken(txn, plan) {
+            match op {
+                RequestOp::Range(request) => self.check_revision_in_txn(request)?,
+                RequestOp::Put(request) => check_put(request)?,
+                RequestOp::DeleteRange(_) => {}
+                RequestOp::Txn(txn) => {
+                    let plan = nested.next().expect("a plan has one part for each nested txn");
+                    self.preflight(txn, plan, check_put)?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn check_revision_in_txn(&self, request: &RangeRequest) -> Result<(), ApiError> {
+        match request.revision {
+            0 => Ok(()),
+            r if r > self.revision => Err(ApiError::FutureRevision),
+            // The compact revision is -1 before the first compaction, so -1 is accepted until then.
+            r if r < self.compact_revision => Err(ApiError::Compacted),
+            _ => Ok(()),
+        }
+    }
+
+    fn put_may_run(&self, leases: &View, request: &PutRequest) -> Result<(), ReadError> {
+        if (request.ignore_value || request.ignore_lease)
+            && self.by_key.get(&request.key)?.is_none_or(|item| !item.live)
+        {
+            return Err(ApiError::KeyNotFound.into());
+        }
+        if !request.lease.is_none() && leases.get(&lease_key(request.lease))?.is_none() {
+            return Err(ApiError::LeaseNotFound.into());
+        }
+        Ok(())
+    }
+}
+
+/// A range read that apply has deferred, with the state that it must see.
+#[derive(Clone, Debug)]
+pub struct DeferredRange {
+    reads: TreeReader,
+    request: RangeRequest,
+}
+
+impl DeferredRange {
+    pub(super) fn new(reads: TreeReader, request: RangeRequest) -> DeferredRange {
+        DeferredRange { reads, request }
+    }
+
+    /// Starts the read.
+    pub fn read(self) -> Result<RangeRead, ApiError> {
+        // This cannot fail, because `preflight` has checked the revision.
+        let at = self.reads.resolve(self.request.revision)?;
+        Ok(RangeRead::new(Source::State(self.reads), self.request, at))
+    }
+}
+
+/// Runs all deferred range reads to completion, and fills their results into `reply`.
+#[cfg(any(test, feature = "inside"))]
+pub fn complete(reply: &mut Reply, late: Vec<DeferredRange>) -> Result<(), ReadError> {
+    let read = |range: DeferredRange| Ok(range.read()?.read_all()?);
+    let late: Result<Vec<_>, ReadError> = late.into_iter().map(read).collect();
+    reply.fill(&mut late?.into_iter());
+    Ok(())
+}
+
+/// Two deferred reads are equal if they have the same request and revision.
+impl PartialEq for DeferredRange {
+    fn eq(&self, other: &DeferredRange) -> bool {
+        (self.reads.revision, &self.request) == (other.reads.revision, &other.request)
+    }
+}
+impl Eq for DeferredRange {}
+
+/// A read-only txn that is served from one view. Its compares are evaluated incrementally.
+#[derive(Debug)]
+pub struct TxnRead {
+    view: KeyspaceView,
+    txn: TxnRequest,
+    evaluator: CompareEvaluator,
+}
+
+impl TxnRead {
+    pub(super) fn new(view: KeyspaceView, txn: TxnRequest) -> TxnRead {
+        TxnRead { view, txn, evaluator: CompareEvaluator::default() }
+    }
+
+    /// Evaluates the compares on up to `steps` more keys. Once they are decided, returns the reply
+    /// with a placeholder for each range, and the reads that fill the placeholders.
+    pub fn advance(
+        &mut self,
+        steps: usize,
+    ) -> Result<Option<(TxnReply, Vec<RangeRead>)>, ReadError> {
+        let reads = self.view.reads();
+        let verdict = self.evaluator.advance(reads, &self.txn.compare, steps)?;
+        let Some(succeeded) = verdict else { return Ok(None) };
+        let plan = Plan { succeeded, nested: Vec::new() };
+        reads.preflight(&self.txn, &plan, &|_| Ok(()))?;
+        let mut late = Vec::new();
+        for op in taken(&self.txn, &plan) {
+            let RequestOp::Range(request) = op else {
+                panic!("a txn that writes goes through the log");
+            };
+            let at = reads.resolve(request.revision)?;
+            late.push(RangeRead::new(Source::View(self.view.clone()), request.clone(), at));
+        }
+        let replies = late.iter().map(|_| ReplyOp::Late { revision: reads.revision }).collect();
+        Ok(Some((TxnReply { succeeded, replies }, late)))
+    }
+
+    /// Runs the txn to completion, including its ranges.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn read_all(mut self) -> Result<TxnReply, ReadError> {
+        let (mut reply, late) =
+            self.advance(usize::MAX)?.expect("an unlimited step budget runs to completion");
+        let late: Result<Vec<_>, _> = late.into_iter().map(RangeRead::read_all).collect();
+        reply.fill(&mut late?.into_iter());
+        Ok(reply)
+    }
+}
+
+impl Write<'_> {
+    pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, ReadError> {
+        let plan = {
+            // Drop these views before the first write, which would otherwise have to copy their
+            // nodes.
+            let reads = self.keyspace.reads(self.visible_revision());
+            let leases = self.keyspace.leases.view();
+            let plan = reads.plan(txn)?;
+            reads.preflight(txn, &plan, &|request| reads.put_may_run(&leases, request))?;
+            plan
+        };
+        self.run_txn(txn, &plan)
+    }
+
+    fn run_txn(&mut self, txn: &TxnRequest, plan: &Plan) -> Result<TxnReply, ReadError> {
+        let mut nested = plan.nested.iter();
+        let ops = taken(txn, plan);
+        let mut replies = Vec::with_capacity(ops.len());
+        for op in ops {
+            let reply = match op {
+                RequestOp::Range(request) => {
+                    let reads = self.keyspace.reads(self.visible_revision());
+                    let revision = reads.revision;
+                    self.late.push(DeferredRange::new(reads, request.clone()));
+                    ReplyOp::Late { revision }
+                }
+                RequestOp::Put(request) => {
+                    let reply = self.put(request)?;
+                    ReplyOp::Put { revision: self.visible_revision(), reply }
+                }
+                RequestOp::DeleteRange(request) => {
+                    let late = self.late.len();
+                    let reply = self.delete_range(request)?;
+                    let revision = self.visible_revision();
+                    match self.late.len() > late {
+                        true => ReplyOp::LateDelete { revision, deleted: reply.deleted },
+                        false => ReplyOp::DeleteRange { revision, reply },
+                    }
+                }
+                RequestOp::Txn(txn) => {
+                    let plan = nested.next().expect("a plan has one part for each nested txn");
+                    ReplyOp::Txn(self.run_txn(txn, plan)?)
+                }
+            };
+            replies.push(reply);
+        }
+        Ok(TxnReply { succeeded: plan.succeeded, replies })
+    }
+}

@@ -1,0 +1,248 @@
+//! Immutable views of a keyspace for readers, and the roots pinned for paginated lists.
+
+use super::alarm::{Alarms, list};
+use super::apply::ReadError;
+use super::keyspace::Keyspace;
+use super::load::Loaded;
+use super::range::TreeReader;
+use super::range_read::{RangeRead, Source};
+use super::txn::TxnRead;
+use crate::kv::auth::AuthState;
+use crate::kv::types::command::{
+    AlarmKind, Command, PutRequest, RangeRequest, RequestOp, TxnRequest,
+};
+use crate::kv::types::reply::RangeReply;
+use crate::kv::types::{ApiError, NodeId, StorageError};
+use quorate_storage::btree::View;
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// Maximum number of pinned roots: about the number of concurrent paginated lists in a keyspace.
+const PINS_MAX: usize = 32;
+/// Number of changes after which a pinned root is released. Each change copies at most a leaf and
+/// its path, so a pin retains about 8 KiB per change. 4,096 changes limit that to an eighth of the
+/// default cache, and give a paginated list a few seconds at a thousand writes per second.
+const PIN_AGE_CHANGES_MAX: u64 = 4096;
+/// Number of checkpoints after which a pinned root is released. A pin retains the pages that any
+/// keyspace frees, even while its own keyspace is idle. Under light load there are two checkpoints
+/// per second.
+const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
+
+/// Roots of the by-key tree, pinned by ranges that hit their limit. The following pages of the list
+/// are read at the same revision, and the pin makes them as cheap as reads at the latest revision.
+/// Without a pin, they get the same result by following ancestor pointers.
+#[derive(Debug, Default)]
+pub(super) struct Pins(Mutex<VecDeque<Pin>>);
+
+#[derive(Debug)]
+struct Pin {
+    revision: i64,
+    by_key: View,
+    /// The value of `Keyspace::changes` in the pinned view.
+    changes: u64,
+    checkpoints: u8,
+}
+
+impl Pins {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<Pin>> {
+        // Ignore poisoning: a panic cannot leave a partly added pin.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+    fn get(&self, revision: i64) -> Option<View> {
+        self.lock().iter().find(|pin| pin.revision == revision).map(|pin| pin.by_key.clone())
+    }
+    fn add(&self, revision: i64, by_key: &View, changes: u64) {
+        let mut pins = self.lock();
+        if pins.iter().any(|pin| pin.revision == revision) {
+            return;
+        }
+        if pins.len() == PINS_MAX {
+            pins.pop_front();
+        }
+        pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
+    }
+    /// Releases pins that are too many changes old. The writer calls this and must not wait for
+    /// readers, so if the lock is held, expiry is left to the next view.
+    pub fn expire(&self, changes: u64) {
+        if let Ok(mut pins) = self.0.try_lock() {
+            pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
+        }
+    }
+    /// Counts one completed checkpoint against each pin, and releases those that are too old.
+    pub fn age(&self) {
+        self.lock().retain_mut(|pin| {
+            pin.checkpoints += 1;
+            pin.checkpoints <= PIN_AGE_CHECKPOINTS_MAX
+        });
+    }
+    #[cfg(test)]
+    pub fn len(&self) -> usize {
+        self.lock().len()
+    }
+}
+
+/// An immutable view of a keyspace. Cloning is cheap. A view keeps its pages from being reused, so
+/// do not hold it longer than necessary.
+#[derive(Clone, Debug)]
+pub struct KeyspaceView(Arc<Inner>);
+
+#[derive(Debug)]
+struct Inner {
+    reads: TreeReader,
+    leases: View,
+    lease_keys: View,
+    alarms: Arc<Alarms>,
+    auth: Arc<AuthState>,
+    pins: Arc<Pins>,
+    changes: u64,
+    compaction_pending: bool,
+    loaded: Loaded,
+    bytes: u64,
+    meta_bytes: u64,
+}
+
+impl KeyspaceView {
+    pub(super) fn new(keyspace: &Keyspace) -> KeyspaceView {
+        KeyspaceView(Arc::new(Inner {
+            reads: keyspace.reads(keyspace.state.revision),
+            leases: keyspace.leases.view(),
+            lease_keys: keyspace.lease_keys.view(),
+            alarms: Arc::clone(&keyspace.alarms),
+            auth: Arc::clone(&keyspace.auth),
+            pins: Arc::clone(&keyspace.pins),
+            changes: keyspace.changes,
+            compaction_pending: keyspace.compaction_pending(),
+            loaded: keyspace.loaded(),
+            bytes: keyspace.bytes(),
+            meta_bytes: keyspace.meta.bytes(),
+        }))
+    }
+
+    /// Returns a copy of this view with empty trees, which holds no pages. It replaces the view of
+    /// a keyspace that is gone, for tasks that still refer to it.
+    pub fn emptied(&self) -> KeyspaceView {
+        let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
+        KeyspaceView(Arc::new(Inner {
+            loaded: self.0.loaded,
+            reads: TreeReader {
+                by_key: reads.by_key.emptied(),
+                by_rev: reads.by_rev.emptied(),
+                ..reads.clone()
+            },
+            leases: leases.emptied(),
+            lease_keys: lease_keys.emptied(),
+            alarms: alarms.clone(),
+            auth: auth.clone(),
+            pins: Arc::default(),
+            changes: *changes,
+            compaction_pending: false,
+            bytes: 0,
+            meta_bytes: 0,
+        }))
+    }
+
+    /// Whether the view may be served to clients. It may not while a backup is partly restored, or
+    /// if the keyspace was created for a restore that has not started.
+    pub fn is_whole(&self, was_made_to_load: bool) -> bool {
+        self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
+    }
+
+    /// Returns an upper bound on the number of keys that `command` creates.
+    pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
+        match command {
+            Command::Put(put) => self.is_new(put).map(u64::from),
+            Command::Txn(txn) => self.new_keys_of(txn),
+            _ => Ok(0),
+        }
+    }
+
+    fn new_keys_of(&self, txn: &TxnRequest) -> Result<u64, StorageError> {
+        let new = |op: &RequestOp| match op {
+            RequestOp::Put(put) => self.is_new(put).map(u64::from),
+            RequestOp::Txn(nested) => self.new_keys_of(nested),
+            _ => Ok(0),
+        };
+        let branch = |ops: &[RequestOp]| ops.iter().map(new).sum::<Result<u64, _>>();
+        Ok(branch(&txn.success)?.max(branch(&txn.failure)?))
+    }
+
+    fn is_new(&self, put: &PutRequest) -> Result<bool, StorageError> {
+        Ok(!self.reads().by_key.get(&put.key)?.is_some_and(|item| item.live))
+    }
+
+    pub(super) fn reads(&self) -> &TreeReader {
+        &self.0.reads
+    }
+    pub(super) fn lease_tree(&self) -> &View {
+        &self.0.leases
+    }
+    pub(super) fn lease_key_tree(&self) -> &View {
+        &self.0.lease_keys
+    }
+
+    /// Returns the latest revision in this view.
+    pub fn revision(&self) -> i64 {
+        self.0.reads.revision
+    }
+    /// Returns the revision below which reads are rejected, or −1 before the first compaction.
+    pub fn compact_revision(&self) -> i64 {
+        self.0.reads.compact_revision
+    }
+    /// Returns the keyspace's size in the store in bytes, including data not yet checkpointed.
+    pub fn bytes(&self) -> u64 {
+        self.0.bytes
+    }
+    /// Returns the size in bytes of the META tree, which holds users, roles and alarms.
+    pub fn meta_bytes(&self) -> u64 {
+        self.0.meta_bytes
+    }
+    /// Whether the last compaction still has versions to remove.
+    pub fn compaction_pending(&self) -> bool {
+        self.0.compaction_pending
+    }
+    /// Returns the number of live keys in the keyspace.
+    pub fn live_keys(&self) -> u64 {
+        self.0.reads.by_key.live()
+    }
+
+    /// Starts reading a range. The request must have passed `check_range`.
+    pub fn read(self, request: RangeRequest) -> Result<RangeRead, ApiError> {
+        let reads = &self.0.reads;
+        let at = reads.resolve(request.revision)?;
+        let pinned = if at < reads.revision { self.0.pins.get(at) } else { None };
+        let source = match pinned {
+            Some(by_key) => Source::Pinned(TreeReader { by_key, revision: at, ..reads.clone() }),
+            None => Source::View(self),
+        };
+        Ok(RangeRead::new(source, request, at))
+    }
+
+    /// Reads a whole range in a single call.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
+        Ok(self.clone().read(request.clone())?.read_all()?)
+    }
+
+    /// Pins this view's by-key root for the following pages of a paginated list.
+    pub(super) fn pin(&self) {
+        if self.0.loaded == Loaded::Part {
+            return;
+        }
+        self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
+    }
+
+    /// Starts a read-only txn. It must satisfy `is_read_only` and have passed `check_txn`.
+    pub fn read_txn(self, txn: TxnRequest) -> TxnRead {
+        TxnRead::new(self, txn)
+    }
+
+    /// Returns the users and roles as of this view, so that a permission check and the read that it
+    /// allows see the same state.
+    pub fn auth(&self) -> &Arc<AuthState> {
+        &self.0.auth
+    }
+
+    /// Returns the raised alarms of `kind`, or all of them, ordered by member.
+    pub fn alarms(&self, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
+        list(&self.0.alarms, kind)
+    }
+}

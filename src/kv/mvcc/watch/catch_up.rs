@@ -1,0 +1,169 @@
+//! Catches up unsynced watchers, in groups that share one read of the feed.
+
+use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_for};
+use super::index::WatcherKey;
+use crate::kv::mvcc::apply::ReadError;
+use crate::kv::mvcc::view::KeyspaceView;
+use crate::kv::types::{ApiError, StorageError};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Maximum number of revisions that one catch-up pass reads, as in etcd.
+const CATCH_UP_REVISIONS_MAX: usize = 1000;
+/// Maximum number of watchers in one pass. It limits how long a pass blocks publishing.
+const CATCH_UP_WATCHERS_MAX: usize = 256;
+
+impl Hub {
+    /// Advances unsynced watchers towards the latest published revision, and cancels those whose
+    /// next revision is compacted. Reads at most about `records_max` records of the feed, shared by
+    /// all watchers in the pass. Returns whether another call would make progress immediately.
+    pub fn catch_up(
+        &mut self,
+        view: &KeyspaceView,
+        records_max: usize,
+    ) -> Result<bool, StorageError> {
+        self.cancel_compacted(view.compact_revision());
+        let until = view.revision().min(self.revision);
+        // Skip watchers whose stream is full, until the client has drained it.
+        let ready: BTreeSet<(i64, WatcherKey)> = self
+            .lagging
+            .range(..=(until, WatcherKey::MAX))
+            .filter(|(_, key)| self.has_capacity(*key))
+            .take(CATCH_UP_WATCHERS_MAX)
+            .copied()
+            .collect();
+        let Some(&(from, _)) = ready.first() else { return Ok(false) };
+        let ready: BTreeSet<WatcherKey> = ready.into_iter().map(|(_, key)| key).collect();
+        let prev_kv = ready.iter().any(|key| self.watchers[key].request.prev_kv);
+        let feed = view.feed(
+            from,
+            until.min(from.saturating_add(CATCH_UP_REVISIONS_MAX as i64 - 1)),
+            records_max,
+            self.buffer_bytes_max,
+            prev_kv,
+            &mut |key| {
+                let mut wanted = false;
+                self.unsynced.each(key, &mut |watcher| wanted |= ready.contains(&watcher));
+                wanted
+            },
+        );
+        let feed = match feed {
+            Ok(feed) => feed,
+            Err(ReadError::Storage(error)) => return Err(error),
+            Err(ReadError::Api(ApiError::Compacted)) => {
+                unreachable!("watchers of compacted revisions were canceled")
+            }
+            Err(ReadError::Api(error)) => unreachable!("a feed is not refused with {error:?}"),
+        };
+        let mut shares = self.distribute(&ready, &feed.revisions);
+        for key in ready {
+            let (batches, bytes, stopped) = shares.remove(&key).unwrap_or_default();
+            if !batches.is_empty() {
+                self.send_events(key, batches, bytes);
+            }
+            self.advance(key, stopped.unwrap_or(feed.next));
+        }
+        self.check();
+        Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_capacity(*key)))
+    }
+
+    /// Distributes feed revisions to the `ready` watchers. Returns, for each watcher, its event
+    /// batches, their size in bytes, and the revision at which its stream filled up, if it did.
+    #[allow(clippy::type_complexity)]
+    fn distribute(
+        &self,
+        ready: &BTreeSet<WatcherKey>,
+        revisions: &[crate::kv::mvcc::FeedRevision],
+    ) -> BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> {
+        let mut shares: BTreeMap<WatcherKey, (Vec<EventRefs>, usize, Option<i64>)> =
+            BTreeMap::new();
+        // Bytes that this pass adds to each stream's buffer.
+        let mut added: BTreeMap<StreamId, usize> = BTreeMap::new();
+        for stretch in revisions {
+            let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
+            for (at, event) in stretch.events.iter().enumerate() {
+                self.unsynced.each(&event.kv.key, &mut |key| {
+                    if ready.contains(&key) {
+                        picked.entry(key).or_default().push(at as u32);
+                    }
+                });
+            }
+            for (key, picked) in picked {
+                let watcher = &self.watchers[&key];
+                let share = shares.entry(key).or_default();
+                if watcher.next > stretch.revision || share.2.is_some() {
+                    continue;
+                }
+                let picked = Picked::of(picked, stretch.events.len());
+                let Some(refs) = refs_for(watcher, stretch.revision, &stretch.events, picked)
+                else {
+                    continue;
+                };
+                let bytes = refs_bytes(&refs, watcher.request.prev_kv);
+                let added = added.entry(watcher.stream).or_default();
+                let buffered = self.streams[&watcher.stream].bytes + *added;
+                // A stream for which `has_capacity` holds always accepts one revision, however large.
+                // Otherwise a large revision could never be sent.
+                if buffered > 0
+                    && buffered >= self.buffer_bytes_max / 2
+                    && buffered + bytes > self.buffer_bytes_max
+                {
+                    share.2 = Some(stretch.revision);
+                    continue;
+                }
+                *added += bytes;
+                share.1 += bytes;
+                share.0.push(refs);
+            }
+        }
+        shares
+    }
+
+    fn has_capacity(&self, key: WatcherKey) -> bool {
+        let stream = &self.streams[&self.watchers[&key].stream];
+        let is_half_empty = stream.bytes < self.buffer_bytes_max / 2
+            && self.buffered_bytes < self.total_bytes_max / 2;
+        is_half_empty || stream.queue.is_empty()
+    }
+
+    fn cancel_compacted(&mut self, compact_revision: i64) {
+        while let Some(&(next, key)) = self.lagging.first()
+            && next < compact_revision
+        {
+            let watcher = self.remove_watcher(key);
+            let stream = self.streams.get_mut(&watcher.stream).expect("a watcher has a stream");
+            stream.watchers.remove(&watcher.request.watch_id);
+            let out = WatchOut::Canceled {
+                watch_id: watcher.request.watch_id,
+                compact_revision: Some(compact_revision),
+                revision: 0,
+            };
+            self.send(watcher.stream, out, 0);
+        }
+    }
+
+    /// Marks a synced watcher as unsynced, so that it reads the feed from `revision` on.
+    pub(super) fn fall_behind(&mut self, key: WatcherKey, revision: i64) {
+        let watcher = self.watchers.get_mut(&key).expect("a picked watcher exists");
+        self.synced.remove(&watcher.request.range, key);
+        watcher.synced = false;
+        watcher.next = revision;
+        self.unsynced.insert(&watcher.request.range, key);
+        self.lagging.insert((revision, key));
+    }
+
+    /// Records that an unsynced watcher has been sent all revisions before `next`, and marks it as
+    /// synced if it has caught up.
+    fn advance(&mut self, key: WatcherKey, next: i64) {
+        let watcher = self.watchers.get_mut(&key).expect("a caught-up watcher exists");
+        let next = next.max(watcher.next);
+        self.lagging.remove(&(watcher.next, key));
+        watcher.next = next;
+        if next > self.revision {
+            self.unsynced.remove(&watcher.request.range, key);
+            watcher.synced = true;
+            self.synced.insert(&watcher.request.range, key);
+        } else {
+            self.lagging.insert((next, key));
+        }
+    }
+}

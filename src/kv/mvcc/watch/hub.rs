@@ -1,0 +1,734 @@
+//! The watch hub: streams, their watchers and their queues of outgoing messages.
+
+use super::index::{Index, WatcherKey};
+use crate::kv::mvcc::feed::event_bytes;
+use crate::kv::types::KeyRange;
+use crate::kv::types::limits::{
+    WATCH_BUFFERS_BYTES_MAX, WATCH_KEY_BYTES_FREE, WATCH_KEYS_BYTES_MAX, WATCHER_BUFFER_BYTES_MAX,
+    WATCHERS_MAX, WATCHERS_PER_STREAM_MAX,
+};
+use crate::kv::types::reply::{Event, EventKind};
+use bytes::Bytes;
+use quorate_storage::types::map::Map;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::Arc;
+
+/// Bytes charged to a stream's buffer per message, in addition to its events.
+const MESSAGE_BYTES: usize = 96;
+
+/// New events are appended to their watcher's queued message up to this size, because a message
+/// costs more than an event. It is far below the message size limit of any client.
+const COALESCED_BYTES_MAX: usize = 64 << 10;
+
+/// Maximum number of watchers for which `Hub::check` runs in debug builds.
+const WATCHERS_CHECKED_MAX: usize = 1_000;
+
+/// Identifies one watch stream of one client.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct StreamId(pub u64);
+
+/// Kinds of events that a watcher does not want.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Filters {
+    pub no_put: bool,
+    pub no_delete: bool,
+}
+
+impl Filters {
+    fn pass(self, kind: EventKind) -> bool {
+        match kind {
+            EventKind::Put => !self.no_put,
+            EventKind::Delete => !self.no_delete,
+        }
+    }
+}
+
+/// etcd's WatchCreateRequest.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CreateRequest {
+    /// The keys to watch. An empty start key is treated as "\0".
+    pub range: KeyRange,
+    /// The first revision to send, which may be in the future. 0 means the next revision.
+    pub start_revision: i64,
+    pub filters: Filters,
+    pub prev_kv: bool,
+    pub progress_notify: bool,
+    pub fragment: bool,
+    /// The watcher's ID within its stream. 0 lets the hub assign one.
+    pub watch_id: i64,
+}
+
+/// Why a watcher was not created. The client gets one response that is both created and canceled,
+/// with watch ID −1.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WatchRefusal {
+    EmptyRange,
+    DuplicateId,
+    /// The start revision is negative.
+    Compacted,
+    /// The stream or the member has reached its limit of watchers or of watched key bytes.
+    TooMany,
+}
+
+/// Selects the events of a revision that a watcher receives.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Picked {
+    All,
+    /// The indexes of the selected events, ascending.
+    Some(Box<[u32]>),
+}
+
+impl Picked {
+    pub(super) fn of(positions: Vec<u32>, events: usize) -> Picked {
+        if positions.len() == events { Picked::All } else { Picked::Some(positions.into()) }
+    }
+}
+
+/// One watcher's selection of the events of one revision. All watchers share the events themselves.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct EventRefs {
+    pub revision: i64,
+    pub events: Arc<[Event]>,
+    pub picked: Picked,
+}
+
+impl EventRefs {
+    fn len(&self) -> usize {
+        match &self.picked {
+            Picked::All => self.events.len(),
+            Picked::Some(picked) => picked.len(),
+        }
+    }
+    pub fn iter(&self) -> impl Iterator<Item = &Event> + '_ {
+        (0..self.len()).map(|at| match &self.picked {
+            Picked::All => &self.events[at],
+            Picked::Some(picked) => &self.events[picked[at] as usize],
+        })
+    }
+}
+
+/// An outgoing message on a watch stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WatchOut {
+    /// A watcher was created. `revision` goes into the header, and a watcher without a start
+    /// revision begins right after it.
+    Created {
+        watch_id: i64,
+        revision: i64,
+    },
+    Refused {
+        reason: WatchRefusal,
+        revision: i64,
+    },
+    /// A watcher was canceled by the client, or because its next revision was compacted. In the
+    /// latter case `revision` is 0.
+    Canceled {
+        watch_id: i64,
+        compact_revision: Option<i64>,
+        revision: i64,
+    },
+    /// Events for a watcher. Previous values must be sent only if `prev_kv` is set, although the
+    /// events may carry them in any case.
+    Events {
+        watch_id: i64,
+        revision: i64,
+        batches: Vec<EventRefs>,
+        prev_kv: bool,
+        fragment: bool,
+    },
+    /// A progress notification. `watch_id` −1 answers a progress request for the whole stream.
+    Progress {
+        watch_id: i64,
+        revision: i64,
+    },
+}
+
+impl WatchOut {
+    /// Returns the number of events in the message.
+    fn events(&self) -> usize {
+        match self {
+            WatchOut::Events { batches, .. } => batches.iter().map(EventRefs::len).sum(),
+            _ => 0,
+        }
+    }
+}
+
+/// Statistics of a hub, for metrics.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct HubCounts {
+    pub streams: usize,
+    pub watchers: usize,
+    pub unsynced: usize,
+    pub buffered_bytes: usize,
+    /// Number of events queued in the streams' buffers.
+    pub pending_events: usize,
+    /// Total number of events taken from the buffers, over all watchers. Never decreases.
+    pub events_sent: u64,
+}
+
+#[derive(Debug)]
+pub(super) struct Watcher {
+    pub(super) stream: StreamId,
+    /// The create request, with the assigned watch ID. No progress is reported before its start
+    /// revision.
+    pub(super) request: CreateRequest,
+    /// The first revision that the watcher may still need. Matching events before it have been
+    /// queued.
+    pub(super) next: i64,
+    /// Whether the watcher is in `Hub::synced`. Otherwise it is in `Hub::unsynced` and
+    /// `Hub::lagging`.
+    pub(super) synced: bool,
+    /// When the watcher was last sent something. Used to schedule progress notifications.
+    pub(super) sent_ms: u64,
+    /// The watcher's deadline in `Hub::progress`, if it requested progress notifications.
+    pub(super) due_ms: u64,
+    /// Sequence number of the watcher's last events message; see `Stream::taken`.
+    pub(super) message: Option<u64>,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Stream {
+    pub(super) watchers: BTreeMap<i64, WatcherKey>,
+    pub(super) next_id: i64,
+    pub(super) queue: VecDeque<(WatchOut, usize)>,
+    /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
+    pub(super) taken: u64,
+    /// Sequence number of the first message to which events may be appended. Any other kind of
+    /// message, such as a progress notification, closes all earlier messages to keep the order
+    /// correct.
+    pub(super) open_from: u64,
+    /// Header revision of the last events message dequeued. Appending events can raise an earlier
+    /// message's revision above a later one's, and this keeps a stream's headers from decreasing.
+    pub(super) header: i64,
+    /// Total size of the messages in `queue`.
+    pub(super) bytes: usize,
+    /// Whether the stream has been added to `Hub::ready` for its queued messages.
+    pub(super) announced: bool,
+}
+
+impl Stream {
+    /// Returns the sequence number that the next queued message gets.
+    fn next_number(&self) -> u64 {
+        self.taken + self.queue.len() as u64
+    }
+    /// Returns message `number` and its size, if it is still queued and may receive more events.
+    fn open_message(&mut self, number: Option<u64>) -> Option<&mut (WatchOut, usize)> {
+        let number = number.filter(|number| *number >= self.open_from)?;
+        let at = number.checked_sub(self.taken)?;
+        self.queue.get_mut(usize::try_from(at).expect("a queue is in memory"))
+    }
+}
+
+#[derive(Debug)]
+pub struct Hub {
+    /// The latest published revision.
+    pub(super) revision: i64,
+    pub(super) now_ms: u64,
+    pub(super) progress_interval_ms: u64,
+    pub(super) buffer_bytes_max: usize,
+    /// Limit on the buffers of all streams together.
+    pub(super) total_bytes_max: usize,
+    pub(super) streams: BTreeMap<StreamId, Stream>,
+    pub(super) watchers: Map<WatcherKey, Watcher>,
+    pub(super) next_watcher: WatcherKey,
+    pub(super) synced: Index,
+    pub(super) unsynced: Index,
+    /// Unsynced watchers by the revision they need next.
+    pub(super) lagging: BTreeSet<(i64, WatcherKey)>,
+    /// Watchers that requested progress notifications, ordered by their next deadline.
+    pub(super) progress: BTreeSet<(u64, WatcherKey)>,
+    /// Streams with queued messages that `take_ready` has not reported yet.
+    pub(super) ready: Vec<StreamId>,
+    /// Number of watchers that want previous values.
+    pub(super) prev_kv_watchers: usize,
+    /// Total number of events taken from the buffers.
+    pub(super) events_sent: u64,
+    /// Total size of all streams' buffers.
+    pub(super) buffered_bytes: usize,
+    /// Total size of the watched ranges that are longer than `WATCH_KEY_BYTES_FREE`.
+    pub(super) key_bytes: usize,
+}
+
+/// Returns the bytes that a watched range counts towards `WATCH_KEYS_BYTES_MAX`. Short ranges count
+/// 0.
+fn key_bytes(range: &KeyRange) -> usize {
+    let bytes = range.key.len() + range.end.len();
+    if bytes > WATCH_KEY_BYTES_FREE { bytes } else { 0 }
+}
+
+impl Hub {
+    /// Creates a hub for a keyspace that is at `revision`. Publishing continues with the next
+    /// revision.
+    pub fn new(revision: i64, progress_interval_ms: u64) -> Hub {
+        Hub {
+            revision,
+            now_ms: 0,
+            progress_interval_ms: progress_interval_ms.max(1),
+            buffer_bytes_max: WATCHER_BUFFER_BYTES_MAX,
+            total_bytes_max: WATCH_BUFFERS_BYTES_MAX,
+            streams: BTreeMap::new(),
+            watchers: Map::default(),
+            next_watcher: 0,
+            synced: Index::new(),
+            unsynced: Index::new(),
+            lagging: BTreeSet::new(),
+            progress: BTreeSet::new(),
+            ready: Vec::new(),
+            prev_kv_watchers: 0,
+            events_sent: 0,
+            key_bytes: 0,
+            buffered_bytes: 0,
+        }
+    }
+
+    /// Asserts the invariants that hold after every operation. This takes time linear in the number
+    /// of watchers, so it runs only with debug assertions, as in tests and the simulator.
+    pub(super) fn check(&self) {
+        if !cfg!(debug_assertions) || self.watchers.len() > WATCHERS_CHECKED_MAX {
+            return;
+        }
+        let streams = || self.streams.values();
+        let buffered: usize = streams().map(|stream| stream.bytes).sum();
+        assert_eq!(buffered, self.buffered_bytes, "bytes in all buffers");
+        let watchers: usize = streams().map(|stream| stream.watchers.len()).sum();
+        assert_eq!(watchers, self.watchers.len(), "every watcher has one stream");
+        for (id, stream) in &self.streams {
+            let queued: usize = stream.queue.iter().map(|(_, bytes)| bytes).sum();
+            assert_eq!(queued, stream.bytes, "bytes in the buffer of {id:?}");
+            let is_announced = stream.queue.is_empty() || stream.announced;
+            assert!(is_announced, "{id:?} has queued messages but is not marked as ready");
+            for key in stream.watchers.values() {
+                let watcher = &self.watchers[key];
+                assert_eq!(watcher.stream, *id, "a watcher knows its stream");
+                let lags = self.lagging.contains(&(watcher.next, *key));
+                assert!(lags != watcher.synced, "a watcher is either synced or lagging");
+                assert!(
+                    watcher.synced || watcher.next <= self.revision,
+                    "lagging, with nothing to read"
+                );
+                let due = self.progress.contains(&(watcher.due_ms, *key));
+                let wanted = watcher.request.progress_notify;
+                assert_eq!(
+                    due, wanted,
+                    "exactly the watchers with progress_notify have a deadline"
+                );
+            }
+        }
+    }
+
+    /// Sets the buffer limit per stream. Tests and simulations use it to make the buffer smaller.
+    pub fn set_buffer_bytes_max(&mut self, bytes: usize) {
+        self.buffer_bytes_max = bytes;
+    }
+
+    /// Limits the buffers of all streams together.
+    pub fn set_total_bytes_max(&mut self, bytes: usize) {
+        self.total_bytes_max = bytes;
+    }
+
+    /// Returns the latest published revision.
+    pub fn revision(&self) -> i64 {
+        self.revision
+    }
+
+    /// Whether any watcher wants previous values (`Keyspace::want_prev_kv`).
+    pub fn wants_prev_kv(&self) -> bool {
+        self.prev_kv_watchers > 0
+    }
+
+    /// Whether any watcher is unsynced, so that `catch_up` may have work to do.
+    pub fn has_unsynced(&self) -> bool {
+        !self.lagging.is_empty()
+    }
+
+    pub fn counts(&self) -> HubCounts {
+        HubCounts {
+            streams: self.streams.len(),
+            watchers: self.watchers.len(),
+            unsynced: self.lagging.len(),
+            buffered_bytes: self.buffered_bytes,
+            pending_events: self
+                .streams
+                .values()
+                .flat_map(|stream| stream.queue.iter().map(|(message, _)| message.events()))
+                .sum(),
+            events_sent: self.events_sent,
+        }
+    }
+
+    pub fn watcher_count(&self) -> usize {
+        self.watchers.len()
+    }
+
+    /// Opens a stream. The caller chooses `id` and must never reuse it.
+    pub fn open_stream(&mut self, id: StreamId) {
+        let old = self.streams.insert(id, Stream::default());
+        assert!(old.is_none(), "stream {id:?} opened twice");
+    }
+
+    /// Whether the stream's buffer is full. Its owner should then stop accepting requests until it
+    /// has taken some messages.
+    pub fn is_full(&self, id: StreamId) -> bool {
+        self.streams.get(&id).is_some_and(|stream| stream.bytes >= self.buffer_bytes_max)
+    }
+
+    /// Drops a stream's unsent messages and up to `watchers_max` of its watchers, and removes the
+    /// stream once it has none. Returns whether watchers remain, so that a large stream can be
+    /// closed in several calls.
+    pub fn close_stream(&mut self, id: StreamId, watchers_max: usize) -> bool {
+        let Some(stream) = self.streams.get_mut(&id) else { return false };
+        self.buffered_bytes -= std::mem::take(&mut stream.bytes);
+        stream.queue.clear();
+        let mut gone = Vec::new();
+        while gone.len() < watchers_max
+            && let Some((_, key)) = stream.watchers.pop_first()
+        {
+            gone.push(key);
+        }
+        let is_closed = stream.watchers.is_empty();
+        if is_closed {
+            self.streams.remove(&id);
+        }
+        for key in gone {
+            self.remove_watcher(key);
+        }
+        self.check();
+        !is_closed
+    }
+
+    /// Creates a watcher and queues `Created`, or queues `Refused`. A watcher whose start revision
+    /// is compacted is created, and then canceled by the next `catch_up`.
+    pub fn create(&mut self, stream_id: StreamId, mut request: CreateRequest) {
+        let revision = self.revision;
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        if request.range.key.is_empty() {
+            request.range.key = Bytes::from_static(&[0]);
+        }
+        let key_bytes = key_bytes(&request.range);
+        let is_full = stream.watchers.len() >= WATCHERS_PER_STREAM_MAX
+            || self.watchers.len() >= WATCHERS_MAX
+            || key_bytes > 0 && self.key_bytes + key_bytes > WATCH_KEYS_BYTES_MAX;
+        let refusal = if is_full {
+            Some(WatchRefusal::TooMany)
+        } else if request.start_revision < 0 {
+            Some(WatchRefusal::Compacted)
+        } else if request.range.is_empty_range() {
+            Some(WatchRefusal::EmptyRange)
+        } else if request.watch_id != 0 && stream.watchers.contains_key(&request.watch_id) {
+            Some(WatchRefusal::DuplicateId)
+        } else {
+            None
+        };
+        if let Some(reason) = refusal {
+            self.send(stream_id, WatchOut::Refused { reason, revision }, 0);
+            return;
+        }
+        if request.watch_id == 0 {
+            while stream.watchers.contains_key(&stream.next_id) {
+                stream.next_id += 1;
+            }
+            request.watch_id = stream.next_id;
+            stream.next_id += 1;
+        }
+        let watch_id = request.watch_id;
+        let key = self.next_watcher;
+        self.next_watcher += 1;
+        stream.watchers.insert(watch_id, key);
+        let next = if request.start_revision == 0 { revision + 1 } else { request.start_revision };
+        let watcher = Watcher {
+            stream: stream_id,
+            request,
+            next,
+            synced: next > revision,
+            sent_ms: self.now_ms,
+            due_ms: self.now_ms.saturating_add(self.progress_interval_ms),
+            message: None,
+        };
+        if watcher.synced {
+            self.synced.insert(&watcher.request.range, key);
+        } else {
+            self.unsynced.insert(&watcher.request.range, key);
+            self.lagging.insert((next, key));
+        }
+        if watcher.request.progress_notify {
+            self.progress.insert((watcher.due_ms, key));
+        }
+        self.prev_kv_watchers += usize::from(watcher.request.prev_kv);
+        self.key_bytes += key_bytes;
+        self.watchers.insert(key, watcher);
+        self.send(stream_id, WatchOut::Created { watch_id, revision }, 0);
+        self.check();
+    }
+
+    /// Cancels a watcher and queues `Canceled`. An unknown ID is ignored, as in etcd.
+    pub fn cancel(&mut self, stream_id: StreamId, watch_id: i64) {
+        let revision = self.revision;
+        let Some(stream) = self.streams.get_mut(&stream_id) else { return };
+        let Some(key) = stream.watchers.remove(&watch_id) else { return };
+        self.remove_watcher(key);
+        let out = WatchOut::Canceled { watch_id, compact_revision: None, revision };
+        self.send(stream_id, out, 0);
+        self.check();
+    }
+
+    /// Queues a progress notification for the whole stream, if all its watchers are synced and none
+    /// starts in the future. Otherwise the request is dropped.
+    pub fn request_progress(&mut self, stream_id: StreamId) {
+        let revision = self.revision;
+        let Some(stream) = self.streams.get(&stream_id) else { return };
+        let current = stream.watchers.values().all(|key| {
+            let watcher = &self.watchers[key];
+            watcher.synced && watcher.request.start_revision <= revision
+        });
+        if current && !stream.watchers.is_empty() {
+            self.send(stream_id, WatchOut::Progress { watch_id: -1, revision }, 0);
+        }
+    }
+
+    /// Advances the clock, and queues a progress notification for each synced watcher that
+    /// requested them and has been sent nothing for the progress interval.
+    pub fn tick(&mut self, now_ms: u64) {
+        self.now_ms = self.now_ms.max(now_ms);
+        while let Some(&(due, key)) = self.progress.first()
+            && due <= self.now_ms
+        {
+            self.progress.remove(&(due, key));
+            let watcher = self.watchers.get_mut(&key).expect("a notified watcher exists");
+            let mut next_due = watcher.sent_ms.saturating_add(self.progress_interval_ms);
+            watcher.due_ms = next_due;
+            if next_due <= self.now_ms {
+                let current = watcher.synced && watcher.request.start_revision <= self.revision;
+                next_due = self.now_ms.saturating_add(self.progress_interval_ms);
+                watcher.sent_ms = self.now_ms;
+                watcher.due_ms = next_due;
+                let (stream, watch_id) = (watcher.stream, watcher.request.watch_id);
+                // Require an empty queue, so that an unread stream does not fill with
+                // notifications.
+                if current && self.streams[&stream].queue.is_empty() {
+                    let revision = self.revision;
+                    self.send(stream, WatchOut::Progress { watch_id, revision }, 0);
+                }
+            }
+            self.progress.insert((next_due, key));
+        }
+        self.check();
+    }
+
+    /// Delivers newly applied events to the synced watchers. `events` must be one or more whole
+    /// revisions in order, as apply returns them. If `has_prev_kv` is false, watchers that want
+    /// previous values become unsynced and read them from the feed.
+    pub fn publish(&mut self, events: Vec<Event>, has_prev_kv: bool) {
+        let mut rest = events;
+        while let Some(first) = rest.first() {
+            let revision = first.kv.mod_revision;
+            let split = rest.iter().position(|event| event.kv.mod_revision != revision);
+            let later = split.map(|at| rest.split_off(at)).unwrap_or_default();
+            self.publish_revision(revision, rest.into(), has_prev_kv);
+            rest = later;
+        }
+        self.check();
+    }
+
+    /// Delivers the events of one revision to the synced watchers.
+    fn publish_revision(&mut self, revision: i64, events: Arc<[Event]>, has_prev_kv: bool) {
+        assert!(
+            revision == self.revision + 1,
+            "revision {revision} published after {}",
+            self.revision
+        );
+        self.revision = revision;
+        for (key, picked) in self.pick(&events) {
+            let watcher = &self.watchers[&key];
+            if watcher.next > revision {
+                continue;
+            }
+            let Some(refs) = refs_for(watcher, revision, &events, picked) else { continue };
+            let bytes = refs_bytes(&refs, watcher.request.prev_kv);
+            let stream = &self.streams[&watcher.stream];
+            let after = stream.bytes + bytes + MESSAGE_BYTES;
+            let is_full =
+                after > self.buffer_bytes_max || self.buffered_bytes + bytes > self.total_bytes_max;
+            let lacks_values = watcher.request.prev_kv && !has_prev_kv;
+            if lacks_values || (!stream.queue.is_empty() && is_full) {
+                self.fall_behind(key, revision);
+            } else {
+                self.send_events(key, [refs], bytes);
+            }
+        }
+    }
+
+    /// Advances to `revision` without publishing events, after a Raft snapshot was installed.
+    /// Watchers read the skipped revisions from the feed, or are canceled if those are compacted.
+    pub fn skip_to(&mut self, revision: i64) {
+        if revision <= self.revision {
+            return;
+        }
+        let from = self.revision + 1;
+        let mut behind: Vec<(WatcherKey, i64)> = self
+            .watchers
+            .iter()
+            .filter(|(_, watcher)| watcher.synced && watcher.next <= revision)
+            .map(|(key, watcher)| (*key, watcher.next.max(from)))
+            .collect();
+        behind.sort_unstable();
+        for (key, next) in behind {
+            self.fall_behind(key, next);
+        }
+        self.revision = revision;
+        self.check();
+    }
+
+    /// Returns the synced watchers that match `events`, in a fixed order, each with the events that
+    /// it matches.
+    fn pick(&self, events: &[Event]) -> Vec<(WatcherKey, Picked)> {
+        if let [event] = events {
+            let mut picked = Vec::new();
+            self.synced.each(&event.kv.key, &mut |key| picked.push((key, Picked::All)));
+            picked.sort_unstable_by_key(|(key, _)| *key);
+            return picked;
+        }
+        let mut picked: BTreeMap<WatcherKey, Vec<u32>> = BTreeMap::new();
+        for (at, event) in events.iter().enumerate() {
+            let at = u32::try_from(at).expect("a command has less than 2^32 changes");
+            self.synced.each(&event.kv.key, &mut |key| picked.entry(key).or_default().push(at));
+        }
+        let of = |(key, positions)| (key, Picked::of(positions, events.len()));
+        picked.into_iter().map(of).collect()
+    }
+
+    /// Removes a watcher from all of the hub's structures except its stream's `watchers` map.
+    pub(super) fn remove_watcher(&mut self, key: WatcherKey) -> Watcher {
+        let watcher = self.watchers.remove(&key).expect("a stream's watcher exists");
+        self.key_bytes -= key_bytes(&watcher.request.range);
+        if watcher.synced {
+            self.synced.remove(&watcher.request.range, key);
+        } else {
+            self.unsynced.remove(&watcher.request.range, key);
+            self.lagging.remove(&(watcher.next, key));
+        }
+        if watcher.request.progress_notify {
+            self.progress.remove(&(watcher.due_ms, key));
+        }
+        self.prev_kv_watchers -= usize::from(watcher.request.prev_kv);
+        watcher
+    }
+
+    pub(super) fn send_events(
+        &mut self,
+        key: WatcherKey,
+        batches: impl IntoIterator<Item = EventRefs>,
+        bytes: usize,
+    ) {
+        let watcher = self.watchers.get_mut(&key).expect("events go to a watcher");
+        watcher.sent_ms = self.now_ms;
+        let id = watcher.stream;
+        let stream = self.streams.get_mut(&id).expect("a watcher has a stream");
+        if let Some((message, joined)) = stream.open_message(watcher.message)
+            && *joined + bytes <= COALESCED_BYTES_MAX
+        {
+            let WatchOut::Events { revision, batches: before, .. } = message else {
+                unreachable!("a watcher's message carries its events")
+            };
+            *revision = self.revision;
+            before.extend(batches);
+            *joined += bytes;
+            stream.bytes += bytes;
+            self.buffered_bytes += bytes;
+            return;
+        }
+        watcher.message = Some(stream.next_number());
+        let out = WatchOut::Events {
+            watch_id: watcher.request.watch_id,
+            revision: self.revision,
+            batches: batches.into_iter().collect(),
+            prev_kv: watcher.request.prev_kv,
+            fragment: watcher.request.fragment,
+        };
+        self.send(id, out, bytes);
+    }
+
+    pub(super) fn send(&mut self, id: StreamId, out: WatchOut, bytes: usize) {
+        let stream = self.streams.get_mut(&id).expect("a message goes to an open stream");
+        let bytes = bytes + MESSAGE_BYTES;
+        stream.bytes += bytes;
+        self.buffered_bytes += bytes;
+        if !matches!(out, WatchOut::Events { .. }) {
+            stream.open_from = stream.next_number() + 1;
+        }
+        stream.queue.push_back((out, bytes));
+        if !stream.announced {
+            stream.announced = true;
+            self.ready.push(id);
+        }
+    }
+
+    /// Returns the streams that have become ready to send since the last call.
+    pub fn take_ready(&mut self) -> Vec<StreamId> {
+        std::mem::take(&mut self.ready)
+    }
+
+    /// Dequeues a stream's messages in order, up to about `bytes_max` bytes but at least one. If
+    /// messages remain, the stream is marked as ready again.
+    pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Vec<WatchOut> {
+        let Some(stream) = self.streams.get_mut(&id) else { return Vec::new() };
+        let mut out = Vec::new();
+        let mut taken = 0;
+        while let Some((_, bytes)) = stream.queue.front() {
+            if !out.is_empty() && taken + bytes > bytes_max {
+                break;
+            }
+            let (mut message, bytes) = stream.queue.pop_front().expect("the front was just seen");
+            taken += bytes;
+            if let WatchOut::Events { revision, .. } = &mut message {
+                stream.header = stream.header.max(*revision);
+                *revision = stream.header;
+            }
+            self.events_sent += message.events() as u64;
+            out.push(message);
+        }
+        stream.taken += out.len() as u64;
+        stream.bytes -= taken;
+        self.buffered_bytes -= taken;
+        stream.announced = !stream.queue.is_empty();
+        if stream.announced {
+            self.ready.push(id);
+        }
+        self.check();
+        out
+    }
+}
+
+/// Applies a watcher's filters to the events picked for it. Returns `None` if no event passes.
+pub(super) fn refs_for(
+    watcher: &Watcher,
+    revision: i64,
+    events: &Arc<[Event]>,
+    picked: Picked,
+) -> Option<EventRefs> {
+    let filters = watcher.request.filters;
+    let picked = if filters == Filters::default() {
+        picked
+    } else {
+        let passes = |at: &u32| filters.pass(events[*at as usize].kind);
+        let passing: Vec<u32> = match picked {
+            Picked::All => (0..events.len() as u32).filter(passes).collect(),
+            Picked::Some(positions) => positions.iter().copied().filter(passes).collect(),
+        };
+        if passing.is_empty() {
+            return None;
+        }
+        Picked::of(passing, events.len())
+    };
+    Some(EventRefs { revision, events: Arc::clone(events), picked })
+}
+
+pub(super) fn refs_bytes(refs: &EventRefs, prev_kv: bool) -> usize {
+    let event = |event: &Event| {
+        let unsent = match &event.prev_kv {
+            Some(kv) if !prev_kv => kv.key.len() + kv.value.len(),
+            _ => 0,
+        };
+        event_bytes(event) - unsent
+    };
+    refs.iter().map(event).sum()
+}

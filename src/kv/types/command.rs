@@ -1,0 +1,256 @@
+//! The commands that go into the Raft log. A command contains everything needed to apply it,
+//! including clock readings.
+//!
+//! A `Command` acts on the keyspace whose log contains it. A `ClusterCommand` acts on the whole
+//! cluster: its members, keyspaces and versions. The request structs are also used for reads, which
+//! do not go through the log.
+
+use super::LeaseId;
+use super::auth::{AuthCommand, Caller};
+use super::keyspace::Phase;
+use super::keyspace::{Limit, LoadId};
+use super::load::LoadChunk;
+use super::range::KeyRange;
+use bytes::Bytes;
+use quorate_engine::types::RequestId;
+use quorate_engine::types::version::ClusterVersion;
+use quorate_raft::types::ids::{GroupId, Incarnation, LogIndex, NodeId, Term};
+
+pub use quorate_engine::types::{AlarmKind, ClusterCommand};
+
+/// A command with its request ID and caller, as encoded in a log entry (`codec::command`).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Proposal {
+    pub id: RequestId,
+    /// `None` for a member's internal requests, and while auth is disabled.
+    pub caller: Option<Caller>,
+    pub command: AnyCommand,
+}
+
+/// A command for one keyspace, or for the whole cluster.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AnyCommand {
+    Keyspace(Command),
+    /// Valid only in the root group's log. Any other group refuses the command.
+    Root(ClusterCommand),
+}
+
+impl From<Command> for AnyCommand {
+    fn from(command: Command) -> AnyCommand {
+        AnyCommand::Keyspace(command)
+    }
+}
+impl From<ClusterCommand> for AnyCommand {
+    fn from(command: ClusterCommand) -> AnyCommand {
+        AnyCommand::Root(command)
+    }
+}
+
+impl AnyCommand {
+    /// Returns the operation's name for metrics and log output. This is etcd's name where etcd has
+    /// one.
+    pub fn name(&self) -> &'static str {
+        match self {
+            AnyCommand::Keyspace(command) => command.name(),
+            AnyCommand::Root(command) => command.name(),
+        }
+    }
+}
+
+/// The state of the leader that proposed a lease expiry or a lease checkpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct LeaseLeader {
+    /// The leader's term. The command is refused on apply if the entry has another term, because
+    /// the leader may have missed keepalives that its successor answered.
+    pub term: Term,
+    /// The leader's applied index. Apply skips a lease granted after this index: it is a new lease
+    /// with the same ID, which the leader did not know.
+    pub applied: LogIndex,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Command {
+    Put(PutRequest),
+    DeleteRange(DeleteRangeRequest),
+    Txn(TxnRequest),
+    Compact(CompactRequest),
+    LeaseGrant {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
+    /// Revokes leases. A client's request has one ID and no `leader`; an expiry proposed by the
+    /// leader may have any number of IDs.
+    LeaseRevoke {
+        ids: Vec<LeaseId>,
+        leader: Option<LeaseLeader>,
+    },
+    /// Records remaining TTLs, so that a new leader does not restart the leases at their full TTLs.
+    /// A TTL of 0 clears the checkpoint, and is the only value proposed without a `leader`.
+    LeaseCheckpoint {
+        remaining: Vec<(LeaseId, i64)>,
+        leader: Option<LeaseLeader>,
+    },
+    Alarm(AlarmRequest),
+    Auth(AuthCommand),
+    Load(Box<LoadChunk>),
+}
+
+impl Command {
+    /// Returns the oldest cluster version at which every member can apply this command.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            Command::Put(_)
+            | Command::DeleteRange(_)
+            | Command::Txn(_)
+            | Command::Compact(_)
+            | Command::LeaseGrant { .. }
+            | Command::LeaseRevoke { .. }
+            | Command::LeaseCheckpoint { .. }
+            | Command::Alarm(_)
+            | Command::Load(_)
+            | Command::Auth(_) => ClusterVersion::V1,
+        }
+    }
+
+    pub fn name(&self) -> &'static str {
+        match self {
+            Command::Put(_) => "Put",
+            Command::DeleteRange(_) => "DeleteRange",
+            Command::Txn(_) => "Txn",
+            Command::Compact(_) => "Compaction",
+            Command::LeaseGrant { .. } => "LeaseGrant",
+            Command::LeaseRevoke { .. } => "LeaseRevoke",
+            Command::LeaseCheckpoint { .. } => "LeaseCheckpoint",
+            Command::Alarm(_) => "Alarm",
+            Command::Load(_) => "Load",
+            Command::Auth(command) => command.name(),
+        }
+    }
+}
+
+impl AnyCommand {
+    /// Returns the lowest cluster version at which this command may be proposed. The match has no
+    /// wildcard, so that every new command must declare its version.
+    pub fn min_version(&self) -> ClusterVersion {
+        match self {
+            AnyCommand::Keyspace(command) => command.min_version(),
+            AnyCommand::Root(command) => command.min_version(),
+        }
+    }
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PutRequest {
+    pub key: Bytes,
+    pub value: Bytes,
+    pub lease: LeaseId,
+    pub prev_kv: bool,
+    pub ignore_value: bool,
+    pub ignore_lease: bool,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeleteRangeRequest {
+    pub range: KeyRange,
+    pub prev_kv: bool,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SortOrder {
+    #[default]
+    None,
+    Ascend,
+    Descend,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum SortTarget {
+    #[default]
+    Key,
+    Version,
+    Create,
+    Mod,
+    Value,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeRequest {
+    pub range: KeyRange,
+    pub limit: i64,
+    /// The revision to read at. 0 or less means the latest (inside a txn, only 0 does).
+    pub revision: i64,
+    pub sort_order: SortOrder,
+    pub sort_target: SortTarget,
+    pub serializable: bool,
+    pub keys_only: bool,
+    pub count_only: bool,
+    pub min_mod_revision: i64,
+    pub max_mod_revision: i64,
+    pub min_create_revision: i64,
+    pub max_create_revision: i64,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RequestOp {
+    Range(RangeRequest),
+    Put(PutRequest),
+    DeleteRange(DeleteRangeRequest),
+    Txn(TxnRequest),
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum CompareResult {
+    #[default]
+    Equal,
+    Greater,
+    Less,
+    NotEqual,
+}
+
+/// The field that a compare tests, with its operand. An omitted operand is 0 or empty.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum CompareTarget {
+    Version(i64),
+    Create(i64),
+    Mod(i64),
+    Value(Bytes),
+    Lease(i64),
+    /// A target that this release does not know. It compares as equal, as in etcd.
+    Unknown,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Compare {
+    pub range: KeyRange,
+    pub result: CompareResult,
+    pub target: CompareTarget,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TxnRequest {
+    pub compare: Vec<Compare>,
+    pub success: Vec<RequestOp>,
+    pub failure: Vec<RequestOp>,
+}
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CompactRequest {
+    pub revision: i64,
+    /// Reply only after the old revisions have been removed from the store.
+    pub physical: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AlarmAction {
+    Get,
+    Activate,
+    Deactivate,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct AlarmRequest {
+    pub action: AlarmAction,
+    pub member: NodeId,
+    /// For `AlarmAction::Get`, `None` means every kind.
+    pub kind: Option<AlarmKind>,
+}

@@ -1,0 +1,37 @@
+//! The limits of the etcd API, in addition to those of the engine.
+
+pub use quorate_engine::types::limits::*;
+
+/// Maximum bytes of one client thread's unfinished requests, and separately of its unsent
+/// responses.
+pub const CLIENT_BUFFER_BYTES_MAX: usize = 128 << 20;
+/// Bytes by which a gRPC message may exceed the maximum request size, as in etcd.
+pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
+/// etcd's default for `--max-txn-ops`.
+pub const TXN_OPS_DEFAULT: usize = 128;
+/// Maximum nesting depth of txns. The decoder rejects deeper ones to protect the stack.
+pub const TXN_DEPTH_MAX: usize = 32;
+/// etcd's largest TTL, in seconds.
+pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
+/// Maximum event bytes buffered for one watcher before it falls back to reading the event feed.
+pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;
+/// Maximum concurrent reads whose responses are too large to buffer. Each pins a view of the store
+/// and holds one chunk in memory.
+pub const LONG_READS_MAX: usize = 64;
+/// Maximum long reads waiting to start. Further ones get "too many requests".
+pub const LONG_READS_WAITING_MAX: usize = 1_024;
+/// Maximum total memory for sorting ranges by a field other than the key. This is enough to sort
+/// 1.6 million keys by a numeric field.
+pub const ORDER_BYTES_MAX: usize = 64 << 20;
+/// Maximum unsent bytes on all watch streams together. Beyond it, watchers read the event feed.
+pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
+/// Maximum watchers on one stream. Each change is delivered to all matching watchers before the
+/// next.
+pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
+/// A watcher whose key and range end total at most this size does not count toward
+/// `WATCH_KEYS_BYTES_MAX`.
+pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
+/// Maximum total size of the large keys that one member's watchers watch.
+pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
+/// Maximum watchers on one member. Each takes about half a kilobyte.
+pub const WATCHERS_MAX: usize = 262_144;

@@ -1,0 +1,151 @@
+//! The responses and watch events of a keyspace.
+
+use super::LeaseId;
+use super::command::AlarmKind;
+use bytes::Bytes;
+use quorate_raft::types::ids::{GroupId, NodeId};
+
+pub use quorate_engine::types::ClusterReply;
+
+/// One version of one key (etcd's `mvccpb.KeyValue`).
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct KeyValue {
+    pub key: Bytes,
+    pub value: Bytes,
+    pub create_revision: i64,
+    pub mod_revision: i64,
+    pub version: i64,
+    pub lease: LeaseId,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RangeReply {
+    pub kvs: Vec<KeyValue>,
+    pub more: bool,
+    pub count: i64,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PutReply {
+    pub prev_kv: Option<KeyValue>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct DeleteRangeReply {
+    pub deleted: i64,
+    pub prev_kvs: Vec<KeyValue>,
+}
+
+/// The response to one operation of a txn. `revision` goes into the inner response header, as in
+/// etcd.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ReplyOp {
+    Range {
+        revision: i64,
+        reply: RangeReply,
+    },
+    /// A placeholder for a range that is read after the txn, from the view that the txn saw.
+    /// `TxnReply::fill` replaces it.
+    Late {
+        revision: i64,
+    },
+    /// A placeholder for a range delete whose previous key-value pairs are read after the txn.
+    LateDelete {
+        revision: i64,
+        deleted: i64,
+    },
+    Put {
+        revision: i64,
+        reply: PutReply,
+    },
+    DeleteRange {
+        revision: i64,
+        reply: DeleteRangeReply,
+    },
+    Txn(TxnReply),
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct TxnReply {
+    pub succeeded: bool,
+    pub replies: Vec<ReplyOp>,
+}
+
+impl DeleteRangeReply {
+    /// Adds the previous key-value pairs from `late`, if reading them was deferred.
+    pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
+        self.prev_kvs.extend(late.next().into_iter().flat_map(|range| range.kvs));
+    }
+}
+
+impl TxnReply {
+    /// Replaces the placeholders, in order, with the results of the deferred range reads.
+    pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
+        for op in &mut self.replies {
+            match op {
+                ReplyOp::Late { revision } => {
+                    let reply = late.next().expect("an answer for each late range");
+                    *op = ReplyOp::Range { revision: *revision, reply };
+                }
+                ReplyOp::LateDelete { revision, deleted } => {
+                    let mut reply = DeleteRangeReply { deleted: *deleted, prev_kvs: Vec::new() };
+                    reply.fill(late);
+                    *op = ReplyOp::DeleteRange { revision: *revision, reply };
+                }
+                ReplyOp::Txn(nested) => nested.fill(late),
+                _ => {}
+            }
+        }
+    }
+}
+
+/// The response to an applied command, without the header.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Reply {
+    Put(PutReply),
+    DeleteRange(DeleteRangeReply),
+    Txn(TxnReply),
+    Compact,
+    LeaseGrant {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
+    LeaseRevoke,
+    LeaseCheckpoint,
+    Load,
+    Alarm(Vec<(NodeId, AlarmKind)>),
+    /// Users or roles were changed.
+    Auth,
+    /// A successful authentication. `token` is empty if the serving member signs the token itself.
+    /// The password must have been checked at `auth_revision`.
+    Authenticated {
+        token: String,
+        auth_revision: u64,
+    },
+}
+
+impl Reply {
+    /// Completes the reply with the results of its deferred range reads, in order.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
+        match self {
+            Reply::Txn(reply) => reply.fill(late),
+            Reply::DeleteRange(reply) => reply.fill(late),
+            _ => {}
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum EventKind {
+    Put,
+    Delete,
+}
+
+/// One change as watchers see it. A delete's `kv` has only key and mod_revision.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    pub kind: EventKind,
+    pub kv: KeyValue,
+    pub prev_kv: Option<KeyValue>,
+}

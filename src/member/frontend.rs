@@ -1,0 +1,251 @@
+//! The etcd server's side of the engine's runtime: the state that it adds for the member and for
+//! each keyspace, and the hooks that keep that state current.
+
+use super::handle::RequestLimits;
+use super::keyspace_limits::KeyspaceLimiter;
+use super::long_reads::LongReadQueue;
+use super::tokens::Tokens;
+use super::{WatchRegistry, long_reads, watches};
+use crate::kv::mvcc::{Keyspace, KeyspaceView};
+use crate::kv::types::keyspace::keyspace_id;
+use crate::kv::types::{ClusterId, Entry, GroupId, KeyspaceInfo, LogIndex, NodeId, limits};
+use crate::kv::{Applier, KvEffect};
+use crate::telemetry::logger::EventLogger;
+use crate::telemetry::metrics::Metrics;
+use crate::telemetry::observer;
+use quorate_engine::apply::checkpoint::CheckpointPolicy;
+use quorate_engine::io::{Mono, TaskHandle, TaskKind};
+use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::runtime::shared::lock;
+use quorate_engine::runtime::{Frontend, Observation};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
+use tokio::sync::{Notify, Semaphore};
+
+/// The state that a member's tasks share with its clients.
+pub type Shared = quorate_engine::runtime::shared::Shared<KvFrontend>;
+/// The state of one keyspace that a member's tasks share with its clients.
+pub type GroupSlot = quorate_engine::runtime::slots::GroupSlot<KvFrontend>;
+
+/// A hook that observes a running member. Its methods must not block.
+pub trait Observer: Send + Sync {
+    /// Called with committed entries just before they are applied, so before any client or reader
+    /// can see their results.
+    fn applying(&self, group: GroupId, entries: &[Entry]);
+}
+
+/// Maximum number of concurrent CPU-heavy computations. Password checks are slow by design, and a
+/// flood of them must not starve other requests.
+const COMPUTING_MAX: usize = 4;
+
+/// Maximum number of concurrent CPU-heavy computations per keyspace, so that a flood of wrong
+/// passwords in one keyspace does not block authentication in the others.
+const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
+
+/// Statistics of one keyspace on this member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupStats {
+    /// The applied index; 0 until the replica has received its state.
+    pub applied: LogIndex,
+    /// Bytes that the keyspace uses in the store.
+    pub bytes: u64,
+    pub keys: u64,
+    pub revision: i64,
+    pub watchers: u64,
+    pub alarms: u64,
+    /// Number of requests that this member refused because of per-keyspace limits.
+    pub refused: u64,
+    pub leader: NodeId,
+}
+
+/// The etcd server's state for a whole member.
+pub struct KvFrontend {
+    pub limits: RequestLimits,
+    pub quota_bytes: u64,
+    /// Interval between progress notifications for watchers that requested them.
+    pub progress_interval_ms: u64,
+    pub(super) watch_bytes_max: usize,
+    /// Idle time after which a keyspace is evicted; a copy of `CheckpointPolicy::fold_ms`.
+    pub eviction_delay_ms: u64,
+    pub long_reads: LongReadQueue,
+    /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
+    /// pinned responses.
+    pub upkeep: Notify,
+    /// The groups that have watch streams, or had them at the last maintenance pass.
+    pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
+    /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
+    pub computing: Semaphore,
+    pub metrics: Metrics,
+    pub logger: EventLogger,
+    pub observer: Option<Arc<dyn Observer>>,
+}
+
+impl KvFrontend {
+    /// Creates the state of a member that uses the default eviction delay and watch buffer limit.
+    pub fn new(
+        limits: RequestLimits,
+        quota_bytes: u64,
+        progress_interval_ms: u64,
+        logger: EventLogger,
+    ) -> KvFrontend {
+        KvFrontend {
+            limits,
+            quota_bytes,
+            progress_interval_ms,
+            watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
+            eviction_delay_ms: CheckpointPolicy::default().fold_ms,
+            long_reads: LongReadQueue::default(),
+            upkeep: Notify::new(),
+            watched: Mutex::default(),
+            computing: Semaphore::new(COMPUTING_MAX),
+            metrics: Metrics::default(),
+            logger,
+            observer: None,
+        }
+    }
+}
+
+/// The etcd server's state for one keyspace that is in memory.
+pub struct KeyspaceSlot {
+    /// The cluster ID that the keyspace's clients see.
+    pub cluster: ClusterId,
+    /// Set once the keyspace is known to have loaded all of its backup, or to need none. Never
+    /// reset.
+    pub is_loaded: AtomicBool,
+    pub watches: Mutex<WatchRegistry>,
+    pub tokens: Mutex<Tokens>,
+    /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
+    /// `Shared::computing`.
+    pub computing: Semaphore,
+    pub limiter: Option<KeyspaceLimiter>,
+    /// Whether auth is enabled in this keyspace.
+    pub auth_enabled: AtomicBool,
+    /// Whether a long-read job is queued to let lagging watchers catch up.
+    pub is_catching_up: AtomicBool,
+}
+
+impl Frontend for KvFrontend {
+    type Machine = Keyspace;
+    type Slot = KeyspaceSlot;
+    type Summary = GroupStats;
+
+    fn open_slot(
+        shared: &Shared,
+        group: GroupId,
+        view: &KeyspaceView,
+        evicted: Option<&GroupStats>,
+    ) -> KeyspaceSlot {
+        let KvFrontend { limits, progress_interval_ms, watch_bytes_max, .. } = shared.frontend;
+        let watches = WatchRegistry::new(view.revision(), progress_interval_ms)
+            .with_total_bytes_max(watch_bytes_max);
+        let refused = evicted.map_or(0, |stats| stats.refused);
+        KeyspaceSlot {
+            cluster: keyspace_id(shared.cluster, group),
+            is_loaded: AtomicBool::new(group == GroupId::ROOT),
+            watches: Mutex::new(watches),
+            tokens: Mutex::new(Tokens::new(limits.token_ttl_ms)),
+            computing: Semaphore::new(COMPUTING_IN_KEYSPACE_MAX),
+            limiter: (group != GroupId::ROOT).then(|| KeyspaceLimiter::new(refused)),
+            auth_enabled: AtomicBool::new(view.auth().is_enabled()),
+            is_catching_up: AtomicBool::new(false),
+        }
+    }
+
+    fn summarize(slot: &GroupSlot) -> GroupStats {
+        let view = slot.view();
+        GroupStats {
+            applied: slot.applied(),
+            bytes: view.bytes(),
+            keys: view.live_keys(),
+            revision: view.revision(),
+            watchers: lock(&slot.frontend.watches).watcher_count() as u64,
+            alarms: view.alarms(None).len() as u64,
+            refused: slot.frontend.limiter.as_ref().map_or(0, KeyspaceLimiter::refused),
+            leader: slot.leader(),
+        }
+    }
+
+    fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
+        observer::observe(shared, observation);
+    }
+
+    /// Eviction would lose unexpired tokens and the debt of the rate limits.
+    fn may_evict(slot: &KeyspaceSlot, now: Mono) -> bool {
+        !lock(&slot.tokens).holds_any(now.0 / 1_000_000)
+            && slot.limiter.as_ref().is_some_and(|limiter| limiter.has_no_debt(now))
+    }
+
+    fn on_view(slot: &KeyspaceSlot, view: &KeyspaceView) {
+        slot.auth_enabled.store(view.auth().is_enabled(), Ordering::Release);
+    }
+
+    fn on_settings(slot: &KeyspaceSlot, settings: &KeyspaceInfo) {
+        if let Some(limiter) = &slot.limiter {
+            limiter.set_limits(&settings.limits);
+        }
+    }
+
+    fn interrupt(slot: &KeyspaceSlot) {
+        lock(&slot.watches).wake_all();
+    }
+
+    fn release_view(view: &mut KeyspaceView) {
+        *view = view.emptied();
+    }
+
+    fn inspect(shared: &Shared, job: &ApplyJob) {
+        if let Some(observer) = &shared.frontend.observer {
+            observer.applying(job.group, &job.entries);
+        }
+    }
+
+    /// Previous values cost a lookup, so they are read only if a watcher wants them.
+    fn before_apply(shared: &Shared, applier: &mut Applier, group: GroupId) {
+        if let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group)) {
+            keyspace.want_prev_kv(lock(&slot.frontend.watches).wants_prev_kv());
+        }
+    }
+
+    fn execute(shared: &Shared, effect: KvEffect) {
+        match effect {
+            KvEffect::Tokens { group, applied: _, changes } => {
+                if !changes.is_empty()
+                    && let Some(slot) = shared.slot(group)
+                {
+                    let now_ms = shared.io.clock.now().0 / 1_000_000;
+                    let mut tokens = lock(&slot.frontend.tokens);
+                    changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
+                }
+            }
+            KvEffect::Events { group, events } => {
+                if let Some(slot) = shared.slot(group) {
+                    lock(&slot.frontend.watches).publish(events);
+                }
+            }
+            KvEffect::AutoCompaction(group, progress) => {
+                shared.frontend.logger.auto_compaction(group, progress)
+            }
+        }
+    }
+
+    fn after_publish(shared: &Shared, group: GroupId) {
+        if let Some(slot) = shared.slot(group) {
+            // The streams are woken after the lock is released, because they need it at once.
+            let mut woken = lock(&slot.frontend.watches).ready();
+            woken.wake();
+        }
+    }
+
+    fn spawn_tasks(shared: &Arc<Shared>) -> Vec<TaskHandle> {
+        let tasks = &shared.io.tasks;
+        vec![
+            tasks.spawn("reads", TaskKind::Dedicated, Box::pin(long_reads::run(shared.clone()))),
+            tasks.spawn(
+                "watch-upkeep",
+                TaskKind::Shared,
+                Box::pin(watches::watch_upkeep(shared.clone())),
+            ),
+        ]
+    }
+}

@@ -1,0 +1,630 @@
+//! The interface through which `api` accesses one keyspace of a member.
+//!
+//! A `NodeHandle` is cheap to clone and never blocks the core. Proposals, read barriers, keepalives
+//! and leadership transfers are queued and awaited. Reads use an immutable view on the caller's
+//! thread. Status calls return the values that the member last published.
+//!
+//! This module knows nothing about gRPC, HTTP or client encodings.
+
+use super::keyspace_limits::KeyspaceLimiter;
+use super::watches::WatchStream;
+use super::{GroupSlot, GroupStats, Shared};
+use crate::kv::auth::AuthState;
+use crate::kv::mvcc::watch::HubCounts;
+use crate::kv::mvcc::{DeferredRange, Keyspace, KeyspaceView, ReadError};
+use crate::kv::types::auth::Caller;
+use crate::kv::types::limits::PENDING_PROPOSALS_MAX;
+use crate::kv::types::reply::{ClusterReply, Reply};
+use crate::kv::types::{
+    ApiError, ClusterCommand, ClusterId, Command, GroupId, LeaseId, Member, NodeId,
+};
+use crate::kv::{Action, Answer, Committed, KvAction, KvAnswer, Request};
+use crate::telemetry::logger::EventLogger;
+use crate::telemetry::metrics::{Page, Type};
+use quorate_engine::cluster::membership::MembershipChange;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::Token;
+use quorate_engine::core::upgrade::UpgradeStatus;
+use quorate_engine::io::{BoxFuture, Mono, TaskKind};
+use quorate_engine::runtime::readiness::{CatchingUp, Cause};
+use quorate_engine::runtime::shared::{ExitReason, lock};
+use quorate_engine::runtime::wake_queue;
+use quorate_engine::runtime::wake_queue::WakeQueue;
+use quorate_engine::transport::book::Release;
+use quorate_engine::transport::{Peers, Tunnel};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// Number of consecutive checks without a leader after which streams that require a leader are
+/// closed.
+const LEADERLESS_CHECKS: u32 = 3;
+
+/// Configured limits on client requests.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct RequestLimits {
+    pub request_bytes_max: usize,
+    pub txn_ops_max: usize,
+    /// How long a simple auth token stays valid after its last use.
+    pub token_ttl_ms: u64,
+}
+
+/// A member's last published status. The Raft fields refer to the handle's group.
+#[derive(Clone, Debug, Default)]
+pub struct MemberStatus {
+    pub member_id: NodeId,
+    /// `NodeId::NONE` if there is no leader.
+    pub leader: NodeId,
+    pub raft_term: u64,
+    pub commit_index: u64,
+    pub applied_index: u64,
+    pub is_learner: bool,
+    /// Size of the store in bytes, of which `db_bytes_in_use` hold data.
+    pub db_bytes: u64,
+    pub db_bytes_in_use: u64,
+    /// The storage quota; 0 means unlimited.
+    pub quota_bytes: u64,
+    pub leader_changes: u64,
+    pub proposals_pending: u64,
+    pub proposals_failed: u64,
+}
+
+/// The result of etcd's LeaseTimeToLive, in seconds. `ttl` is -1 for an unknown lease.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct LeaseTtl {
+    pub ttl: i64,
+    pub granted: i64,
+}
+
+/// A cloneable handle to one keyspace of a running member.
+#[derive(Clone)]
+pub struct NodeHandle {
+    pub(super) shared: Arc<Shared>,
+    /// The published state of this handle's keyspace.
+    pub(super) slot: Arc<GroupSlot>,
+    /// The wake-up queue of the thread that uses this handle, if the thread has one.
+    wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
+}
+
+impl NodeHandle {
+    /// Creates a handle to the default keyspace.
+    pub(super) fn new(shared: Arc<Shared>) -> NodeHandle {
+        let slot = shared.slot(GroupId::ROOT).expect("every member has the root group");
+        NodeHandle { shared, slot, wake_queue: None }
+    }
+    /// Returns a handle for a thread that runs `attend`, so that the thread's requests and watch
+    /// streams are woken in batches.
+    pub fn of_thread(&self) -> NodeHandle {
+        NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
+    }
+    /// Returns a handle to another keyspace, or `None` if that keyspace is evicted or has no
+    /// replica on this member.
+    pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {
+        Some(NodeHandle { slot: self.shared.slot(group)?, ..self.clone() })
+    }
+    /// Like `of_group`, but loads an evicted keyspace and waits for it. The keyspace is not evicted
+    /// while the handle exists.
+    pub async fn load(&self, group: GroupId) -> Option<NodeHandle> {
+        Some(NodeHandle { slot: self.shared.load(group).await?, ..self.clone() })
+    }
+    /// Returns the idle time after which a keyspace is evicted. Callers that cache handles should
+    /// drop those unused for this long.
+    pub fn eviction_delay(&self) -> Duration {
+        Duration::from_millis(self.shared.frontend.eviction_delay_ms)
+    }
+    /// Returns the statistics of any keyspace with a replica on this member, without loading an
+    /// evicted one.
+    pub fn stats(&self, group: GroupId) -> Option<GroupStats> {
+        Some(GroupStats { leader: self.shared.leader(group)?, ..self.shared.summary(group)? })
+    }
+    /// Returns the number of loaded keyspaces, including the default one, and the number of
+    /// evictions so far.
+    pub fn eviction_counts(&self) -> (usize, u64) {
+        (self.shared.slots().len(), self.shared.frontend.metrics.folds.load(Ordering::Relaxed))
+    }
+    pub(super) fn share(&self) -> Option<&KeyspaceLimiter> {
+        self.slot.frontend.limiter.as_ref()
+    }
+    /// Returns the bytes of the store file that no keyspace uses.
+    pub fn spare_bytes(&self) -> u64 {
+        let pressure = *lock(&self.shared.pressure);
+        pressure.file_bytes.saturating_sub(pressure.in_use_bytes)
+    }
+    /// Returns the Raft group of this handle's keyspace.
+    pub fn group(&self) -> GroupId {
+        self.slot.group
+    }
+    /// Returns whether this handle is for the default keyspace, through which the cluster is
+    /// administered.
+    pub fn is_default(&self) -> bool {
+        self.slot.group == GroupId::ROOT
+    }
+    /// Returns the keyspace's unique ID, which is never reused, or `None` for the default keyspace.
+    pub fn keyspace(&self) -> Option<ClusterId> {
+        (!self.is_default()).then_some(self.slot.frontend.cluster)
+    }
+    /// Fails if the keyspace is suspended, deleted, not on this member, or still being loaded from
+    /// a backup.
+    pub fn check_served(&self) -> Result<(), ApiError> {
+        if !self.slot.is_closed() && self.slot.frontend.is_loaded.load(Ordering::Acquire) {
+            return Ok(());
+        }
+        let root = self.cluster_state();
+        let listed =
+            root.catalogue.groups.get(&self.slot.group).ok_or(ApiError::KeyspaceNotFound)?;
+        listed.keyspace.phase.check_served::<ApiError>()?;
+        if !self.has_state() {
+            return Err(ApiError::KeyspaceElsewhere);
+        }
+        if !self.view().is_whole(listed.load.is_some()) {
+            return Err(ApiError::KeyspaceLoading);
+        }
+        self.slot.frontend.is_loaded.store(true, Ordering::Release);
+        Ok(())
+    }
+    /// Returns whether this member has stopped serving the keyspace and closed its streams.
+    pub fn is_closed(&self) -> bool {
+        self.slot.is_closed()
+    }
+    /// Returns whether this member has the keyspace's data. False before the replica arrives and
+    /// after it moves away.
+    pub fn has_state(&self) -> bool {
+        self.slot.applied().0 > 0
+    }
+    /// Returns whether `member` is this member or a connected peer.
+    pub fn reaches(&self, member: NodeId) -> bool {
+        member == self.shared.node || self.peers().is_some_and(|peers| peers.is_up(member))
+    }
+    /// Returns the member to which this member should forward the group's client requests, if any.
+    pub fn host_of(&self, group: GroupId) -> Option<NodeId> {
+        self.cluster_state().catalogue.home_for(group, self.shared.node, |id| self.reaches(id))
+    }
+    fn peers(&self) -> Option<&Peers> {
+        self.shared.streams.get()?.peers()
+    }
+    /// Opens a tunnel for forwarding client requests to another member.
+    pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
+        self.peers()?.tunnel_to(member)
+    }
+    /// Takes the receiver of inbound tunnels. Later calls return `None`.
+    pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        self.peers()?.tunnels()
+    }
+    /// Runs forever, waking the requests and watch streams of this handle's thread. Panics unless
+    /// the handle comes from `of_thread`.
+    pub async fn attend(&self) {
+        wake_queue::attend(self.wake_queue.as_ref().expect("the handle comes from `of_thread`"))
+            .await;
+    }
+    /// Returns the configured limits on client requests.
+    pub fn limits(&self) -> RequestLimits {
+        self.shared.frontend.limits
+    }
+    /// Returns the member's event logger, for logging slow client requests.
+    pub fn logger(&self) -> &EventLogger {
+        &self.shared.frontend.logger
+    }
+    /// Returns the cluster ID that this keyspace's clients see.
+    pub fn cluster_id(&self) -> ClusterId {
+        self.slot.frontend.cluster
+    }
+    /// Returns this member's ID.
+    pub fn member_id(&self) -> NodeId {
+        self.shared.node
+    }
+    /// Returns the group's last published Raft term.
+    pub fn raft_term(&self) -> u64 {
+        self.slot.term().0
+    }
+    /// Returns the number of iterations of the core's loop. It stops growing if the core is stuck.
+    pub fn turns(&self) -> u64 {
+        self.shared.turns.load(Ordering::Relaxed)
+    }
+    /// Returns whether this member knows a leader of the group.
+    pub fn has_leader(&self) -> bool {
+        !self.slot.leader().is_none()
+    }
+    /// Returns whether this member is a learner or is still joining the cluster.
+    pub fn is_learner(&self) -> bool {
+        let root = lock(&self.shared.root).clone();
+        // A joining member is not in its own membership until it has applied its addition. Until
+        // then, treat it as a learner, because it cannot serve any more than a learner can.
+        let known = root.members.get(&self.shared.node);
+        known.map_or(!root.removed.contains(&self.shared.node), |member| member.is_learner)
+    }
+    /// Returns the member's last published status for this keyspace.
+    pub fn status(&self) -> MemberStatus {
+        let pressure = *lock(&self.shared.pressure);
+        let slot = &self.slot;
+        let mut status = MemberStatus {
+            member_id: self.shared.node,
+            leader: slot.leader(),
+            raft_term: slot.term().0,
+            commit_index: slot.standing.commit.load(Ordering::Relaxed),
+            applied_index: slot.applied().0,
+            is_learner: self.is_learner(),
+            // Count the data that is not yet checkpointed, which will end up in the file.
+            db_bytes: pressure.file_bytes.max(pressure.in_use_bytes),
+            db_bytes_in_use: pressure.in_use_bytes,
+            quota_bytes: self.shared.frontend.quota_bytes,
+            leader_changes: slot.standing.leader_changes.load(Ordering::Relaxed),
+            proposals_pending: self.shared.waiters.waiting(),
+            proposals_failed: self.shared.frontend.metrics.proposals_failed.load(Ordering::Relaxed),
+        };
+        if let Some(listed) = lock(&self.shared.root).catalogue.groups.get(&slot.group) {
+            // All keyspaces share the store file, so report only this keyspace's own data.
+            let bytes = lock(&slot.view).bytes();
+            (status.db_bytes, status.db_bytes_in_use) = (bytes, bytes);
+            if listed.keyspace.quota_bytes > 0 {
+                status.quota_bytes = listed.keyspace.quota_bytes;
+            }
+        }
+        status
+    }
+    /// Returns the state of this member's disks.
+    pub fn disk_report(&self) -> quorate_engine::core::full_disk::DiskReport {
+        self.shared.frontend.metrics.disk_report()
+    }
+    /// Adds the member's metrics to `page`.
+    pub fn metrics(&self, page: &mut Page) {
+        let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
+        self.shared.frontend.metrics.tell(
+            page,
+            self.shared.node,
+            &peers,
+            &self.shared.frontend.long_reads,
+        );
+        self.shared.frontend.metrics.file_age(page, self.shared.io.clock.now());
+        let name = "quorate_peer_initial_state_mismatch";
+        let help = "1 for each peer that this member refuses because the two started from \
+                    different data, for example after restoring different snapshots.";
+        page.family(name, Type::Gauge, help);
+        for peer in self.shared.streams.get().iter().flat_map(|it| it.mismatched_peers()) {
+            page.value(name, &[("Remote", &peer.to_string())], 1);
+        }
+    }
+
+    /// Queues `action` and waits for the response. Fails immediately if the queue is full.
+    async fn ask(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
+        let _place = match self.share() {
+            Some(share) => Some(
+                share
+                    .request_permits
+                    .try_acquire()
+                    .map_err(|_| share.refuse(ApiError::TooManyRequests))?,
+            ),
+            None => None,
+        };
+        self.shared.request(self.wake_queue.clone(), action).await
+    }
+
+    /// Proposes `command` and waits until this member has applied it.
+    pub async fn propose(&self, command: Command) -> Result<Committed, ApiError> {
+        self.propose_as(None, command).await
+    }
+
+    /// Like `propose`, on behalf of `caller`. Permissions are checked at apply time, against the
+    /// users and roles at that log index.
+    pub async fn propose_as(
+        &self,
+        caller: Option<Caller>,
+        command: Command,
+    ) -> Result<Committed, ApiError> {
+        let _writing = match self.share() {
+            Some(share) => {
+                Some(Box::pin(self.admit_command(share, caller.is_some(), &command)).await?)
+            }
+            None => None,
+        };
+        let group = self.slot.group;
+        let action = |token| Action::Propose { group, token, command: Request { caller, command } };
+        match self.ask(action).await {
+            Ok(Answer::Applied { response, .. }) => Ok(response),
+            Ok(other) => unreachable!("a proposal was answered with {other:?}"),
+            Err(error) => {
+                self.shared.frontend.metrics.proposals_failed.fetch_add(1, Ordering::Relaxed);
+                Err(error)
+            }
+        }
+    }
+
+    /// Proposes a command to the root group and waits until this member has applied it.
+    pub async fn propose_cluster(&self, command: ClusterCommand) -> Result<ClusterReply, ApiError> {
+        match self.ask(|token| Action::ProposeCluster { token, command }).await? {
+            Answer::Root { reply, .. } => Ok(reply),
+            other => unreachable!("a proposal to the root was answered with {other:?}"),
+        }
+    }
+
+    /// Like `propose_as`, but does not wait for the result.
+    pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
+        let group = self.slot.group;
+        // Drop the receiver, so that the response is discarded.
+        let (token, _) = self.shared.waiters.register(None);
+        let action = Action::Propose { group, token, command: Request { caller, command } };
+        if self.shared.core.try_send(action, PENDING_PROPOSALS_MAX).is_err() {
+            self.shared.waiters.remove(token);
+        }
+    }
+
+    /// Returns once everything acknowledged before the call is visible in `view`.
+    pub async fn read_barrier(&self) -> Result<(), ApiError> {
+        let group = self.slot.group;
+        if self.slot.standing.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
+            return Ok(());
+        }
+        let clock = &self.shared.io.clock;
+        let began = clock.now();
+        let outcome = self.ask(|token| Action::Read { group, token }).await.map(drop);
+        self.shared.frontend.metrics.read_index(clock.now() - began, outcome.is_ok());
+        outcome
+    }
+
+    /// Like `read_barrier`, but also works while the keyspace is not serving clients. For
+    /// administrative operations.
+    pub async fn read_barrier_in_any_phase(&self) -> Result<(), ApiError> {
+        let group = self.slot.group;
+        self.ask(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
+    }
+
+    /// Returns a view of the newest applied state.
+    pub fn view(&self) -> KeyspaceView {
+        self.slot.view()
+    }
+
+    /// Returns whether auth is enabled. A request that is admitted just before auth is enabled is
+    /// still checked when it is applied or read.
+    pub fn auth_enabled(&self) -> bool {
+        self.slot.frontend.auth_enabled.load(Ordering::Acquire)
+    }
+
+    /// Returns the applied users and roles. Reads use the copy that is part of their `view`.
+    pub fn auth(&self) -> Arc<AuthState> {
+        self.view().auth().clone()
+    }
+
+    /// Returns the user that a simple auth token belongs to. The token contains the log index that
+    /// created it; if this member has not applied that index yet, it catches up first.
+    pub async fn token_user(&self, token: &str) -> Result<String, ApiError> {
+        let mut split = token.split('.');
+        let (Some(_), Some(index), None) = (split.next(), split.next(), split.next()) else {
+            return Err(ApiError::InvalidAuthToken);
+        };
+        let index: u64 = index.parse().map_err(|_| ApiError::InvalidAuthToken)?;
+        if self.slot.applied().0 < index {
+            self.read_barrier().await?;
+        }
+        let now_ms = self.shared.io.clock.now().0 / 1_000_000;
+        let user = lock(&self.slot.frontend.tokens).user(token, now_ms);
+        user.ok_or(ApiError::InvalidAuthToken)
+    }
+
+    /// Runs CPU-heavy `work` on a dedicated thread, so that it does not block the client threads.
+    pub async fn compute<T: Send + 'static>(
+        &self,
+        name: &'static str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, ApiError> {
+        let _own = self.slot.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
+        let _place =
+            self.shared.frontend.computing.acquire().await.map_err(|_| ApiError::Stopped)?;
+        let (sender, receiver) = oneshot::channel();
+        let task = async move {
+            // The caller may have gone away.
+            let _ = sender.send(work());
+        };
+        self.shared.io.tasks.spawn(name, TaskKind::Dedicated, Box::pin(task));
+        receiver.await.map_err(|_| ApiError::Stopped)
+    }
+
+    /// Returns random bytes from the member's entropy source.
+    pub fn random_bytes<const N: usize>(&self) -> [u8; N] {
+        let mut bytes = [0; N];
+        for chunk in bytes.chunks_mut(8) {
+            let number = self.shared.io.entropy.u64().to_le_bytes();
+            chunk.copy_from_slice(&number[..chunk.len()]);
+        }
+        bytes
+    }
+
+    /// Returns the current time on the member's monotonic clock.
+    pub fn now(&self) -> Mono {
+        self.shared.io.clock.now()
+    }
+    /// Resolves when the member's monotonic clock reaches `at`.
+    pub fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
+        self.shared.io.clock.sleep_until(at)
+    }
+
+    /// Returns milliseconds since the Unix epoch. Use it for timestamps only, never to order
+    /// events.
+    pub fn wall_ms(&self) -> u64 {
+        self.shared.io.clock.wall_ms()
+    }
+
+    /// Converts a read error into the error for the client. A storage error also stops the member.
+    pub fn read_failed(&self, error: ReadError) -> ApiError {
+        match error {
+            ReadError::Api(error) => error,
+            ReadError::Storage(error) => {
+                tracing::error!(%error, "a read from the store failed; stopping the member");
+                self.shared.end(ExitReason::Storage(error));
+                ApiError::Stopped
+            }
+        }
+    }
+
+    /// Renews a lease at the leader. Returns its TTL in seconds, or 0 if the lease is unknown or
+    /// expired.
+    pub async fn keep_alive(&self, lease: LeaseId) -> Result<i64, ApiError> {
+        let group = self.slot.group;
+        match self
+            .ask(|token| Action::Extension(KvAction::Lease { group, token, lease, renew: true }))
+            .await?
+        {
+            Answer::Extension(KvAnswer::KeptAlive { ttl_seconds }) => {
+                if ttl_seconds > 0 {
+                    self.shared.frontend.metrics.leases_renewed.fetch_add(1, Ordering::Relaxed);
+                }
+                Ok(ttl_seconds)
+            }
+            other => unreachable!("a keepalive was answered with {other:?}"),
+        }
+    }
+
+    /// Returns the lease's granted and remaining TTL according to the leader.
+    pub async fn lease_time_to_live(&self, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
+        let group = self.slot.group;
+        match self
+            .ask(|token| Action::Extension(KvAction::Lease { group, token, lease, renew: false }))
+            .await?
+        {
+            Answer::Extension(KvAnswer::LeaseTtl { granted_seconds, remaining_seconds }) => {
+                Ok(LeaseTtl { ttl: remaining_seconds, granted: granted_seconds })
+            }
+            other => unreachable!("a TTL question was answered with {other:?}"),
+        }
+    }
+
+    /// Returns the applied root state: the membership and the catalogue.
+    pub fn cluster_state(&self) -> Arc<ClusterState> {
+        lock(&self.shared.root).clone()
+    }
+
+    /// Returns the applied membership, ordered by ID.
+    pub fn members(&self) -> Vec<Member> {
+        lock(&self.shared.root).members.values().cloned().collect()
+    }
+
+    /// Returns the version that etcd's Downgrade RPC has recorded as its target, if any.
+    pub fn downgrade_target(&self) -> Option<String> {
+        let root = lock(&self.shared.root);
+        (!root.downgrade.is_empty()).then(|| root.downgrade.clone())
+    }
+
+    /// Changes the membership through the leader, which validates the change. Returns the added
+    /// member, if any, and the new membership.
+    pub async fn change_membership(
+        &self,
+        change: MembershipChange,
+    ) -> Result<(Option<Member>, Vec<Member>), ApiError> {
+        match self.ask(|token| Action::Membership { token, change }).await? {
+            Answer::Members { member, members } => Ok((member, members)),
+            other => unreachable!("a change of the membership was answered with {other:?}"),
+        }
+    }
+
+    /// Returns the release that `member` runs, or `None` if it has not connected since this member
+    /// started.
+    pub fn release_of(&self, member: NodeId) -> Option<Release> {
+        if member == self.shared.node {
+            return Some(Release::own());
+        }
+        self.shared.streams.get()?.release(member)
+    }
+
+    /// Returns the cluster version and each member's upgrade state.
+    pub async fn upgrade_status(&self) -> Result<UpgradeStatus, ApiError> {
+        self.request_upgrade(|token| Action::UpgradeStatus { token }).await
+    }
+
+    /// Raises the cluster version to the newest that this member supports. No member can be rolled
+    /// back afterwards.
+    pub async fn finalize_upgrade(&self) -> Result<UpgradeStatus, ApiError> {
+        self.request_upgrade(|token| Action::FinalizeUpgrade { token }).await
+    }
+
+    async fn request_upgrade(
+        &self,
+        action: fn(Token) -> Action,
+    ) -> Result<UpgradeStatus, ApiError> {
+        match self.ask(action).await? {
+            Answer::Upgrade(status) => Ok(*status),
+            other => unreachable!("a question about the upgrade was answered with {other:?}"),
+        }
+    }
+
+    /// Transfers the group's leadership to `target`. This member must be the leader.
+    pub async fn move_leader(&self, target: NodeId) -> Result<(), ApiError> {
+        let group = self.slot.group;
+        self.ask(|token| Action::Transfer { group, token, to: target }).await.map(drop)
+    }
+
+    /// Returns the store file's free pages to the file system, and waits until that is done.
+    /// Returns `false` without doing anything if a defragmentation is already running.
+    pub async fn defragment(&self) -> Result<bool, ApiError> {
+        match self.ask(|token| Action::Defragment { token }).await? {
+            Answer::Defragmented { began } => Ok(began),
+            other => unreachable!("a defragmentation was answered with {other:?}"),
+        }
+    }
+
+    /// Opens a watch stream on this keyspace.
+    pub fn open_watch(&self) -> Result<WatchStream, ApiError> {
+        if self.shared.is_stopping() {
+            return Err(ApiError::Stopped);
+        }
+        Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone()))
+    }
+
+    /// Resolves once three consecutive checks, one election timeout apart, find the group without a
+    /// leader. etcd closes the streams of clients that require a leader at that point.
+    pub async fn leader_lost(&self) {
+        let clock = &self.shared.io.clock;
+        let pause = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed));
+        let mut leaderless = 0;
+        while leaderless < LEADERLESS_CHECKS {
+            clock.sleep_until(clock.now() + pause).await;
+            leaderless = if self.has_leader() { 0 } else { leaderless + 1 };
+        }
+    }
+
+    /// Returns the watch statistics of this keyspace on this member.
+    pub fn watch_counts(&self) -> HubCounts {
+        lock(&self.slot.frontend.watches).counts()
+    }
+
+    /// Returns a positive random number, for IDs that the member assigns.
+    pub fn random_id(&self) -> i64 {
+        loop {
+            let id = (self.shared.io.entropy.u64() >> 1) as i64;
+            if id != 0 {
+                return id;
+            }
+        }
+    }
+
+    /// Resolves when the member begins to stop.
+    pub async fn stopping(&self) {
+        self.shared.stopping().await;
+    }
+}
+
+impl NodeHandle {
+    /// Whether this keyspace's state here is at least as new as anything this member has served
+    /// from it.
+    pub fn is_current(&self) -> bool {
+        self.shared.is_current(self.group())
+    }
+
+    /// `is_current` for any group, without loading an evicted one.
+    pub fn is_group_current(&self, group: GroupId) -> bool {
+        self.shared.is_current(group)
+    }
+
+    /// Why this keyspace is not served yet; `None` once it is current.
+    pub fn catching_up(&self) -> Option<CatchingUp> {
+        self.shared.catching_up(self.group())
+    }
+
+    /// How many of this member's replicas are catching up for `cause`.
+    pub fn replicas_catching_up(&self, cause: Cause) -> usize {
+        self.shared.replicas_catching_up(cause)
+    }
+
+    /// Waits a few seconds at most for this keyspace to become current.
+    pub async fn wait_current(&self) -> Result<(), CatchingUp> {
+        self.shared.wait_current(self.group()).await
+    }
+}

@@ -1,0 +1,123 @@
+//! The fingerprint of the state that a member's Raft logs start from.
+//!
+//! Raft assumes that all initial members start from the same state, and never compares it. Members
+//! that were restored from different snapshots, or of which one was bootstrapped empty, would apply
+//! the same entries to different data. So each member computes a fingerprint at its first start and
+//! presents it in the peer handshake, which refuses a peer with another one.
+//!
+//! The fingerprint covers logical content only, not the member, the machine or the file's layout.
+//! It is kept in `member/initial-state` together with the mark of the incarnation, so that a file
+//! left by an earlier member in the same directory is ignored. A member that joins inherits it. A
+//! member that has run without computing one has none, and is accepted by all.
+
+use crate::kv::Applier;
+use crate::kv::mvcc::{KeyspaceView, ReadError};
+use crate::kv::types::{GroupId, Incarnation, StorageError};
+use quorate_engine::boot::side_file;
+use quorate_engine::io::Disk;
+use quorate_engine::multiraft::output::BOOT_INDEX;
+use quorate_engine::transport::DirectoryMark;
+use quorate_engine::transport::handshake::Fingerprint;
+use sha1::{Digest, Sha1};
+use std::path::Path;
+
+const FILE: &str = "member/initial-state";
+
+/// Returns the member's recorded fingerprint. If there is none and the store still holds its
+/// initial state, computes and records one, which reads the whole store.
+pub(super) fn load_or_compute(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    applier: &Applier,
+) -> Result<Option<Fingerprint>, StorageError> {
+    let incarnation = applier.store().identity().incarnation;
+    let prefix = format!("{} ", DirectoryMark::of(incarnation));
+    let line = side_file::read(disk, &data_dir.join(FILE))?;
+    let recorded = line.and_then(|line| Fingerprint::parse(line.strip_prefix(&prefix)?));
+    if recorded.is_some() {
+        return Ok(recorded);
+    }
+    let computed = compute(applier)?;
+    if let Some(fingerprint) = computed {
+        record(disk, data_dir, incarnation, fingerprint)?;
+    }
+    Ok(computed)
+}
+
+/// Records the fingerprint of the member with this incarnation.
+pub fn record(
+    disk: &dyn Disk,
+    data_dir: &Path,
+    incarnation: Incarnation,
+    fingerprint: Fingerprint,
+) -> Result<(), StorageError> {
+    disk.create_dir_all(&data_dir.join("member"))?;
+    let line = format!("{} {fingerprint}", DirectoryMark::of(incarnation));
+    side_file::set(disk, &data_dir.join(FILE), Some(&line))
+}
+
+fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
+    let root = applier.root();
+    let groups = || [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied());
+    let is_initial = |group| applier.meta(group).is_some_and(|meta| meta.applied == BOOT_INDEX);
+    // A cluster with a single initial member needs no comparison.
+    if root.members.len() < 2 || !groups().all(is_initial) {
+        return Ok(None);
+    }
+    let mut hash = Hash(Sha1::new());
+    for group in groups() {
+        hash.number(group.0);
+        if let Some(listed) = root.catalogue.groups.get(&group) {
+            hash.bytes(listed.keyspace.name.as_bytes());
+            hash.number(listed.keyspace.quota_bytes);
+        }
+        // A copied store file keeps its running hash, but a snapshot does not. Members whose
+        // running hashes differ raise a CORRUPT alarm, even if their keys are equal.
+        hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
+        hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
+    }
+    let head = hash.0.finalize()[..8].try_into().expect("SHA-1 has 20 bytes");
+    Ok(Some(Fingerprint(u64::from_le_bytes(head))))
+}
+
+/// What goes into this hash must never change: members of different releases compare the result.
+struct Hash(Sha1);
+
+impl Hash {
+    fn number(&mut self, number: u64) {
+        self.0.update(number.to_le_bytes());
+    }
+
+    fn bytes(&mut self, bytes: &[u8]) {
+        self.number(bytes.len() as u64);
+        self.0.update(bytes);
+    }
+
+    fn keyspace(&mut self, view: &KeyspaceView) -> Result<(), StorageError> {
+        self.number(view.revision() as u64);
+        self.number(view.compact_revision() as u64);
+        self.number(match view.hash_kv(0) {
+            Ok(history) => history.hash.into(),
+            Err(ReadError::Storage(error)) => return Err(error),
+            Err(ReadError::Api(error)) => {
+                unreachable!("the newest revision is readable: {error:?}")
+            }
+        });
+        let leases = view.leases()?;
+        self.number(leases.len() as u64);
+        for lease in leases {
+            self.number(lease.id.0 as u64);
+            self.number(lease.ttl_seconds as u64);
+        }
+        let alarms = view.alarms(None);
+        self.number(alarms.len() as u64);
+        for (member, _) in alarms {
+            self.number(member.0);
+        }
+        for (key, value) in view.auth().rows() {
+            self.bytes(&key);
+            self.bytes(&value);
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,288 @@
+//! Per-keyspace rate and queue limits, which keep one keyspace from slowing down the others.
+//!
+//! Each member enforces a keyspace's `Limits` on its own clients, before proposing. So rate and
+//! watcher limits apply per member, and requests in flight can exceed the key and lease limits, as
+//! they can exceed a quota. A request above the rate is delayed, or refused if the delay would be
+//! long. With auth enabled, only authenticated requests consume the rate.
+//!
+//! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue, and at
+//! most `META_BYTES_MAX` for data that etcd's quota does not count.
+
+use super::handle::NodeHandle;
+use crate::kv::codec::command::encode_command;
+use crate::kv::mvcc::quota_cost;
+use crate::kv::types::auth::AuthCommand;
+use crate::kv::types::command::AlarmAction;
+use crate::kv::types::keyspace::{Limit, Limits};
+use crate::kv::types::limits::{
+    LONG_READS_MAX, LONG_READS_WAITING_MAX, PENDING_PROPOSALS_MAX, UNCOMMITTED_BYTES_MAX,
+};
+use crate::kv::types::{ApiError, Command};
+use bytes::BytesMut;
+use quorate_engine::io::{Mono, until};
+use quorate_engine::runtime::shared::lock;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
+/// Burst allowance: unused rate accumulates for at most this long.
+const BURST: Duration = Duration::from_millis(100);
+/// Maximum delay for a rate-limited request. Beyond it, the request is refused.
+const WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a write waits for the keyspace's earlier writes to finish. That is back-pressure, not a
+/// rate limit.
+const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
+const SHARE_DIVISOR: usize = 4;
+pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
+const WRITING_BYTES_MAX: usize = UNCOMMITTED_BYTES_MAX / SHARE_DIVISOR;
+
+/// Maximum size of a keyspace's users, roles and alarms, enough for several thousand. Every member
+/// also keeps them in memory.
+const META_BYTES_MAX: u64 = 1 << 20;
+
+/// The rate limiters and queue permits of a named keyspace. The default keyspace has only the
+/// member-wide limits.
+#[derive(Debug)]
+pub struct KeyspaceLimiter {
+    rates: Mutex<Rates>,
+    /// Permits for requests that are waiting for the core.
+    pub(super) request_permits: Semaphore,
+    /// Permits for the bytes of writes in flight.
+    write_permits: Semaphore,
+    /// Permits for running long reads. `read_queue_permits` has the permits for waiting ones.
+    pub(super) read_permits: Arc<Semaphore>,
+    pub(super) read_queue_permits: Arc<Semaphore>,
+    refused: AtomicU64,
+}
+
+impl KeyspaceLimiter {
+    pub(super) fn new(refused: u64) -> KeyspaceLimiter {
+        KeyspaceLimiter {
+            rates: Mutex::default(),
+            request_permits: Semaphore::new(PENDING_PROPOSALS_MAX / SHARE_DIVISOR),
+            write_permits: Semaphore::new(WRITING_BYTES_MAX),
+            read_permits: Arc::new(Semaphore::new(LONG_READS_MAX / SHARE_DIVISOR)),
+            read_queue_permits: Arc::new(Semaphore::new(WAITING_READS_MAX)),
+            refused: AtomicU64::new(refused),
+        }
+    }
+
+    pub(super) fn refused(&self) -> u64 {
+        self.refused.load(Ordering::Relaxed)
+    }
+
+    /// Returns whether both token buckets are out of debt, so that a new request would not wait.
+    pub(super) fn has_no_debt(&self, now: Mono) -> bool {
+        let rates = lock(&self.rates);
+        rates.requests.paid_until.max(rates.bytes.paid_until) <= now
+    }
+
+    /// Sets the limits. A change resets the token buckets.
+    pub(super) fn set_limits(&self, limits: &Limits) {
+        let mut rates = lock(&self.rates);
+        if rates.limits != *limits {
+            *rates = Rates { limits: limits.clone(), ..Rates::default() };
+        }
+    }
+
+    pub(super) fn refuse(&self, error: ApiError) -> ApiError {
+        self.refused.fetch_add(1, Ordering::Relaxed);
+        error
+    }
+
+    fn is_limited(&self) -> bool {
+        lock(&self.rates).limits != Limits::default()
+    }
+
+    fn is_reached(&self, limit: Limit, count: impl FnOnce() -> u64) -> bool {
+        let most = lock(&self.rates).limits.of(limit);
+        most.is_some_and(|most| count() >= most)
+    }
+}
+
+#[derive(Debug, Default)]
+struct Rates {
+    limits: Limits,
+    requests: TokenBucket,
+    bytes: TokenBucket,
+}
+
+impl Rates {
+    /// Charges one request and returns when it may start, or `None` if the wait would exceed
+    /// `WAIT_MAX`.
+    fn request(&mut self, now: Mono) -> Option<Mono> {
+        let at = self.requests.paid_until.max(self.bytes.paid_until);
+        let rate = self.limits.of(Limit::RequestsPerSecond);
+        (at <= now + WAIT_MAX).then(|| self.requests.take(now, 1, rate).max(at))
+    }
+
+    /// Charges the bytes of a write and returns when it may start, or `None` if the wait would
+    /// exceed `WAIT_MAX`.
+    fn write(&mut self, now: Mono, bytes: u64) -> Option<Mono> {
+        (self.bytes.paid_until <= now + WAIT_MAX).then(|| self.bytes(now, bytes))
+    }
+
+    fn bytes(&mut self, now: Mono, bytes: u64) -> Mono {
+        self.bytes.take(now, bytes, self.limits.of(Limit::BytesPerSecond))
+    }
+}
+
+/// A token bucket, represented as the time at which all tokens taken so far are paid off.
+#[derive(Debug, Default)]
+struct TokenBucket {
+    paid_until: Mono,
+}
+
+impl TokenBucket {
+    /// Takes `amount` tokens, and returns when they may be used, which is when all earlier tokens
+    /// are paid off.
+    fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
+        let Some(per_second) = per_second else { return now };
+        let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
+        self.paid_until =
+            Mono(from.saturating_add(amount.saturating_mul(1_000_000_000) / per_second));
+        Mono(from)
+    }
+}
+
+impl NodeHandle {
+    /// Waits until the keyspace's rates allow one more request.
+    pub async fn pace_request(&self) -> Result<(), ApiError> {
+        let Some(share) = self.share() else { return Ok(()) };
+        let now = self.now();
+        let at = lock(&share.rates).request(now);
+        let at = at.ok_or_else(|| share.refuse(ApiError::TooManyRequests))?;
+        if at > now {
+            self.sleep_until(at).await;
+        }
+        Ok(())
+    }
+
+    /// Charges `bytes` to the keyspace's rate limit. Returns the time until which the caller must
+    /// wait, if it must.
+    pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
+        let share = self.share()?;
+        let now = self.now();
+        Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
+    }
+
+    /// Enforces the key, lease and metadata limits on a command, then waits for the byte rate limit
+    /// and for write permits.
+    pub(super) async fn admit_command<'a>(
+        &self,
+        share: &'a KeyspaceLimiter,
+        has_caller: bool,
+        command: &Command,
+    ) -> Result<SemaphorePermit<'a>, ApiError> {
+        let is_write =
+            matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
+        // Apply would return the same error, but only after the write had used up this keyspace's
+        // rate and shared resources.
+        if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
+            return Err(ApiError::UserEmpty);
+        }
+        if let Command::LeaseGrant { .. } = command
+            && share.is_reached(Limit::Leases, || self.view().lease_count())
+        {
+            return Err(share.refuse(ApiError::TooManyLeases));
+        }
+        let limits = lock(&share.rates).limits.clone();
+        if let Some(most) = limits.of(Limit::Keys) {
+            let view = self.view();
+            let new = view.new_keys(command).map_err(|error| self.read_failed(error.into()))?;
+            if new > 0 && view.live_keys() + new > most {
+                return Err(share.refuse(ApiError::TooManyKeys));
+            }
+        }
+        let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
+        // Charge commands that add no keys by their encoded size, because they still go through the
+        // Raft log.
+        let is_paced = limits.of(Limit::BytesPerSecond).is_some();
+        if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
+            let mut encoded = BytesMut::new();
+            encode_command(command, &mut encoded);
+            cost = cost.max(encoded.len() as u64);
+        }
+        let too_many = || share.refuse(ApiError::TooManyRequests);
+        if cost > 0 {
+            let at = lock(&share.rates).write(now, cost).ok_or_else(too_many)?;
+            if at > now {
+                self.sleep_until(at).await;
+            }
+        }
+        // Allow only a few metadata commands in flight, because the size check below does not see
+        // them.
+        let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
+        let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
+        let permit = match share.write_permits.try_acquire_many(bytes) {
+            Ok(permit) => permit,
+            Err(_) => {
+                let (clock, permit) =
+                    (&*self.shared.io.clock, share.write_permits.acquire_many(bytes));
+                let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
+                permit.and_then(Result::ok).ok_or_else(too_many)?
+            }
+        };
+        if adds_meta && self.view().meta_bytes() + cost > META_BYTES_MAX {
+            return Err(share.refuse(ApiError::TooManyUsers));
+        }
+        Ok(permit)
+    }
+
+    /// Fails if the keyspace has reached its watcher limit on this member.
+    pub fn check_watchers(&self) -> Result<(), ApiError> {
+        let watchers = || lock(&self.slot.frontend.watches).limited_watcher_count() as u64;
+        let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
+        full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
+    }
+}
+
+fn adds_meta(command: &Command) -> bool {
+    use AuthCommand::{RoleAdd, RoleGrantPermission, UserAdd, UserChangePassword, UserGrantRole};
+    match command {
+        Command::Alarm(alarm) => alarm.action == AlarmAction::Activate,
+        Command::Auth(auth) => matches!(
+            auth,
+            UserAdd { .. }
+                | UserChangePassword { .. }
+                | UserGrantRole { .. }
+                | RoleAdd { .. }
+                | RoleGrantPermission { .. }
+        ),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ms(ms: u64) -> Mono {
+        Mono(ms * 1_000_000)
+    }
+
+    fn rates(limit: Limit, most: u64) -> Rates {
+        let mut rates = Rates::default();
+        rates.limits.set(limit, most);
+        rates
+    }
+
+    #[test]
+    fn requests_pass_then_wait_then_are_refused_and_a_refusal_costs_nothing() {
+        let mut rates = rates(Limit::RequestsPerSecond, 100);
+        let let_in: Vec<Mono> = (0..1_000).filter_map(|_| rates.request(ms(5_000))).collect();
+        assert_eq!(let_in, (0..=110).map(|n| ms(4_900 + 10 * n)).collect::<Vec<_>>());
+        assert_eq!(rates.request(ms(5_010)), Some(ms(6_010)));
+        assert_eq!(rates.request(ms(60_000)), Some(ms(59_900)), "little is saved up");
+    }
+
+    #[test]
+    fn a_large_answer_leaves_at_once_and_is_paid_by_what_follows() {
+        let mut rates = rates(Limit::BytesPerSecond, 1_000);
+        assert_eq!(rates.bytes(ms(5_000), 3_100), ms(4_900));
+        assert_eq!((rates.request(ms(6_999)), rates.write(ms(6_999), 1)), (None, None));
+        assert_eq!(rates.request(ms(7_000)), Some(ms(8_000)));
+        assert_eq!(rates.bytes(ms(7_000), u64::MAX), ms(8_000));
+    }
+}

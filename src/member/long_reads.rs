@@ -1,0 +1,410 @@
+//! The long-read worker. It runs large ranges, hashes of the history, responses too large to
+//! buffer, and watchers that catch up from past revisions.
+//!
+//! ```text
+//! request ─► client thread: one time slice ─► response
+//!                 └─ unfinished ─► permit (FIFO) ─► time slices on the worker ─► chunked response
+//! ```
+//!
+//! A client thread runs short reads itself. Longer ones continue on this worker's thread,
+//! round-robin in slices of about 0.5 ms. So they do not delay leases, health checks, watches or
+//! small requests, and a long range does not block a shorter one. A keyspace with many jobs gets no
+//! more slices than a keyspace with one.
+//!
+//! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
+//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". If a client stalls or takes
+//! too long (`Patience`), its read releases the permit and the pinned pages. The read is suspended
+//! if it can resume in a later view, and aborted otherwise. In-memory sorts share a budget of
+//! `ORDER_BYTES_MAX`.
+//!
+//! This module does not know what the jobs read or how responses are encoded.
+
+use super::Shared;
+use super::handle::NodeHandle;
+use super::keyspace_limits::WAITING_READS_MAX;
+use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
+use crate::kv::types::{ApiError, GroupId};
+use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};
+use quorate_engine::runtime::shared::lock;
+use std::collections::VecDeque;
+use std::future::Future;
+use std::pin::Pin;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, Weak};
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
+
+/// Number of steps in one time slice. A step takes about 0.5 µs.
+pub const TURN_STEPS: usize = 1_000;
+/// Maximum time that a long read waits for a permit.
+const PERMIT_WAIT: Duration = Duration::from_secs(10);
+
+/// Timeouts for keeping a view pinned for a slow client.
+#[derive(Clone, Copy, Debug)]
+pub struct Patience {
+    /// Maximum time without the client reading anything.
+    idle: Duration,
+    /// Replaces `idle` while other reads are waiting for a permit.
+    idle_while_contended: Duration,
+    /// Maximum total time.
+    total: Duration,
+}
+
+impl Patience {
+    /// Timeouts for ordinary responses.
+    pub const ANSWER: Patience = Patience {
+        idle: Duration::from_secs(60),
+        idle_while_contended: Duration::from_secs(2),
+        total: Duration::from_secs(10 * 60),
+    };
+    /// Longer timeouts for backups, because the client may have a slow disk and must start over if
+    /// the stream is cut.
+    pub const BACKUP: Patience = Patience {
+        idle: Duration::from_secs(60),
+        idle_while_contended: Duration::from_secs(30),
+        total: Duration::from_secs(6 * 60 * 60),
+    };
+}
+
+/// A job that runs one time slice per call, and returns true when it is finished.
+pub type Job = Box<dyn FnMut() -> bool + Send>;
+
+#[derive(Default)]
+struct Queue {
+    /// Each keyspace's queue of jobs. Both the keyspaces and their jobs are served round-robin.
+    jobs: VecDeque<(GroupId, VecDeque<Job>)>,
+    /// Set when the member stops. New jobs are then dropped.
+    is_closed: bool,
+}
+
+impl Queue {
+    fn push(&mut self, group: GroupId, job: Job) {
+        match self.jobs.iter_mut().find(|(other, _)| *other == group) {
+            Some((_, jobs)) => jobs.push_back(job),
+            None => self.jobs.push_back((group, VecDeque::from([job]))),
+        }
+    }
+
+    fn pop(&mut self) -> Option<(GroupId, Job)> {
+        let (group, mut jobs) = self.jobs.pop_front()?;
+        let job = jobs.pop_front().expect("a queued keyspace has a job");
+        if !jobs.is_empty() {
+            self.jobs.push_back((group, jobs));
+        }
+        Some((group, job))
+    }
+}
+
+/// The long-read worker's queue, permits and pinned responses.
+pub struct LongReadQueue {
+    queue: Mutex<Queue>,
+    filled: Notify,
+    permits: Arc<Semaphore>,
+    waiting: AtomicUsize,
+    order_bytes: AtomicUsize,
+    lent: Mutex<Vec<Weak<dyn Expire>>>,
+    pub counters: LaneCounters,
+}
+
+/// Monotonic counters of the long-read worker, for metrics.
+#[derive(Debug, Default)]
+pub struct LaneCounters {
+    pub turns: AtomicU64,
+    pub refused: AtomicU64,
+    /// Number of responses aborted because the client did not read them in time.
+    pub abandoned: AtomicU64,
+}
+
+impl Default for LongReadQueue {
+    fn default() -> LongReadQueue {
+        LongReadQueue {
+            queue: Mutex::default(),
+            filled: Notify::new(),
+            permits: Arc::new(Semaphore::new(LONG_READS_MAX)),
+            waiting: AtomicUsize::new(0),
+            order_bytes: AtomicUsize::new(0),
+            lent: Mutex::default(),
+            counters: LaneCounters::default(),
+        }
+    }
+}
+
+impl LongReadQueue {
+    /// Returns the number of running long reads and the number waiting for a permit.
+    pub fn now(&self) -> (usize, usize) {
+        let free = self.permits.available_permits();
+        (LONG_READS_MAX - free, self.waiting.load(Ordering::Relaxed))
+    }
+
+    /// Queues a job for the group. The job is dropped if the member has stopped.
+    pub fn add(&self, group: GroupId, job: Job) {
+        let mut queue = lock(&self.queue);
+        if !queue.is_closed {
+            queue.push(group, job);
+            drop(queue);
+            self.filled.notify_one();
+        }
+    }
+
+    /// Returns whether any response is held for a client, or was at the last `let_go`.
+    pub fn has_lent(&self) -> bool {
+        !lock(&self.lent).is_empty()
+    }
+
+    /// Suspends or aborts the responses whose clients have exceeded their timeouts. Called
+    /// periodically.
+    pub fn let_go(&self, now: Mono) {
+        let lent: Vec<_> = {
+            let mut lent = lock(&self.lent);
+            lent.retain(|lent| lent.strong_count() > 0);
+            lent.iter().filter_map(Weak::upgrade).collect()
+        };
+        let is_contended = self.waiting.load(Ordering::Relaxed) > 0;
+        let abandoned = lent.iter().filter(|lent| lent.let_go(now, is_contended)).count();
+        self.counters.abandoned.fetch_add(abandoned as u64, Ordering::Relaxed);
+    }
+}
+
+/// Runs the jobs round-robin, one time slice each, until the member stops.
+pub async fn run(shared: Arc<Shared>) {
+    let lanes = &shared.frontend.long_reads;
+    while !shared.is_stopping() {
+        let job = lock(&lanes.queue).pop();
+        let Some((group, mut job)) = job else {
+            biased_select! {
+                () = shared.stopping() => {},
+                () = lanes.filled.notified() => {},
+            }
+            continue;
+        };
+        lanes.counters.turns.fetch_add(1, Ordering::Relaxed);
+        if !job() {
+            lock(&lanes.queue).push(group, job);
+        }
+        // Yield, because in the simulator all tasks share this thread.
+        yield_now().await;
+    }
+    let jobs = {
+        let mut queue = lock(&lanes.queue);
+        queue.is_closed = true;
+        std::mem::take(&mut queue.jobs)
+    };
+    // Dropping the jobs fails their futures with `ApiError::Stopped`.
+    drop(jobs);
+}
+
+/// A permit to run one long read. Dropping it releases the permit.
+pub struct Place {
+    shared: Arc<Shared>,
+    /// The member-wide permit and, for a named keyspace, the keyspace's own.
+    _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
+    order_bytes: usize,
+}
+
+impl Place {
+    /// Records how much memory this read uses for sorting. Fails if all reads together then exceed
+    /// `ORDER_BYTES_MAX`.
+    pub fn set_order_bytes(&mut self, bytes: usize) -> Result<(), ApiError> {
+        if bytes == self.order_bytes {
+            return Ok(());
+        }
+        let lanes = &self.shared.frontend.long_reads;
+        lanes.order_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let before = lanes.order_bytes.fetch_sub(self.order_bytes, Ordering::Relaxed);
+        let all = before - self.order_bytes;
+        self.order_bytes = bytes;
+        if all > ORDER_BYTES_MAX {
+            lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
+            return Err(ApiError::TooManyRequests);
+        }
+        Ok(())
+    }
+}
+
+impl Drop for Place {
+    fn drop(&mut self) {
+        self.shared.frontend.long_reads.order_bytes.fetch_sub(self.order_bytes, Ordering::Relaxed);
+    }
+}
+
+impl NodeHandle {
+    /// Waits for a permit to run a long read. Permits are granted in FIFO order.
+    pub async fn place(&self) -> Result<Place, ApiError> {
+        let lanes = &self.shared.frontend.long_reads;
+        let refused = || {
+            lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
+            ApiError::TooManyRequests
+        };
+        let own = self.keyspace_permit().await?;
+        let place =
+            |permit| Place { shared: self.shared.clone(), _permits: (permit, own), order_bytes: 0 };
+        if let Ok(permit) = lanes.permits.clone().try_acquire_owned() {
+            return Ok(place(permit));
+        }
+        lanes.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = WaitingGuard(&lanes.waiting);
+        if lanes.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
+            return Err(refused());
+        }
+        let clock = &self.shared.io.clock;
+        let permit = lanes.permits.clone().acquire_owned();
+        match until(&**clock, clock.now() + PERMIT_WAIT, permit).await {
+            Some(Ok(permit)) => Ok(place(permit)),
+            Some(Err(_)) => Err(ApiError::Stopped),
+            None => Err(refused()),
+        }
+    }
+
+    /// Waits for one of a named keyspace's own long-read permits. Returns `None` for the default
+    /// keyspace.
+    async fn keyspace_permit(&self) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
+        let Some(share) = self.share() else { return Ok(None) };
+        let refused = || share.refuse(ApiError::TooManyRequests);
+        let _waiting = share.read_queue_permits.try_acquire().map_err(|_| refused())?;
+        let (clock, permit) = (&self.shared.io.clock, share.read_permits.clone().acquire_owned());
+        until(&**clock, clock.now() + PERMIT_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
+    }
+
+    /// The member's disk, for work that runs in `in_turns`.
+    pub fn disk(&self) -> Arc<dyn Disk> {
+        self.shared.io.disk.clone()
+    }
+
+    /// Calls `work` on the long-read worker, once per time slice, until it returns a value. The
+    /// work starts without the future being polled, and dropping the future cancels it before the
+    /// next slice.
+    pub fn in_turns<T: Send + 'static>(
+        &self,
+        mut work: impl FnMut() -> Option<T> + Send + 'static,
+    ) -> InTurns<T> {
+        let (sender, receiver) = oneshot::channel();
+        let mut sender = Some(sender);
+        self.shared.frontend.long_reads.add(
+            self.group(),
+            Box::new(move || {
+                if sender.as_ref().is_none_or(oneshot::Sender::is_closed) {
+                    return true;
+                }
+                let Some(done) = work() else { return false };
+                if let Some(sender) = sender.take() {
+                    let _ = sender.send(done);
+                }
+                true
+            }),
+        );
+        InTurns(receiver)
+    }
+
+    /// Holds `what` between the chunks of a streamed response, and drops it if the client exceeds
+    /// the timeouts.
+    pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
+        self.lend_suspendable(what, patience, |_| None)
+    }
+
+    /// Like `lend`, but on a timeout `suspend` converts the value to a form that pins nothing,
+    /// which is then kept indefinitely.
+    pub fn lend_suspendable<T: Send + 'static>(
+        &self,
+        what: T,
+        patience: Patience,
+        suspend: fn(T) -> Option<T>,
+    ) -> Lent<T> {
+        let now = self.now();
+        let queue = self.share().map(|share| share.read_queue_permits.clone());
+        let kept =
+            Kept { what: Some(what), patience, suspend, queue, began: Some(now), touched: now };
+        let lent = Arc::new(Mutex::new(kept));
+        let weak: Weak<Mutex<Kept<T>>> = Arc::downgrade(&lent);
+        lock(&self.shared.frontend.long_reads.lent).push(weak);
+        self.shared.frontend.upkeep.notify_one();
+        Lent(lent)
+    }
+}
+
+/// The future result of `NodeHandle::in_turns`.
+pub struct InTurns<T>(oneshot::Receiver<T>);
+
+impl<T> Future for InTurns<T> {
+    type Output = Result<T, ApiError>;
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        Pin::new(&mut self.0).poll(context).map_err(|_| ApiError::Stopped)
+    }
+}
+
+/// A guard that counts one read as waiting for a permit until it is dropped.
+struct WaitingGuard<'a>(&'a AtomicUsize);
+
+impl Drop for WaitingGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// The state of a streamed response, held for as long as the client keeps reading.
+pub struct Lent<T>(Arc<Mutex<Kept<T>>>);
+
+struct Kept<T> {
+    what: Option<T>,
+    patience: Patience,
+    suspend: fn(T) -> Option<T>,
+    /// For a named keyspace, the semaphore that counts the reads waiting for one of the keyspace's
+    /// own permits.
+    queue: Option<Arc<Semaphore>>,
+    /// Since when `what` pins its state; `None` while it is suspended.
+    began: Option<Mono>,
+    touched: Mono,
+}
+
+impl<T> Lent<T> {
+    /// Takes the value out to produce the next chunk. Returns `None` if it was dropped after a
+    /// timeout.
+    pub fn take(&self) -> Option<T> {
+        lock(&self.0).what.take()
+    }
+    /// Puts the value back until the client asks for more, and restarts the idle timeout.
+    pub fn put(&self, what: T, now: Mono) {
+        let mut kept = lock(&self.0);
+        (kept.what, kept.touched) = (Some(what), now);
+        kept.began.get_or_insert(now);
+    }
+}
+
+trait Expire: Send + Sync {
+    /// Suspends or drops the value if it has timed out. Returns true if the response was aborted.
+    fn let_go(&self, now: Mono, is_contended: bool) -> bool;
+}
+
+impl<T: Send> Expire for Mutex<Kept<T>> {
+    fn let_go(&self, now: Mono, is_contended: bool) -> bool {
+        let mut kept = lock(self);
+        let Some(began) = kept.began else { return false };
+        let Patience { idle, idle_while_contended, total } = kept.patience;
+        let has_queue =
+            kept.queue.as_ref().is_some_and(|it| it.available_permits() < WAITING_READS_MAX);
+        let idle = if is_contended || has_queue { idle_while_contended } else { idle };
+        let is_expired = now.since(kept.touched) > idle || now.since(began) > total;
+        let Some(what) = kept.what.take_if(|_| is_expired) else { return false };
+        (kept.what, kept.began) = ((kept.suspend)(what), None);
+        kept.what.is_none()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keyspaces_take_turns_however_many_jobs_they_have() {
+        let mut queue = Queue::default();
+        for group in [2, 2, 2, 2, 3] {
+            queue.push(GroupId(group), Box::new(|| false));
+        }
+        let turns = [(); 6].map(|()| {
+            let (group, job) = queue.pop().unwrap();
+            queue.push(group, job);
+            group.0
+        });
+        assert_eq!(turns, [2, 3, 2, 3, 2, 3]);
+    }
+}

@@ -1,0 +1,318 @@
+//! Creates a data directory, with a new cluster ID, from the state of another cluster.
+//!
+//! All keys, revisions, leases and alarms are preserved, as is any unfinished compaction, and
+//! revisions continue from the last one. The membership is not preserved: the configured members
+//! replace all others, removed IDs are forgotten, and every group's Raft log restarts at its
+//! initial index. Each member of the new cluster must be restored from the same source with the
+//! same member list, because that is the state that all their logs start from.
+//!
+//! A placed keyspace keeps its replica count. It is restored onto every member, so that all
+//! restored stores are equal, and the running cluster then removes the surplus replicas.
+//!
+//! Members of the old cluster cannot join by accident: IDs are derived from the URLs and the token,
+//! and the handshake checks the cluster ID (`transport::handshake`).
+//!
+//! ## Crash safety
+//!
+//! ```text
+//! 1  create member/snap/db.restoring, an empty store: the directory now counts as unfinished
+//! 2  fill its trees and write one checkpoint
+//! 3  create and sync member/wal/*, with the start of every group's log
+//! 4  rename db.restoring to db and sync the directory: the restore is complete
+//! ```
+//!
+//! Between steps 1 and 4, `boot` refuses the directory (`BootError::RestoreUnfinished`). If it
+//! bootstrapped instead, an empty member would run alongside restored ones under the same cluster
+//! ID, and their Raft logs would not reveal the difference. A second restore removes the leftovers
+//! and starts over.
+//!
+//! ## What is refused
+//!
+//! - A target directory that already holds a member.
+//! - A source that a running member has open.
+//! - A source with a damaged page or frame, including a copy that was torn by concurrent writes. If
+//!   only the newest meta page is torn, the previous checkpoint is used, provided that it is
+//!   intact.
+//!
+//! Other kinds of source, such as the snapshots in `backup`, implement `RestoreSource`.
+
+mod store;
+
+pub use store::{StoreSource, WalSource};
+
+use crate::kv::mvcc::Keyspace;
+use crate::kv::types::{
+    ClusterId, GroupId, Incarnation, KeyspaceInfo, Member as MemberRow, NodeId, StorageError,
+};
+use quorate_engine::boot::{init_store, init_wal, restoring_path};
+use quorate_engine::cluster::membership::cluster_id;
+use quorate_engine::io::Disk;
+use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
+use quorate_storage::wal::{Wal, WalIdentity, WalOptions};
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The identity, location and options of the member to restore.
+#[derive(Clone, Debug)]
+pub struct RestoreConfig {
+    pub data_dir: PathBuf,
+    pub wal_dir: Option<PathBuf>,
+    /// All members of the new cluster, with IDs from `membership::member_id`. Every member must be
+    /// restored with the same list.
+    pub members: Vec<MemberRow>,
+    /// The ID of the new cluster. By default it is computed as in etcd.
+    pub cluster: ClusterId,
+    /// The member that this data directory is for.
+    pub node: NodeId,
+    /// Must be a new random value for every directory and every attempt.
+    pub incarnation: Incarnation,
+    /// Number of revisions to skip after the newest one, which is then marked as compacted. This
+    /// makes clients that have seen revisions newer than the backup list again, and keeps revisions
+    /// from being reused.
+    pub skip_revisions: i64,
+    pub wal: WalOptions,
+    pub store: StoreOptions,
+}
+
+impl RestoreConfig {
+    /// Creates a configuration with default options and the cluster ID derived from `members`.
+    pub fn new(
+        data_dir: impl Into<PathBuf>,
+        members: Vec<MemberRow>,
+        node: NodeId,
+        incarnation: Incarnation,
+    ) -> RestoreConfig {
+        RestoreConfig {
+            data_dir: data_dir.into(),
+            wal_dir: None,
+            cluster: cluster_id(members.iter().map(|member| member.id)),
+            members,
+            node,
+            incarnation,
+            skip_revisions: 0,
+            wal: WalOptions::default(),
+            store: StoreOptions::default(),
+        }
+    }
+}
+
+/// An error from a restore.
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    /// The directory holds a member already.
+    #[error("{path} exists and already contains member data: restore into an empty directory")]
+    Exists { path: PathBuf },
+    /// The member to restore is not among the members of the new cluster.
+    #[error("member {node} is not in the new cluster; check --name and --initial-cluster")]
+    NotAMember { node: NodeId },
+    /// A running member has the source open, so reading it would give inconsistent data.
+    #[error(
+        "{path} is in use by a running member: stop the member, or take a snapshot with \"etcdctl \
+         snapshot save\""
+    )]
+    SourceInUse { path: PathBuf },
+    /// The file is not in any known snapshot format.
+    #[error("{path} is not an etcd or Quorate snapshot")]
+    NoSnapshot { path: PathBuf },
+    /// The snapshot has no checksum, because it is a plain copy of a store file or is truncated.
+    #[error(
+        "snapshot missing hash but --skip-hash-check=false: {path} has no checksum at its end. If \
+         you copied the file from a data directory, pass --skip-hash-check. Otherwise the file is \
+         truncated; use another snapshot"
+    )]
+    NoSum { path: PathBuf },
+    /// The snapshot does not match its checksum.
+    #[error("expected sha256 {expected}, got {found}: {path} is damaged; use another snapshot")]
+    WrongSum { path: PathBuf, expected: String, found: String },
+    /// The source's data is unavailable.
+    #[error("{0}")]
+    NoSource(String),
+    /// The source is corrupt.
+    #[error(
+        "{file} is damaged at byte {offset}: {what}; use another snapshot, or the data directory \
+         of another member"
+    )]
+    SourceDamaged { file: String, offset: u64, what: String },
+    /// The source lacks keyspaces of its cluster, and the caller has not accepted that.
+    #[error(
+        "the backup is incomplete: it lacks {}. Use a complete backup, or pass --allow-incomplete \
+         to restore the other keyspaces",
+        MissingKeyspace::list(missing)
+    )]
+    Incomplete { missing: Vec<MissingKeyspace> },
+    /// The WAL that was found or named cannot be replayed onto the store file.
+    #[error(
+        "cannot use the WAL in {wal}: {why}. Copy the store file and the WAL again, or pass \
+         --ignore-wal to restore without the writes made after the store file's last checkpoint"
+    )]
+    WalUnusable { wal: PathBuf, why: String },
+}
+
+/// A keyspace that the cluster had and a source does not hold.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MissingKeyspace {
+    pub name: String,
+    pub reason: String,
+}
+
+impl MissingKeyspace {
+    /// Formats the keyspaces for a message: `keyspace "a" (reason), keyspace "b" (reason)`.
+    pub fn list(missing: &[MissingKeyspace]) -> String {
+        let one = |it: &MissingKeyspace| format!("keyspace {:?} ({})", it.name, it.reason);
+        missing.iter().map(one).collect::<Vec<_>>().join(", ")
+    }
+}
+
+/// The time of a source's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Timestamp {
+    pub unix_ms: u64,
+    /// Whether the source itself records it. Otherwise it is a file's modification time, which is
+    /// later than the state if the file was copied since.
+    pub is_recorded: bool,
+}
+
+/// A state to restore from.
+pub trait RestoreSource {
+    /// Writes every group's keyspace into `store`, and returns the keyspaces in ascending order,
+    /// starting with the root group.
+    fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError>;
+
+    /// Returns the names, quotas and limits of the keyspaces, as far as the source records them.
+    fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
+        Ok(BTreeMap::new())
+    }
+
+    /// The replica count of each placed keyspace, from 1 to `COPIES_MAX`. The others are on every
+    /// member.
+    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
+        Ok(BTreeMap::new())
+    }
+
+    /// The keyspaces that the cluster had and `fill` does not deliver. `restore` does not look at
+    /// them; `backup::restore_source` refuses a source that lacks any.
+    fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
+        Ok(Vec::new())
+    }
+
+    /// The time of the state, if it is known.
+    fn timestamp(&self) -> Option<Timestamp> {
+        None
+    }
+
+    /// Returns warnings for the operator about the source, one sentence each.
+    fn warnings(&self) -> Result<Vec<String>, RestoreError> {
+        Ok(Vec::new())
+    }
+
+    /// Verifies the source. It is called last, so that a source can verify itself while the store
+    /// is being filled. The restore fails unless this succeeds.
+    fn confirm(&mut self) -> Result<(), RestoreError> {
+        Ok(())
+    }
+}
+
+/// The result of a restore.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Restored {
+    pub cluster: ClusterId,
+    /// The revision from which each group continues.
+    pub revisions: Vec<(GroupId, i64)>,
+}
+
+/// Creates the data directory of one member of a new cluster from `source`. An interrupted restore
+/// can be run again.
+pub fn restore(
+    disk: &Arc<dyn Disk>,
+    source: &mut dyn RestoreSource,
+    config: &RestoreConfig,
+) -> Result<Restored, RestoreError> {
+    if !config.members.iter().any(|member| member.id == config.node) {
+        return Err(RestoreError::NotAMember { node: config.node });
+    }
+    let member_dir = config.data_dir.join("member");
+    let store_path = member_dir.join("snap/db");
+    let wal_path = config.wal_dir.clone().unwrap_or_else(|| member_dir.join("wal"));
+    let unfinished = restoring_path(&store_path);
+    disk.create_dir_all(&member_dir.join("snap"))?;
+    let _lock = disk.lock(&member_dir.join("lock"))?;
+    let begun = disk.exists(&unfinished)?;
+    if disk.exists(&store_path)? {
+        return Err(RestoreError::Exists { path: member_dir });
+    }
+    if Wal::exists(&**disk, &wal_path)? && !(begun && is_wal_of(disk, &wal_path, &unfinished)) {
+        return Err(RestoreError::Exists { path: wal_path });
+    }
+    if begun {
+        clear(disk, &unfinished, &wal_path)?;
+    }
+    let built = build(disk, source, config, &unfinished, &wal_path);
+    // If both fail, prefer the source's error, which explains the cause.
+    let done = source.confirm().and(built);
+    if done.is_err() {
+        // If this fails, the next attempt cleans up, and `boot` refuses the directory until then.
+        let _ = clear(disk, &unfinished, &wal_path);
+    }
+    let revisions = done?;
+    disk.rename(&unfinished, &store_path)?;
+    disk.sync_dir(&member_dir.join("snap"))?;
+    Ok(Restored { cluster: config.cluster, revisions })
+}
+
+/// Whether the interrupted restore that left the store `unfinished` also created this WAL. A second
+/// attempt may name another `--wal-dir`, such as that of a live member.
+fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
+    let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
+    let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {
+        return false;
+    };
+    let StoreIdentity { cluster, node, incarnation } = store.identity();
+    wal == WalIdentity { cluster, node, incarnation }
+}
+
+/// Removes the files of an unfinished restore. The store goes last, because it marks the directory
+/// as unfinished.
+fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(), StorageError> {
+    if !disk.exists(unfinished)? {
+        return Ok(());
+    }
+    if disk.exists(wal_path)? {
+        Wal::remove(&**disk, wal_path)?;
+    }
+    disk.unlink(unfinished)?;
+    disk.sync_dir(unfinished.parent().expect("the store is in a directory"))
+}
+
+/// Creates the store and the WAL: steps 1 to 3 in the module documentation.
+fn build(
+    disk: &Arc<dyn Disk>,
+    source: &mut dyn RestoreSource,
+    config: &RestoreConfig,
+    unfinished: &Path,
+    wal_path: &Path,
+) -> Result<Vec<(GroupId, i64)>, RestoreError> {
+    let (cluster, node, incarnation) = (config.cluster, config.node, config.incarnation);
+    let identity = StoreIdentity { cluster, node, incarnation };
+    let store = Store::create(disk.clone(), unfinished, identity, config.store)?;
+    let initial = (BOOT_INDEX, BOOT_TERM);
+    let mut keyspaces = source.fill(&store)?;
+    for keyspace in &mut keyspaces {
+        keyspace.rebase(initial.0, initial.1)?;
+        if config.skip_revisions > 0 {
+            keyspace.skip_revisions(config.skip_revisions)?;
+        }
+    }
+    let mut keyspaces: Vec<_> = keyspaces.into_iter().map(|it| (it.group(), it)).collect();
+    let (listed, replicas) = (source.listed()?, source.replicas()?);
+    init_store(&store, &mut keyspaces, initial, config.members.clone(), &listed, &replicas)?;
+    let revisions: Vec<_> = keyspaces.iter().map(|(group, it)| (*group, it.revision())).collect();
+    drop((keyspaces, store));
+    let identity = WalIdentity { cluster, node, incarnation };
+    let mut wal = Wal::create(disk.clone(), wal_path, identity, config.wal)?;
+    init_wal(&mut wal, revisions.iter().map(|(group, _)| *group), initial)?;
+    Ok(revisions)
+}

@@ -1,0 +1,130 @@
+//! Starts and stops a member from a validated configuration. The server and the simulator both use
+//! this entry point.
+//!
+//! The data directory is opened first, then the peer listeners, and only then do any tasks run, so
+//! a refused start has no side effects. Flags, signals and client connections are handled
+//! elsewhere.
+
+use super::handle::RequestLimits;
+use super::{KvFrontend, NodeHandle, Observer, Shared, initial_state};
+use crate::kv::BootConfig;
+use crate::kv::types::GroupId;
+use crate::telemetry::logger::{EventLogger, SlowThresholds};
+use quorate_engine::boot::BootError;
+use quorate_engine::io::{BoxFutureRef, Clock, Io, until};
+use quorate_engine::multiraft::output::BOOT_INDEX;
+use quorate_engine::runtime::peers::Streams;
+use quorate_engine::runtime::shared::ExitReason;
+use quorate_engine::runtime::{OpenError, PeerConfig, tasks};
+use quorate_engine::transport::{LocalIdentity, StartError};
+use quorate_engine::types::version::QUORATE_VERSION;
+use quorate_engine::{boot, runtime};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// The settings for starting a member that are not in `BootConfig`.
+#[derive(Clone)]
+pub struct StartConfig {
+    /// The `host:port` addresses on which to listen for peers.
+    pub listen_peers: Vec<String>,
+    /// The peer URLs that this member advertises.
+    pub peer_urls: Vec<String>,
+    /// The `host:port` addresses that this member asks for the member list until the cluster has
+    /// registered its data directory.
+    pub ask_peers: Vec<String>,
+    pub limits: RequestLimits,
+    /// Number of applied entries that triggers a checkpoint (etcd's `--snapshot-count`).
+    pub checkpoint_entries: u64,
+    /// Interval between progress notifications for watchers that requested them.
+    pub progress_interval_ms: u64,
+    /// Thresholds above which operations are logged as slow.
+    pub expected: SlowThresholds,
+    /// A hook that sees entries before they are applied. `None` in production.
+    pub observer: Option<Arc<dyn Observer>>,
+}
+
+/// Opens the data directory, listens for peers and starts the member's tasks.
+pub fn open(
+    io: &Io,
+    boot_config: BootConfig,
+    config: StartConfig,
+) -> BoxFutureRef<'_, Result<Running, OpenError>> {
+    // Boxed so that the tasks are compiled in this crate, not in the caller's, which may be
+    // unoptimized.
+    Box::pin(opening(io, boot_config, config))
+}
+
+async fn opening(
+    io: &Io,
+    boot_config: BootConfig,
+    config: StartConfig,
+) -> Result<Running, OpenError> {
+    let (cluster, node) = (boot_config.core.cluster, boot_config.core.node);
+    let (data_dir, store) = (boot_config.data_dir.clone(), boot_config.store_path());
+    let (quota_bytes, eviction_delay_ms) =
+        (boot_config.core.quota_bytes, boot_config.checkpoint.fold_ms);
+    let mut member = boot::boot(io.disk.clone(), boot_config).map_err(OpenError::Boot)?;
+    tracing::info!(
+        "local-member-id" = %node,
+        "cluster-id" = %cluster,
+        "data-dir" = %data_dir.display(),
+        store = %store.display(),
+        "opened the data directory"
+    );
+    let fingerprint = initial_state::load_or_compute(&*io.disk, &data_dir, &member.state.applier)
+        .map_err(|error| OpenError::Boot(error.into()))?;
+    let server_version =
+        fingerprint.map_or(QUORATE_VERSION.to_string(), |it| it.append_to(QUORATE_VERSION));
+    member.state.bounds.save_entries = config.checkpoint_entries.max(1);
+
+    let logger = EventLogger::new(io.clock.clone(), config.expected, cluster, node);
+    let frontend = KvFrontend {
+        observer: config.observer,
+        eviction_delay_ms,
+        watch_bytes_max: member.core.extension.config.watch_bytes_max,
+        ..KvFrontend::new(config.limits, quota_bytes, config.progress_interval_ms, logger)
+    };
+    let peers = PeerConfig {
+        listen: config.listen_peers,
+        peer_urls: config.peer_urls,
+        ask: config.ask_peers,
+        server_version,
+    };
+    Ok(runtime::start(io, member, frontend, &data_dir, peers).await?.into())
+}
+
+/// A member whose tasks are running.
+pub struct Running {
+    /// The handle of the default keyspace.
+    pub handle: NodeHandle,
+    tasks: runtime::tasks::Running<KvFrontend>,
+}
+
+impl From<runtime::tasks::Running<KvFrontend>> for Running {
+    fn from(tasks: runtime::tasks::Running<KvFrontend>) -> Running {
+        Running { handle: NodeHandle::new(tasks.shared.clone()), tasks }
+    }
+}
+
+impl Running {
+    /// Begins a graceful shutdown.
+    pub fn stop(&self) {
+        self.tasks.stop();
+    }
+
+    /// Waits for the member's tasks to end, and returns why they did.
+    pub async fn ended(&self) -> ExitReason {
+        self.tasks.ended().await
+    }
+
+    /// Takes the reason why the member is stopping.
+    pub fn why(&self) -> ExitReason {
+        self.tasks.why()
+    }
+}
+
+/// Shuts a member down gracefully, waiting a limited time for it.
+pub async fn close(running: &Running, clock: &dyn Clock) -> ExitReason {
+    running.tasks.close(clock).await
+}

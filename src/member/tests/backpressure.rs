@@ -1,0 +1,68 @@
+//! Writers are slowed down, and refused only under real overload.
+
+use super::cluster::Cluster;
+use crate::kv::Action;
+use crate::kv::types::{ApiError, GroupId, NodeId};
+use quorate_engine::core::action::Token;
+
+const ROOT: GroupId = GroupId::ROOT;
+
+/// Reports to the member's core that its store is this far behind the WAL.
+fn set_unsaved_bytes(cluster: &mut Cluster, id: NodeId, unsaved_bytes: u64) {
+    let mut pressure = cluster.member(id).state.applier.pressure();
+    pressure.unsaved_bytes = unsaved_bytes;
+    cluster.tell(id, Action::Space { pressure });
+}
+
+/// A cluster in which no checkpoint is pending, so that nothing replaces the reported pressure.
+fn idle(mut cluster: Cluster) -> (Cluster, NodeId) {
+    cluster.run(6_000);
+    let leader = cluster.leader(ROOT).unwrap();
+    (cluster, leader)
+}
+
+fn put_everywhere(cluster: &mut Cluster, count: usize) -> Vec<Token> {
+    let (ids, value) = (cluster.ids(), "v".repeat(1_000));
+    (0..count).map(|n| cluster.put(ids[n % ids.len()], ROOT, &format!("k{n}"), &value)).collect()
+}
+
+fn assert_all_applied(cluster: &mut Cluster, tokens: &[Token]) {
+    for token in tokens {
+        cluster.wait(*token).unwrap();
+    }
+}
+
+#[test]
+fn writes_at_every_member_wait_for_the_leaders_checkpoint() {
+    let (mut cluster, leader) = idle(Cluster::settled(3, 1, |_| {}));
+    set_unsaved_bytes(&mut cluster, leader, u64::MAX);
+    let tokens = put_everywhere(&mut cluster, 6);
+    cluster.run(3_000);
+    assert!(tokens.iter().all(|token| !cluster.answers.contains_key(token)));
+    set_unsaved_bytes(&mut cluster, leader, 0);
+    assert_all_applied(&mut cluster, &tokens);
+}
+
+#[test]
+fn writes_at_every_member_wait_for_earlier_ones_to_commit() {
+    let mut cluster =
+        Cluster::settled(3, 1, |config| config.core.bounds.uncommitted_bytes_max = 3_000);
+    let tokens = put_everywhere(&mut cluster, 30);
+    assert_all_applied(&mut cluster, &tokens);
+}
+
+#[test]
+fn overload_is_refused_and_never_applied() {
+    let (mut cluster, id) =
+        idle(Cluster::settled(1, 1, |config| config.core.waiting_bytes_max = 2_500));
+    set_unsaved_bytes(&mut cluster, id, u64::MAX);
+    let tokens = put_everywhere(&mut cluster, 3);
+    cluster.run(100);
+    assert_eq!(cluster.answers.get(&tokens[2]), Some(&Err(ApiError::TooManyRequests)));
+    assert!(!cluster.answers.contains_key(&tokens[0]));
+    cluster.run(8_000);
+    assert_eq!(cluster.answers.get(&tokens[0]), Some(&Err(ApiError::TooManyRequests)));
+    set_unsaved_bytes(&mut cluster, id, 0);
+    cluster.write(id, ROOT, "later", "v").unwrap();
+    assert_eq!(cluster.view(id, ROOT).live_keys(), 1);
+}

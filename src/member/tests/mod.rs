@@ -1,0 +1,16 @@
+//! Tests of whole members on in-memory disks, driven by a simple loop. The only faults are those
+//! that a test injects.
+
+mod backpressure;
+mod boots;
+pub(crate) mod cluster;
+mod divergence;
+mod file_age;
+mod full_disk;
+mod neighbours;
+mod quiescence;
+pub mod restores;
+mod runtime;
+mod scenarios;
+mod space;
+mod upgrade;

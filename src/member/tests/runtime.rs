@@ -1,0 +1,62 @@
+//! Tests of the async runtime, on tokio with an in-memory disk.
+
+use super::cluster::{group_ids, initial_members};
+use crate::kv::BootConfig;
+use crate::kv::types::command::PutRequest;
+use crate::kv::types::{ApiError, Command, Incarnation};
+use crate::member::handle::RequestLimits;
+use crate::member::start;
+use crate::member::start::StartConfig;
+use crate::telemetry::logger::SlowThresholds;
+use bytes::Bytes;
+use quorate_engine::boot::Bootstrap;
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::io::{Io, MemDisk, tokio_backend, until};
+use quorate_engine::runtime::shared::ExitReason;
+use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// When the store task fails during a checkpoint, the apply task must not wait for that checkpoint.
+/// Otherwise the shutdown would time out, and the storage error would be reported as a requested
+/// stop.
+#[tokio::test]
+async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
+    let disk = MemDisk::new(1);
+    let io =
+        Io { disk: Arc::new(disk.clone()), ..tokio_backend::io(tokio::runtime::Handle::current()) };
+    let (cluster, rows) = initial_members(1);
+    let mut core = CoreConfig::new(cluster, rows[0].id, Incarnation(1), 1);
+    core.tick_ms = 10;
+    let mut boot =
+        BootConfig::new("/data", core, Bootstrap::New { members: rows, groups: group_ids(1) });
+    boot.wal.segment_bytes = 256 << 10;
+    let config = StartConfig {
+        listen_peers: vec!["127.0.0.1:0".to_owned()],
+        peer_urls: Vec::new(),
+        ask_peers: Vec::new(),
+        limits: RequestLimits {
+            request_bytes_max: 1 << 20,
+            txn_ops_max: 128,
+            token_ttl_ms: 300_000,
+        },
+        checkpoint_entries: 1,
+        progress_interval_ms: 600_000,
+        expected: SlowThresholds::default(),
+        observer: None,
+    };
+    let running = start::open(&io, boot, config).await.expect("an empty disk is founded");
+    disk.inject(Fault::next(FaultOp::Write, FaultKind::Io).on("snap/db"));
+    for n in 0_u32.. {
+        let put =
+            PutRequest { key: Bytes::copy_from_slice(&n.to_be_bytes()), ..PutRequest::default() };
+        match running.handle.propose(Command::Put(put)).await {
+            Err(ApiError::Stopped) => break,
+            // Puts can fail until the first election, so keep trying.
+            _ => io.clock.sleep_until(io.clock.now() + Duration::from_millis(5)).await,
+        }
+    }
+    let soon = io.clock.now() + Duration::from_secs(1);
+    let ended = until(&*io.clock, soon, running.ended()).await;
+    assert!(matches!(ended, Some(ExitReason::Storage(_))), "{ended:?}");
+}

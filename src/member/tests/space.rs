@@ -1,0 +1,322 @@
+//! Quotas, the NOSPACE alarm, and reclaiming space.
+
+use super::cluster::Cluster;
+use crate::kv::types::command::{
+    AlarmAction, AlarmKind, AlarmRequest, CompactRequest, DeleteRangeRequest,
+};
+use crate::kv::types::{ApiError, Command, GroupId, KeyRange, NodeId};
+use crate::kv::{Action, Answer, Effect, Request};
+use quorate_engine::core::action::Token;
+use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::store::StoreJob;
+
+const ROOT: GroupId = GroupId::ROOT;
+
+fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, ApiError> {
+    cluster.call(id, |token| Action::Propose {
+        group: ROOT,
+        token,
+        command: Request::from(command),
+    })
+}
+
+fn put(cluster: &mut Cluster, id: NodeId, key: &str, bytes: usize) -> Result<Answer, ApiError> {
+    cluster.write(id, ROOT, key, &"v".repeat(bytes))
+}
+
+fn compact(cluster: &mut Cluster, id: NodeId) {
+    let revision = cluster.view(id, ROOT).revision();
+    let command = Command::Compact(CompactRequest { revision, physical: true });
+    ask(cluster, id, command).expect("compactions need no room");
+}
+
+fn delete(cluster: &mut Cluster, id: NodeId, from: &str, end: &str) {
+    let range = KeyRange::new(from.as_bytes().to_vec(), end.as_bytes().to_vec());
+    let command = Command::DeleteRange(DeleteRangeRequest { range, prev_kv: false });
+    ask(cluster, id, command).expect("deletes need no room");
+}
+
+fn disarm(cluster: &mut Cluster, id: NodeId) {
+    let alarms = cluster.view(id, ROOT).alarms(None);
+    for (member, kind) in alarms {
+        let action = AlarmAction::Deactivate;
+        let alarm = AlarmRequest { action, member, kind: Some(kind) };
+        ask(cluster, id, Command::Alarm(alarm)).expect("disarming needs no room");
+    }
+}
+
+fn defragment(cluster: &mut Cluster, id: NodeId) -> Token {
+    cluster.ask(id, |token| Action::Defragment { token })
+}
+
+fn alarmed(cluster: &Cluster, id: NodeId) -> Vec<NodeId> {
+    let alarms = cluster.view(id, ROOT).alarms(Some(AlarmKind::NoSpace));
+    alarms.into_iter().map(|(member, _)| member).collect()
+}
+
+/// Mirrors etcd's own alarm test: a quota of 13 pages, filled by writing one page at a time to one
+/// key.
+#[test]
+fn a_quota_that_is_met_is_left_by_compacting_defragmenting_and_disarming() {
+    let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = 13 * 4096);
+    let id = cluster.ids()[0];
+    for _ in 0..3 {
+        put(&mut cluster, id, "1st", 64).expect("there is room");
+        let most = (0..200).find(|_| put(&mut cluster, id, "2nd", 4096).is_err());
+        let most = most.expect("each put keeps a version: 200 pages do not fit into 13");
+        assert!(most >= 1, "nothing fits into a store that is nearly empty");
+        assert!(cluster.member(id).state.applier.pressure().in_use_bytes <= 15 * 4096);
+        assert_eq!(put(&mut cluster, id, "3rd", 64), Err(ApiError::NoSpace));
+        cluster.run(100);
+        assert_eq!(alarmed(&cluster, id), [id]);
+        compact(&mut cluster, id);
+        let token = defragment(&mut cluster, id);
+        assert_eq!(cluster.wait(token), Ok(Answer::Defragmented { began: true }));
+        disarm(&mut cluster, id);
+        put(&mut cluster, id, "4th", 64).expect("there is room again");
+    }
+}
+
+#[test]
+fn a_disarmed_alarm_stays_off_until_the_next_write() {
+    let mut cluster = Cluster::settled(3, 1, |_| {});
+    let (leader, ids) = (cluster.leader(ROOT).unwrap(), cluster.ids());
+    let full = *ids.iter().find(|id| **id != leader).unwrap();
+    put(&mut cluster, leader, "k", 100_000).expect("it is within the quota");
+    cluster.crash(full);
+    cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
+    cluster.start(full).expect("it starts");
+    // The full member refuses a write from its own client. It learns of a write through the leader
+    // from the Raft log.
+    for (asked, is_accepted) in [(full, false), (leader, true)] {
+        cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
+        disarm(&mut cluster, leader);
+        cluster.run(3_000);
+        assert_eq!(alarmed(&cluster, leader), []);
+        assert_eq!(put(&mut cluster, asked, "k", 100_000).is_ok(), is_accepted);
+    }
+    cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
+}
+
+#[test]
+fn pending_writes_count_against_the_quota() {
+    const QUOTA: u64 = 2 << 20;
+    let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = QUOTA);
+    let id = cluster.ids()[0];
+    let value = "v".repeat(100_000);
+    let tokens: Vec<Token> =
+        (0..100).map(|n| cluster.put(id, ROOT, &format!("k{n:03}"), &value)).collect();
+    let taken = tokens.iter().filter(|token| cluster.wait(**token).is_ok()).count();
+    assert!((10..21).contains(&taken), "{taken} of 100 KB each into 2 MiB");
+    let held = cluster.member(id).state.applier.pressure().in_use_bytes;
+    assert!(held < QUOTA * 9 / 8, "{held}");
+}
+
+#[test]
+fn the_alarm_ends_by_itself_once_there_is_room() {
+    let mut cluster = Cluster::settled(3, 1, |config| config.core.quota_bytes = 1 << 20);
+    let leader = cluster.leader(ROOT).unwrap();
+    let asked = cluster.ids().into_iter().find(|id| *id != leader).unwrap();
+    let mut n = 0;
+    while put(&mut cluster, asked, &format!("k{n:03}"), 20_000).is_ok() {
+        n += 1;
+        assert!(n < 100, "2 MB into 1 MiB");
+    }
+    // All members are full, and each raises its own alarm even if it received no client request.
+    let ids = cluster.ids();
+    cluster.run_until("every member raises its alarm", 5_000, |cluster| {
+        ids.iter().all(|id| !alarmed(cluster, *id).is_empty())
+    });
+    cluster.run(8_000);
+    assert!(!alarmed(&cluster, leader).is_empty(), "nothing has changed");
+    delete(&mut cluster, asked, "k", "l");
+    cluster.run(8_000);
+    assert!(!alarmed(&cluster, leader).is_empty(), "the versions are still there");
+    compact(&mut cluster, leader);
+    cluster.run_until("the alarms are gone", 15_000, |cluster| {
+        ids.iter().all(|id| alarmed(cluster, *id).is_empty())
+    });
+    put(&mut cluster, asked, "k", 20_000).expect("there is room again");
+}
+
+#[test]
+fn disk_space_is_reserved_for_writes_not_yet_checkpointed() {
+    const RESERVE: u64 = 8 << 20;
+    let mut cluster = Cluster::new(1, 1, |config| config.core.disk_reserve_bytes = RESERVE);
+    let id = cluster.ids()[0];
+    let disk = cluster.nodes[&id].disk.clone();
+    let capacity = disk.used_bytes() + 2 * RESERVE;
+    disk.set_capacity(Some(capacity));
+    let fits = |n: &i32| put(&mut cluster, id, &format!("k{n:03}"), 100_000).is_ok();
+    let taken = (0..500).take_while(fits).count();
+    assert!((10..500).contains(&taken), "{taken} of 100 KB each into 8 MB");
+    // Let the store checkpoint the accepted writes.
+    cluster.run(3_000);
+    let free = capacity - disk.used_bytes()
+        + cluster.member(id).state.applier.store().reserve_file_bytes();
+    assert!(free >= RESERVE / 4 * 3, "{free} left of a reserve of {RESERVE}");
+}
+
+#[test]
+fn a_full_disk_is_a_quota_too() {
+    let mut cluster = Cluster::new(1, 1, |config| config.core.disk_reserve_bytes = 2 << 20);
+    let id = cluster.ids()[0];
+    for n in 0..10 {
+        put(&mut cluster, id, &format!("k{n}"), 50_000).expect("there is room");
+    }
+    cluster.run(3_000);
+    let disk = cluster.nodes[&id].disk.clone();
+    disk.set_capacity(Some(disk.used_bytes() + (1 << 20)));
+    cluster.run(3_000);
+    assert_eq!(put(&mut cluster, id, "more", 10), Err(ApiError::NoSpace));
+    assert_eq!(alarmed(&cluster, id), [id]);
+    delete(&mut cluster, id, "k", "l");
+    compact(&mut cluster, id);
+    cluster.run(3_000);
+    // The disk is still full, but a restart needs no free space.
+    cluster.crash(id);
+    cluster.start(id).expect("it starts on a full disk");
+    cluster.run(1_000);
+    assert_eq!(put(&mut cluster, id, "more", 10), Err(ApiError::NoSpace));
+    disk.set_capacity(None);
+    cluster.run(10_000);
+    put(&mut cluster, id, "more", 10).expect("there is room again");
+}
+
+/// Returns a cluster of `n` members whose store has 10 versions of each of 100 keys, and its
+/// leader.
+fn loose_store(n: u64) -> (Cluster, NodeId) {
+    let mut cluster = Cluster::new(n, 2, |config| config.store.cache_bytes = 1 << 20);
+    cluster.settle(2);
+    let id = cluster.leader(ROOT).unwrap();
+    for round in 0..10 {
+        let value = format!("{round}").repeat(5_000);
+        let tokens: Vec<Token> =
+            (0..100).map(|n| cluster.put(id, ROOT, &format!("k{n:03}"), &value)).collect();
+        cluster.wait_all(&tokens);
+        cluster.run(1_000);
+    }
+    (cluster, id)
+}
+
+fn sizes(cluster: &Cluster, id: NodeId) -> (u64, u64) {
+    let pressure = cluster.member(id).state.applier.pressure();
+    (pressure.file_bytes, pressure.in_use_bytes)
+}
+
+#[test]
+fn defragmenting_gives_the_files_space_back_while_others_write() {
+    let (mut cluster, id) = loose_store(1);
+    delete(&mut cluster, id, "k010", "l");
+    compact(&mut cluster, id);
+    cluster.run(3_000);
+    let (before, _) = sizes(&cluster, id);
+    let first = defragment(&mut cluster, id);
+    let second = defragment(&mut cluster, id);
+    assert_eq!(cluster.wait(second), Ok(Answer::Defragmented { began: false }));
+    let mut writes = 0;
+    while !cluster.answers.contains_key(&first) {
+        put(&mut cluster, id, "busy", 3_000).expect("nobody waits");
+        writes += 1;
+        assert!(writes < 2_000, "it never ends");
+    }
+    assert_eq!(cluster.answers[&first], Ok(Answer::Defragmented { began: true }));
+    assert!(writes > 3, "{writes} writes meanwhile");
+    compact(&mut cluster, id);
+    let third = defragment(&mut cluster, id);
+    assert_eq!(cluster.wait(third), Ok(Answer::Defragmented { began: true }));
+    let (after, in_use) = sizes(&cluster, id);
+    assert!(after < before / 4, "{after} of {before}");
+    // Allow for the pages that every checkpoint rewrites, which take up space twice.
+    assert!(after <= in_use + (64 << 10), "{in_use} in use of {after}");
+    let report = cluster.member(id).state.applier.store().verify().unwrap();
+    assert!(report.is_clean(), "{report:?}");
+    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), "9".repeat(5_000));
+}
+
+#[test]
+fn a_crash_in_the_middle_of_a_defragmentation_loses_nothing() {
+    let (mut cluster, id) = loose_store(3);
+    delete(&mut cluster, id, "k010", "l");
+    compact(&mut cluster, id);
+    cluster.run(2_000);
+    for ms in (10..400).step_by(30) {
+        defragment(&mut cluster, id);
+        cluster.run(ms);
+        cluster.crash(id);
+        cluster.start(id).unwrap();
+        let report = cluster.member(id).state.applier.store().verify().unwrap();
+        assert!(report.is_clean(), "{report:?}");
+    }
+    cluster.converge(2);
+    let token = defragment(&mut cluster, id);
+    cluster.wait(token).unwrap();
+    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), "9".repeat(5_000));
+}
+
+#[test]
+fn a_file_that_is_much_too_long_is_shortened_by_itself() {
+    let (mut cluster, id) = loose_store(1);
+    let (before, _) = sizes(&cluster, id);
+    cluster.nodes.get_mut(&id).unwrap().config.checkpoint.slack_bytes = 256 << 10;
+    cluster.crash(id);
+    cluster.start(id).unwrap();
+    delete(&mut cluster, id, "k010", "l");
+    compact(&mut cluster, id);
+    cluster.run(20_000);
+    let (after, in_use) = sizes(&cluster, id);
+    assert!(
+        after < before / 4 && after <= in_use + in_use / 4 + (256 << 10),
+        "{after} of {before}, {in_use}"
+    );
+}
+
+/// A restarted member replays long runs of log entries in one job, and each entry may dirty a
+/// different page.
+#[test]
+fn a_long_apply_job_is_split_to_bound_memory() {
+    const KEYS: u64 = 4_000;
+    let mut cluster = Cluster::new(1, 1, |_| {});
+    let id = cluster.ids()[0];
+    let mut other = Cluster::new(1, 1, |config| config.store.cache_bytes = 1 << 20);
+    let applied = |cluster: &Cluster| {
+        cluster.member(id).state.applier.meta(ROOT).expect("it is there").applied
+    };
+    let first = applied(&other).next();
+    // Scatter the writes, so that adjacent keys are written far apart in time.
+    let key = |n: u64| format!("{:05}", n * 1_237 % KEYS);
+    for round in 0..2 {
+        let value = format!("{round}").repeat(300);
+        let tokens: Vec<Token> =
+            (0..KEYS).map(|n| cluster.put(id, ROOT, &key(n), &value)).collect();
+        cluster.wait_all(&tokens);
+    }
+    let last = applied(&cluster);
+    let log = &cluster.member(id).log.wal;
+    let entries = log.read(ROOT, first, last, usize::MAX).expect("all of it is there");
+    let lane = &mut other.nodes.get_mut(&id).unwrap().member.as_mut().unwrap().state;
+    lane.add(StateJob::Apply(ApplyJob { group: ROOT, entries }));
+    let mut parts = 0;
+    while lane.waiting() > 0 {
+        let dirty = lane.applier.pressure().dirty_bytes;
+        let effects = lane.step(0).expect("no faults");
+        let grown = lane.applier.pressure().dirty_bytes.saturating_sub(dirty);
+        assert!(grown < 512 << 10, "one step has added {grown} bytes");
+        for effect in effects {
+            match effect {
+                Effect::Publish(_) => parts += 1,
+                Effect::Store(StoreJob::Checkpoint(mut job)) => {
+                    lane.add(StateJob::Saved(Box::new(job.run().expect("no faults"))));
+                }
+                _ => {}
+            }
+        }
+    }
+    assert!(parts > 5, "{parts} parts");
+    assert_eq!(applied(&other), last);
+    assert_eq!(
+        other.member(id).state.applier.state_hash(ROOT),
+        cluster.member(id).state.applier.state_hash(ROOT)
+    );
+}

@@ -1,0 +1,327 @@
+//! Watch streams: a thin wrapper around a group's watch hub.
+//!
+//! The hub makes all decisions. This module only takes the lock, wakes streams that have something
+//! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
+//! bounded buffer.
+
+use super::handle::NodeHandle;
+use super::{GroupSlot, Shared};
+use crate::kv::Events;
+use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
+use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
+use quorate_engine::io::biased_select;
+use quorate_engine::runtime::shared::lock;
+use quorate_engine::runtime::wake_queue::{WakeBatch, WakeQueue, Wakeup};
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Maximum bytes taken from a stream's buffer at once: enough to fill the connection, while holding
+/// the lock only briefly.
+const TAKE_BYTES: usize = 1 << 20;
+/// Maximum number of history records read for lagging watchers in one pass. This bounds how long
+/// the apply worker waits for the lock.
+const CATCH_UP_RECORDS: usize = 1_000;
+/// Maximum number of watchers closed per acquisition of the lock.
+const CLOSE_WATCHERS: usize = 1_000;
+
+/// A group's watch hub, and the waker of each stream.
+pub struct WatchRegistry {
+    hub: Hub,
+    wakers: BTreeMap<StreamId, (Option<Arc<WakeQueue<Keyspace>>>, Arc<Notify>)>,
+    catch_up_records: usize,
+    /// Streams with one watcher each that does not count against the keyspace's limit.
+    exempt: BTreeSet<StreamId>,
+}
+
+impl WatchRegistry {
+    /// Creates a hub without streams, starting at `revision`.
+    pub fn new(revision: i64, progress_interval_ms: u64) -> WatchRegistry {
+        WatchRegistry {
+            hub: Hub::new(revision, progress_interval_ms),
+            wakers: BTreeMap::new(),
+            catch_up_records: CATCH_UP_RECORDS,
+            exempt: BTreeSet::new(),
+        }
+    }
+    /// Limits the buffers of all streams together.
+    pub(super) fn with_total_bytes_max(mut self, bytes: usize) -> WatchRegistry {
+        self.hub.set_total_bytes_max(bytes);
+        self
+    }
+    /// Sets the size of a stream's buffer and the number of records per catch-up pass. The
+    /// simulator uses this to lower them.
+    pub fn set_bounds(&mut self, buffer_bytes_max: usize, catch_up_records: usize) {
+        self.hub.set_buffer_bytes_max(buffer_bytes_max);
+        self.catch_up_records = catch_up_records;
+    }
+    /// Returns the newest revision that was published to the hub.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn revision(&self) -> i64 {
+        self.hub.revision()
+    }
+    /// Returns the number of watchers on all streams.
+    pub fn watcher_count(&self) -> usize {
+        self.hub.watcher_count()
+    }
+    pub(super) fn limited_watcher_count(&self) -> usize {
+        self.watcher_count().saturating_sub(self.exempt.len())
+    }
+    /// Returns the hub's statistics.
+    pub fn counts(&self) -> HubCounts {
+        self.hub.counts()
+    }
+
+    /// Opens a stream and returns its waker. `id` must never be reused. Also advances the hub's
+    /// clock, which is not ticked while there are no streams.
+    pub fn open(
+        &mut self,
+        id: StreamId,
+        wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
+        now_ms: u64,
+    ) -> Arc<Notify> {
+        self.hub.tick(now_ms);
+        let waker = Arc::new(Notify::new());
+        self.hub.open_stream(id);
+        self.wakers.insert(id, (wake_queue, waker.clone()));
+        waker
+    }
+    /// Returns whether any stream is open.
+    pub fn has_streams(&self) -> bool {
+        !self.wakers.is_empty()
+    }
+    /// Closes a stream, removing at most `CLOSE_WATCHERS` watchers per call. Returns whether more
+    /// remain.
+    pub fn close(&mut self, id: StreamId) -> bool {
+        self.wakers.remove(&id);
+        self.exempt.remove(&id);
+        self.hub.close_stream(id, CLOSE_WATCHERS)
+    }
+    /// Creates a watcher on the stream.
+    pub fn create(&mut self, id: StreamId, request: CreateRequest) {
+        self.hub.create(id, request);
+        self.wake();
+    }
+    /// Cancels a watcher on the stream.
+    pub fn cancel(&mut self, id: StreamId, watch_id: i64) {
+        self.hub.cancel(id, watch_id);
+        self.wake();
+    }
+    /// Requests a progress notification on the stream.
+    pub fn progress(&mut self, id: StreamId) {
+        self.hub.request_progress(id);
+        self.wake();
+    }
+    /// Returns whether the stream's buffer is so full that its owner should stop accepting
+    /// requests. Each request adds a response, and a client may send requests without reading.
+    pub fn is_full(&self, id: StreamId) -> bool {
+        self.hub.is_full(id)
+    }
+    /// Takes the next messages to send on a stream. If there are none, the stream's owner is woken
+    /// when there are.
+    pub fn take(&mut self, id: StreamId, bytes_max: usize) -> Vec<WatchOut> {
+        let out = self.hub.take(id, bytes_max);
+        self.wake();
+        out
+    }
+
+    /// Returns whether any watcher wants previous values, in which case the applier adds them to
+    /// the events. A watcher that is created too late for that reads them from the history.
+    pub fn wants_prev_kv(&self) -> bool {
+        self.hub.wants_prev_kv()
+    }
+
+    /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
+    pub fn publish(&mut self, new: Events) {
+        if new.has_leapt {
+            return self.hub.skip_to(new.revision);
+        }
+        for (_, events) in new.events {
+            self.hub.publish(events, new.has_prev_kv);
+        }
+    }
+
+    /// Returns the wake-ups for streams that have received messages since the last call. If there
+    /// are many, deliver them after releasing the lock, because each woken stream needs that lock
+    /// next.
+    pub fn ready(&mut self) -> WakeBatch<Keyspace> {
+        let mut woken = WakeBatch::default();
+        let ready = self.hub.take_ready();
+        for (wake_queue, stream) in ready.iter().filter_map(|stream| self.wakers.get(stream)) {
+            woken.add(wake_queue.as_ref(), Wakeup::Stream(stream.clone()));
+        }
+        woken
+    }
+
+    /// Sends due progress notifications and runs one catch-up pass for lagging watchers. Returns
+    /// true if another pass is needed immediately.
+    pub fn upkeep(&mut self, view: &KeyspaceView, now_ms: u64) -> Result<bool, ReadError> {
+        self.hub.tick(now_ms);
+        let more = self.hub.has_unsynced()
+            && self.hub.catch_up(view, self.catch_up_records).map_err(ReadError::Storage)?;
+        self.wake();
+        Ok(more)
+    }
+
+    fn wake(&mut self) {
+        self.ready().wake();
+    }
+
+    /// Wakes every stream, so that it notices a shutdown or a closed keyspace.
+    pub fn wake_all(&self) {
+        for (_, waker) in self.wakers.values() {
+            waker.notify_one();
+        }
+    }
+}
+
+/// Lets a group's lagging watchers catch up. Runs one pass on this thread, and any further passes
+/// on the long-read worker.
+pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
+    if pass(shared, &slot) && claim(&slot) {
+        let shared = shared.clone();
+        shared.clone().frontend.long_reads.add(
+            slot.group,
+            Box::new(move || {
+                // Clear the flag before the pass, so that a watcher that falls behind from now on
+                // can start a new job.
+                slot.frontend.is_catching_up.store(false, Ordering::Release);
+                !(pass(&shared, &slot) && claim(&slot))
+            }),
+        );
+    }
+}
+
+/// Claims the group's catch-up job. Returns false if one is already queued.
+fn claim(slot: &GroupSlot) -> bool {
+    !slot.frontend.is_catching_up.swap(true, Ordering::AcqRel)
+}
+
+/// Runs one maintenance pass, and returns whether another is needed immediately.
+fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
+    let now_ms = shared.io.clock.now().0 / 1_000_000;
+    let view = slot.view();
+    let outcome = lock(&slot.frontend.watches).upkeep(&view, now_ms);
+    outcome.unwrap_or_else(|error| {
+        NodeHandle::new(shared.clone()).read_failed(error);
+        false
+    })
+}
+
+/// One client's watch stream on a keyspace. Dropping it cancels its watchers.
+pub struct WatchStream {
+    shared: Arc<Shared>,
+    slot: Arc<GroupSlot>,
+    id: StreamId,
+    waker: Arc<Notify>,
+    /// The result of `WatchRegistry::is_full`, as of this stream's last access to the hub.
+    is_full: AtomicBool,
+}
+
+impl WatchStream {
+    pub(super) fn open(
+        shared: Arc<Shared>,
+        slot: Arc<GroupSlot>,
+        wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
+    ) -> WatchStream {
+        static NEXT: AtomicU64 = AtomicU64::new(1);
+        let id = StreamId(NEXT.fetch_add(1, Ordering::Relaxed));
+        let now_ms = shared.io.clock.now().0 / 1_000_000;
+        let waker = lock(&slot.frontend.watches).open(id, wake_queue, now_ms);
+        lock(&shared.frontend.watched).insert(slot.group, slot.clone());
+        shared.frontend.upkeep.notify_one();
+        WatchStream { shared, slot, id, waker, is_full: AtomicBool::new(false) }
+    }
+
+    fn with_hub<T>(&self, act: impl FnOnce(&mut WatchRegistry) -> T) -> T {
+        let mut hub = lock(&self.slot.frontend.watches);
+        let result = act(&mut hub);
+        self.is_full.store(hub.is_full(self.id), Ordering::Relaxed);
+        result
+    }
+
+    /// Creates a watcher that starts at the current or a past revision. The confirmation or error
+    /// arrives through `next`.
+    pub fn create(&self, request: CreateRequest) {
+        let past = request.start_revision > 0;
+        self.with_hub(|hub| hub.create(self.id, request));
+        if past {
+            // Start catching up now, instead of waiting for the periodic maintenance.
+            catch_up(&self.shared, self.slot.clone());
+        }
+    }
+    /// Exempts the stream's single watcher from the keyspace's watcher limit. For administrative
+    /// streams.
+    pub fn exempt_from_limit(&self) {
+        self.with_hub(|hub| hub.exempt.insert(self.id));
+    }
+    /// Cancels a watcher. The confirmation arrives through `next`.
+    pub fn cancel(&self, watch_id: i64) {
+        self.with_hub(|hub| hub.cancel(self.id, watch_id));
+    }
+    /// Returns whether the caller should send buffered messages before accepting another request.
+    /// See `WatchRegistry::is_full`.
+    pub fn is_full(&self) -> bool {
+        self.is_full.load(Ordering::Relaxed)
+    }
+    /// Requests one progress notification for the whole stream. None is sent while a watcher is
+    /// lagging.
+    pub fn progress(&self) {
+        self.with_hub(|hub| hub.progress(self.id));
+    }
+
+    /// Takes the messages that are ready to send, in order, without waiting.
+    pub fn said(&self) -> Vec<WatchOut> {
+        self.with_hub(|hub| hub.take(self.id, TAKE_BYTES))
+    }
+
+    /// Waits for the next messages to send, and returns at least one. Returns `None` once the
+    /// member stops or the keyspace is closed.
+    pub async fn next(&self) -> Option<Vec<WatchOut>> {
+        loop {
+            if self.shared.is_stopping() || self.slot.is_closed() {
+                return None;
+            }
+            // No wake-up is lost: the hub notifies again if messages remain after a take or arrive
+            // later.
+            self.waker.notified().await;
+            let out = self.said();
+            if !out.is_empty() {
+                return Some(out);
+            }
+        }
+    }
+}
+
+impl Drop for WatchStream {
+    fn drop(&mut self) {
+        while self.with_hub(|hub| hub.close(self.id)) {}
+    }
+}
+
+/// How often watchers are checked for progress notifications and for catching up.
+const WATCH_UPKEEP: Duration = Duration::from_millis(100);
+
+/// Periodically sends progress notifications, lets lagging watchers catch up, and releases
+/// responses that clients have stopped reading. Sleeps while there are no watch streams and no
+/// pinned responses.
+pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
+    let clock = shared.io.clock.clone();
+    while !shared.is_stopping() {
+        lock(&shared.frontend.watched).retain(|_, slot| lock(&slot.frontend.watches).has_streams());
+        let is_idle =
+            !shared.frontend.long_reads.has_lent() && lock(&shared.frontend.watched).is_empty();
+        biased_select! {
+            () = shared.stopping() => return,
+            () = shared.frontend.upkeep.notified(), if is_idle => {},
+            () = clock.sleep_until(clock.now() + WATCH_UPKEEP), if !is_idle => {},
+        }
+        shared.frontend.long_reads.let_go(clock.now());
+        let watched: Vec<_> = lock(&shared.frontend.watched).values().cloned().collect();
+        for slot in watched {
+            catch_up(&shared, slot);
+        }
+    }
+}

@@ -1,0 +1,100 @@
+//! `--force-new-cluster`: turns one member's data into a single-member cluster after the other
+//! members are permanently lost.
+//!
+//! The flag is easily left in a unit file, and it is dangerous: if the removed members still had a
+//! quorum, they would continue as the same cluster. It therefore has no effect if this member is
+//! already the only one, or if any other member responds. The member then starts normally.
+
+use super::StartError;
+use crate::kv::BootConfig;
+use crate::kv::types::{ClusterId, Member};
+use quorate_engine::boot;
+use quorate_engine::boot::BootError;
+use quorate_engine::boot::force_new_cluster;
+use quorate_engine::boot::force_new_cluster::Tail;
+use quorate_engine::io::{Io, OverlayDisk, TaskKind};
+use quorate_engine::transport::roster;
+use quorate_engine::types::url::Url;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+/// Makes the member in the data directory the only member of its cluster, unless another member
+/// responds. The whole WAL is applied, because an entry after the local commit index may have been
+/// acknowledged, and no other member remains to say otherwise.
+pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
+    let failed = |error: BootError| StartError::boot(error, &config.data_dir);
+    let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
+    // Without data the member bootstraps or joins as it would without the flag.
+    let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
+    // The checkpoint may lack members that were added later, so replay the WAL. Recovery repairs
+    // files, so it runs on an overlay while the start can still be refused.
+    let overlay = Arc::new(OverlayDisk::new(io.disk.clone()));
+    let replayed = force_new_cluster::caught_up(overlay, config.clone(), Tail::Kept)
+        .map(|member| member.state.applier.root())
+        .map_err(failed)?;
+    let mut members = root.members;
+    members.extend(replayed.members.clone());
+    members.remove(&identity.node);
+    let others: Vec<Member> = members.into_values().collect();
+    if others.is_empty() {
+        tracing::info!(
+            "--force-new-cluster has no effect: this member is already the only member of its \
+             cluster"
+        );
+        return Ok(());
+    }
+    let alive = reachable(io, &others, identity.cluster).await;
+    if !alive.is_empty() {
+        tracing::error!(
+            members = alive.join(", "),
+            "--force-new-cluster is ignored: other members of this cluster are running. If the \
+             cluster has permanently lost its quorum, stop those members first; otherwise remove \
+             the flag"
+        );
+        return Ok(());
+    }
+    if !replayed.members.contains_key(&identity.node) {
+        return Err(failed(BootError::NotAMember {
+            path: config.store_path(),
+            node: identity.node,
+        }));
+    }
+    force_new_cluster::stand_alone(io.disk.clone(), config.clone(), Tail::Kept).map_err(failed)?;
+    let removed: Vec<String> = others.iter().map(describe).collect();
+    tracing::warn!(
+        "cluster-id" = %identity.cluster,
+        "local-member-id" = %identity.node,
+        removed = removed.join(", "),
+        "forcing restart member: this member is now the only member of its cluster. Remove \
+         --force-new-cluster, and add new members with empty data directories"
+    );
+    Ok(())
+}
+
+/// Returns the members that respond as part of `cluster`. All are queried concurrently.
+async fn reachable(io: &Io, members: &[Member], cluster: ClusterId) -> Vec<String> {
+    let mut answers = Vec::new();
+    for member in members {
+        for url in member.peer_urls.iter().filter_map(|url| Url::parse(url).ok()) {
+            let (task_io, (sender, answer)) = (io.clone(), oneshot::channel());
+            let probe = async move {
+                let roster = roster::ask(&task_io, &url.address()).await;
+                let _ = sender.send(roster.is_ok_and(|roster| roster.cluster == cluster));
+            };
+            io.tasks.spawn("probe-member", TaskKind::Shared, Box::pin(probe));
+            answers.push((member, answer));
+        }
+    }
+    let mut alive = BTreeSet::new();
+    for (member, answer) in answers {
+        if answer.await == Ok(true) {
+            alive.insert(describe(member));
+        }
+    }
+    alive.into_iter().collect()
+}
+
+fn describe(member: &Member) -> String {
+    format!("{} ({})", member.id, member.name)
+}

@@ -1,0 +1,556 @@
+//! A member's log output. *warn* is for events that need an operator's attention, and *info* is for
+//! state changes. `docs/log.md` lists the messages.
+//!
+//! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
+//! messages are rate-limited (`io::seldom`).
+
+use crate::kv::codec::command::decode_proposal;
+use crate::kv::compactor::Progress;
+use crate::kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
+use quorate_engine::apply::defragment::Defragmented;
+use quorate_engine::cluster::catalogue::unnamed;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::Difference;
+use quorate_engine::core::events::ClusterEvent;
+use quorate_engine::io::{Clock, LogPermit, LogThrottle};
+use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::runtime::shared::lock;
+use quorate_engine::workers::apply::Compacted;
+use quorate_raft::Note;
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::Sizes;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+/// WAL syncs that take longer than this are logged, because they delay every write. Same threshold
+/// as etcd.
+const SLOW_SYNC: Duration = Duration::from_secs(1);
+
+/// Clock drift between members above this is logged. Same threshold as etcd.
+const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
+
+/// Duration thresholds above which an operation is logged as slow.
+#[derive(Clone, Copy, Debug)]
+pub struct SlowThresholds {
+    /// Threshold for a round trip to a peer: the heartbeat interval.
+    pub round_trip: Duration,
+    /// Threshold for applying a write or serving a read (etcd's `--warning-apply-duration`).
+    pub apply: Duration,
+    /// Threshold for a whole unary request (etcd's `--warning-unary-request-duration`).
+    pub request: Duration,
+}
+
+impl Default for SlowThresholds {
+    fn default() -> SlowThresholds {
+        let ms = Duration::from_millis;
+        SlowThresholds { round_trip: ms(100), apply: ms(100), request: ms(300) }
+    }
+}
+
+/// Writes a member's events to the log output.
+pub struct EventLogger {
+    /// Used to look up keyspace names.
+    root: Mutex<Arc<ClusterState>>,
+    clock: Arc<dyn Clock>,
+    expected: SlowThresholds,
+    cluster: ClusterId,
+    node: NodeId,
+    campaigns: LogThrottle,
+    term_jumps: LogThrottle,
+    slow_syncs: LogThrottle,
+    late_heartbeats: LogThrottle,
+    slow_applies: LogThrottle,
+    slow_reads: LogThrottle,
+    slow_requests: LogThrottle,
+    clocks: LogThrottle,
+    round_trips: LogThrottle,
+}
+
+/// Formats member IDs as a comma-separated list.
+fn ids(nodes: &[NodeId]) -> String {
+    nodes.iter().map(ToString::to_string).collect::<Vec<_>>().join(",")
+}
+
+impl EventLogger {
+    /// Creates the logger of member `node`.
+    pub fn new(
+        clock: Arc<dyn Clock>,
+        expected: SlowThresholds,
+        cluster: ClusterId,
+        node: NodeId,
+    ) -> EventLogger {
+        EventLogger {
+            root: Mutex::default(),
+            clock,
+            expected,
+            cluster,
+            node,
+            campaigns: LogThrottle::new(),
+            term_jumps: LogThrottle::new(),
+            slow_syncs: LogThrottle::new(),
+            late_heartbeats: LogThrottle::new(),
+            slow_applies: LogThrottle::new(),
+            slow_reads: LogThrottle::new(),
+            slow_requests: LogThrottle::new(),
+            clocks: LogThrottle::new(),
+            round_trips: LogThrottle::new(),
+        }
+    }
+
+    /// Logs a change of leader, membership, alarms, placement or cluster version.
+    pub fn cluster_event(&self, news: &ClusterEvent) {
+        match news {
+            ClusterEvent::Leader { group, term, leader, before } => {
+                self.leader(*group, term.0, *leader, *before);
+            }
+            ClusterEvent::NoLeader { group, term, for_ms, away } => tracing::warn!(
+                "local-member-id" = %self.node,
+                keyspace = self.keyspace(*group),
+                term = term.0,
+                "leaderless-for" = ?Duration::from_millis(*for_ms),
+                "unreachable-voters" = ids(away),
+                "no leader: writes and linearizable reads wait until a quorum of the voters is up \
+                 and connected"
+            ),
+            ClusterEvent::GroupMoves { name, to, reason, is_done, remaining } => tracing::info!(
+                keyspace = name,
+                to = ids(&Vec::from_iter(to.iter().copied())),
+                why = reason.description(),
+                "copies-left-on-former" = remaining,
+                "keyspace {}",
+                if *is_done { "has moved" } else { "is moving" }
+            ),
+            ClusterEvent::AlarmRaised { group, member, alarm } => tracing::warn!(
+                alarm = alarm.name(),
+                from = %member,
+                keyspace = self.keyspace(*group),
+                "alarm raised"
+            ),
+            ClusterEvent::AlarmDisarmed { group, member, alarm } => tracing::info!(
+                alarm = alarm.name(),
+                from = %member,
+                keyspace = self.keyspace(*group),
+                "alarm disarmed"
+            ),
+            ClusterEvent::ClusterVersion(version) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "cluster-version" = version.0,
+                "raised the cluster version; no member can be rolled back to an earlier release"
+            ),
+            ClusterEvent::ProposalDropped { from } => tracing::warn!(
+                "remote-peer-id" = %from,
+                "dropped a forwarded proposal from a peer: the proposal cannot be decoded or \
+                 needs a newer cluster version"
+            ),
+            ClusterEvent::MemberAdded(member) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "added-peer-id" = %member.id,
+                "added-peer-peer-urls" = ?member.peer_urls,
+                "added-peer-is-learner" = member.is_learner,
+                "added member"
+            ),
+            ClusterEvent::MemberRemoved(member) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "removed-remote-peer-id" = %member.id,
+                "removed-remote-peer-urls" = ?member.peer_urls,
+                "removed-remote-peer-is-learner" = member.is_learner,
+                "removed member"
+            ),
+            ClusterEvent::MemberPromoted(member) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "promoted-member-id" = %member.id,
+                "promote member"
+            ),
+            ClusterEvent::MemberDemoted(member) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "demoted-member-id" = %member.id,
+                "demoted member"
+            ),
+            ClusterEvent::MemberMoved(member) => tracing::info!(
+                "cluster-id" = %self.cluster,
+                "local-member-id" = %self.node,
+                "updated-remote-peer-id" = %member.id,
+                "updated-remote-peer-urls" = ?member.peer_urls,
+                "updated member"
+            ),
+            ClusterEvent::MemberPublished(member) => self.published(member),
+        }
+    }
+
+    pub(crate) fn follow(&self, root: Arc<ClusterState>) {
+        *lock(&self.root) = root;
+    }
+
+    /// Returns the value of the `keyspace` log field, which is omitted for the default keyspace.
+    pub(crate) fn keyspace(&self, group: GroupId) -> Option<String> {
+        let listed = lock(&self.root).catalogue.groups.get(&group).cloned();
+        let name = || listed.map_or_else(|| unnamed(group).name, |it| it.keyspace.name.clone());
+        (group != GroupId::ROOT).then(name)
+    }
+
+    fn leader(&self, group: GroupId, term: u64, leader: NodeId, before: NodeId) {
+        let me = self.node;
+        let what = if leader.is_none() {
+            format!("lost leader {before}")
+        } else if before.is_none() {
+            format!("elected leader {leader}")
+        } else {
+            format!("changed leader from {before} to {leader}")
+        };
+        if !leader.is_none() {
+            self.campaigns.reset();
+        }
+        tracing::info!(keyspace = self.keyspace(group), "raft.node: {me} {what} at term {term}");
+    }
+
+    fn published(&self, member: &Member) {
+        let what = if member.id == self.node {
+            "published local member to cluster through raft"
+        } else {
+            "remote member published its name and client URLs"
+        };
+        tracing::info!(
+            "cluster-id" = %self.cluster,
+            "local-member-id" = %self.node,
+            "member-id" = %member.id,
+            name = member.name,
+            "client-urls" = ?member.client_urls,
+            "{what}"
+        );
+    }
+
+    /// Logs a Raft event. Events that explain leader changes or need attention are logged at *info*
+    /// or above, and the others at *debug*.
+    pub fn note(&self, group: GroupId, note: &Note) {
+        let me = self.node;
+        match note {
+            Note::Campaign { term, pre: true } => {
+                // Rate-limited, because pre-votes repeat for as long as there is no quorum.
+                if let Some(LogPermit { left_out }) = self.campaigns.record(self.clock.now()) {
+                    let term = term.0.saturating_sub(1);
+                    tracing::info!(
+                        keyspace = self.keyspace(group),
+                        "left-out" = left_out,
+                        "{me} is starting a new election at term {term}"
+                    );
+                }
+            }
+            Note::Campaign { term, pre: false } => {
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} became candidate at term {term}"
+                );
+            }
+            Note::ToldToLead { by } => tracing::info!(
+                keyspace = self.keyspace(group),
+                "{me} received MsgTimeoutNow from {by} and starts an election to get leadership"
+            ),
+            Note::Elected { term, .. } => {
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} became leader at term {term}"
+                );
+            }
+            Note::SteppedDown { term, why } => tracing::warn!(
+                keyspace = self.keyspace(group),
+                term = term.0,
+                reason = why,
+                "{me} stepped down to follower"
+            ),
+            Note::LogLost { peer, acked, last } => tracing::error!(
+                keyspace = self.keyspace(group),
+                "remote-peer-id" = %peer,
+                "log-ends-at" = last.0,
+                "had-acknowledged" = acked.0,
+                "a member's data directory is an older copy: the member has lost log entries \
+                 that it had acknowledged. Remove that member and add it again"
+            ),
+            Note::TermLeap { from, term } => {
+                if let Some(LogPermit { left_out }) = self.term_jumps.record(self.clock.now()) {
+                    tracing::warn!(
+                        keyspace = self.keyspace(group),
+                        "remote-peer-id" = %from,
+                        "remote-term" = term.0,
+                        "left-out" = left_out,
+                        "ignored a Raft message with an implausibly high term; if this repeats, \
+                         remove the sending member and add it again"
+                    );
+                }
+            }
+            Note::TransferStarted { to } => {
+                tracing::info!(
+                    keyspace = self.keyspace(group),
+                    "{me} starts to transfer leadership to {to}"
+                );
+            }
+            Note::TransferAborted { to } => tracing::warn!(
+                keyspace = self.keyspace(group),
+                "transferee-member-id" = %to,
+                "leadership transfer failed"
+            ),
+            Note::SnapshotNeeded { peer, next } => tracing::info!(
+                keyspace = self.keyspace(group),
+                "remote-peer-id" = %peer,
+                "next-index" = next.0,
+                "a follower needs log entries that were already compacted; sending it a snapshot"
+            ),
+            _ => tracing::debug!(group = group.0, note = ?note, "raft"),
+        }
+    }
+
+    /// Logs that a group's replicas hold different data.
+    pub fn difference(&self, group: GroupId, found: &Difference) {
+        tracing::error!(
+            keyspace = self.keyspace(group),
+            index = found.index.0,
+            hashes = ?found.hashes,
+            "corrupted-members" = ?found.wrong,
+            "found hash mismatch: members hold different data. Remove the corrupted member and \
+             add it again, then run `etcdctl alarm disarm` to clear the CORRUPT alarm"
+        );
+    }
+
+    /// Logs a warning if an fdatasync of the WAL was slow.
+    pub fn synced(&self, took: Duration) {
+        if took > SLOW_SYNC
+            && let Some(LogPermit { left_out }) = self.slow_syncs.record(self.clock.now())
+        {
+            tracing::warn!(
+                ?took,
+                "expected-duration" = ?SLOW_SYNC,
+                "left-out" = left_out,
+                "slow fdatasync"
+            );
+        }
+    }
+
+    /// Logs a warning if the round trip to a peer was slow or its clock has drifted. Called about
+    /// once a second per peer.
+    pub fn round_trip(&self, peer: NodeId, took: Duration, clock_apart: Duration) {
+        let now = self.clock.now();
+        if clock_apart > CLOCK_DRIFT_MAX + took / 2
+            && let Some(LogPermit { left_out }) = self.clocks.record(now)
+        {
+            tracing::warn!(
+                "remote-peer-id" = %peer,
+                "clock-drift" = ?clock_apart,
+                rtt = ?took,
+                "left-out" = left_out,
+                "prober found high clock drift"
+            );
+        }
+        if took > self.expected.round_trip
+            && let Some(LogPermit { left_out }) = self.round_trips.record(now)
+        {
+            tracing::warn!(
+                "remote-peer-id" = %peer,
+                rtt = ?took,
+                "expected-duration" = ?self.expected.round_trip,
+                "left-out" = left_out,
+                "high round trip time to a remote peer: longer than --heartbeat-interval"
+            );
+        }
+    }
+
+    /// Logs that the leader's heartbeats were sent `since` after the previous ones, instead of
+    /// `interval`.
+    pub fn heartbeat_late(&self, interval: Duration, since: Duration) {
+        if let Some(LogPermit { left_out }) = self.late_heartbeats.record(self.clock.now()) {
+            tracing::warn!(
+                "heartbeat-interval" = ?interval,
+                "expected-duration" = ?(2 * interval),
+                "exceeded-duration" = ?since.saturating_sub(2 * interval),
+                "left-out" = left_out,
+                "leader failed to send out heartbeat on time; took too long, leader is overloaded \
+                 likely from slow disk"
+            );
+        }
+    }
+
+    /// Logs a warning if an apply job was slow, and returns whether it was. Jobs are timed as a
+    /// whole, so the warning names the largest request as the likely cause.
+    pub fn applied(&self, job: &ApplyJob, took: Duration) -> bool {
+        if took <= self.expected.apply {
+            return false;
+        }
+        if let Some(LogPermit { left_out }) = self.slow_applies.record(self.clock.now()) {
+            let commands = job.entries.iter().filter(|entry| entry.kind == EntryKind::Command);
+            let largest = commands.max_by_key(|entry| entry.data.len());
+            let proposal = largest.and_then(|entry| decode_proposal(&entry.data).ok());
+            tracing::warn!(
+                ?took,
+                "expected-duration" = ?self.expected.apply,
+                prefix = "",
+                request = proposal.map(|proposal| summary::command(&proposal.command)),
+                "request-size" = largest.map(|entry| entry.data.len()),
+                requests = job.entries.len(),
+                "left-out" = left_out,
+                "apply request took too long"
+            );
+        }
+        true
+    }
+
+    /// Logs a warning if a read was slow. `request` describes the read, and is called only if the
+    /// warning is logged.
+    pub fn read(&self, prefix: &'static str, took: Duration, request: impl FnOnce() -> String) {
+        if took > self.expected.apply
+            && let Some(LogPermit { left_out }) = self.slow_reads.record(self.clock.now())
+        {
+            tracing::warn!(
+                ?took,
+                "expected-duration" = ?self.expected.apply,
+                prefix,
+                request = request(),
+                "left-out" = left_out,
+                "apply request took too long"
+            );
+        }
+    }
+
+    /// Logs a warning if a unary request was slow. `took` is the client's latency without the
+    /// network round trip.
+    pub fn request(&self, path: &'static str, took: Duration) {
+        if took > self.expected.request
+            && let Some(LogPermit { left_out }) = self.slow_requests.record(self.clock.now())
+        {
+            tracing::warn!(
+                "time spent" = ?took,
+                "expected-duration" = ?self.expected.request,
+                "response type" = path,
+                "left-out" = left_out,
+                "request stats"
+            );
+        }
+    }
+
+    /// Logs that a Raft snapshot is ready to be sent to a follower.
+    pub fn snapshot_offered(&self, group: GroupId, to: NodeId, meta: &SnapshotMeta) {
+        tracing::info!(
+            keyspace = self.keyspace(group),
+            from = %self.node,
+            to = %to,
+            "snapshot-index" = meta.index.0,
+            "snapshot-term" = meta.term.0,
+            "sending merged snapshot"
+        );
+    }
+    /// Logs that sending a Raft snapshot has finished or failed.
+    pub fn snapshot_sent(&self, group: GroupId, to: NodeId, took: Duration, is_ok: bool) {
+        let keyspace = self.keyspace(group);
+        if is_ok {
+            tracing::info!(keyspace, from = %self.node, to = %to, ?took, "sent merged snapshot");
+        } else {
+            tracing::warn!(keyspace, from = %self.node, to = %to, ?took, "failed to send a snapshot");
+        }
+    }
+    /// Logs that receiving a Raft snapshot has finished or failed.
+    pub fn snapshot_received(&self, group: GroupId, from: NodeId, took: Duration, is_ok: bool) {
+        let keyspace = self.keyspace(group);
+        if is_ok {
+            tracing::info!(
+                keyspace,
+                "local-member-id" = %self.node,
+                "remote-snapshot-sender-id" = %from,
+                "download-took" = ?took,
+                "received and saved database snapshot"
+            );
+        } else {
+            tracing::warn!(
+                keyspace,
+                "remote-snapshot-sender-id" = %from,
+                ?took,
+                "failed to receive a snapshot; this member will request the snapshot again"
+            );
+        }
+    }
+    /// Logs that a fetched Raft snapshot has replaced this member's state.
+    pub fn snapshot_applied(&self, group: GroupId, meta: &SnapshotMeta) {
+        tracing::info!(
+            keyspace = self.keyspace(group),
+            "incoming-leader-snapshot-index" = meta.index.0,
+            "incoming-leader-snapshot-term" = meta.term.0,
+            "applied snapshot"
+        );
+    }
+
+    /// Logs that a compaction has removed all of its obsolete versions.
+    pub fn log_compaction(&self, done: &Compacted) {
+        let (file, in_use) = (done.pressure.file_bytes, done.pressure.in_use_bytes);
+        tracing::info!(
+            keyspace = self.keyspace(done.group),
+            "compact-revision" = done.target,
+            took = ?Duration::from_millis(done.took_ms),
+            "removed-versions" = done.removed,
+            "current-db-size-bytes" = file,
+            "current-db-size" = bytes(file),
+            "current-db-size-in-use-bytes" = in_use,
+            "current-db-size-in-use" = bytes(in_use),
+            "finished scheduled compaction"
+        );
+    }
+
+    /// Logs the start of a defragmentation.
+    pub fn defragments(&self, path: &Path, sizes: Sizes) {
+        tracing::info!(
+            path = %path.display(),
+            "current-db-size-bytes" = sizes.file_bytes,
+            "current-db-size-in-use-bytes" = sizes.in_use_bytes,
+            "defragmenting"
+        );
+    }
+
+    /// Logs the end of a defragmentation.
+    pub fn defragmented(&self, path: &Path, done: &Defragmented, took: Duration) {
+        let Defragmented { before, after, asked } = done;
+        tracing::info!(
+            path = %path.display(),
+            "current-db-size-bytes-diff" = after.file_bytes as i64 - before.file_bytes as i64,
+            "current-db-size-bytes" = after.file_bytes,
+            "current-db-size-in-use-bytes-diff" =
+                after.in_use_bytes as i64 - before.in_use_bytes as i64,
+            "current-db-size-in-use-bytes" = after.in_use_bytes,
+            took_ms = took.as_millis() as u64,
+            asked,
+            "finished defragmenting directory"
+        );
+    }
+}
+
+/// Formats a byte count as etcd's log does, for example `29 kB`.
+pub fn bytes(count: u64) -> String {
+    let (mut value, mut unit) = (count as f64, "B");
+    for larger in ["kB", "MB", "GB", "TB"] {
+        if value < 1000.0 {
+            break;
+        }
+        (value, unit) = (value / 1000.0, larger);
+    }
+    let decimals = usize::from(unit != "B" && value < 10.0);
+    format!("{value:.decimals$} {unit}")
+}
+
+impl EventLogger {
+    /// Logs the start or end of an automatic compaction.
+    pub fn auto_compaction(&self, group: GroupId, progress: Progress) {
+        let (revision, took_ms) = (progress.revision, progress.took_ms);
+        tracing::info!(keyspace = self.keyspace(group), revision, took_ms, "{progress}");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::bytes;
+
+    #[test]
+    fn sizes_are_spelt_as_in_etcd() {
+        let spelt = [0, 999, 1_000, 28_672, 2_147_483_648, 20_480_000].map(bytes);
+        assert_eq!(spelt, ["0 B", "999 B", "1.0 kB", "29 kB", "2.1 GB", "20 MB"]);
+    }
+}

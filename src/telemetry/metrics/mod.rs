@@ -1,0 +1,318 @@
+//! The metrics that a member's tasks record for `/metrics`. Names, types and labels match etcd's,
+//! so that its dashboards and alerts work, even though several of its `*_total` metrics are gauges.
+//!
+//! Recording a value updates an atomic or takes a short lock. `text` formats the values on each
+//! scrape. No logic depends on them, and modules below `node` do not use them.
+
+mod histogram;
+mod page;
+mod text;
+
+pub use histogram::Histogram;
+pub use page::{Page, Type};
+
+use crate::kv::AppliedBatch;
+use crate::kv::mvcc::LeaseChange;
+use crate::kv::types::reply::EventKind;
+use crate::kv::types::{GroupId, NodeId};
+use quorate_engine::apply::checkpoint::Causes;
+use quorate_engine::core::full_disk::DiskReport;
+use quorate_engine::io::Mono;
+use quorate_engine::runtime::shared::lock;
+use std::collections::BTreeMap;
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// The counters, gauges and histograms of one member.
+#[derive(Debug)]
+pub struct Metrics {
+    /// Duration of each fdatasync of the WAL.
+    pub wal_fsync: Histogram,
+    /// Duration of each write to the WAL, excluding the sync.
+    pub wal_write: Histogram,
+    pub wal_bytes: AtomicU64,
+    /// Time to write and sync each chunk of a checkpoint.
+    pub backend_commit: Histogram,
+    /// Duration of each requested defragmentation.
+    pub defragment: Histogram,
+    /// 1 while a requested defragmentation is running.
+    pub defragments: AtomicU64,
+    /// When the oldest entry that the store file lacks was applied.
+    behind_since: Mutex<Option<Mono>>,
+    disk_report: Mutex<DiskReport>,
+    pub proposals_failed: AtomicU64,
+    pub slow_applies: AtomicU64,
+    /// Number of ticks on the leader that were so late that followers may have missed a heartbeat.
+    pub late_heartbeats: AtomicU64,
+    pub awake_groups: AtomicU64,
+    pub folds: AtomicU64,
+    saved: Mutex<Causes>,
+    pub slow_read_indexes: AtomicU64,
+    pub read_indexes_failed: AtomicU64,
+    pub leases_renewed: AtomicU64,
+    /// Number of key versions that compactions have removed. `compacted_at` is the Unix time in
+    /// seconds at which the last compaction finished.
+    pub versions_compacted: AtomicU64,
+    pub compacted_at: AtomicU64,
+    /// Gauge for Raft snapshot installations in progress. Nothing sets it, so it stays 0.
+    pub snapshot_applies: AtomicU64,
+    applied: Mutex<ApplyTotals>,
+    peers: Mutex<BTreeMap<NodeId, PeerMetrics>>,
+}
+
+/// Cumulative statistics of applied entries.
+#[derive(Debug)]
+struct ApplyTotals {
+    /// Apply durations by operation and success.
+    durations: BTreeMap<(&'static str, bool), Histogram>,
+    puts: u64,
+    put_bytes: u64,
+    deletes: u64,
+    /// Number of revisions with more than one change.
+    txns: u64,
+    leases_granted: u64,
+    leases_revoked: u64,
+    leases_expired: u64,
+    lease_ttls: Histogram,
+}
+
+/// The metrics for one peer.
+#[derive(Debug)]
+struct PeerMetrics {
+    round_trips: Histogram,
+    disconnected: u64,
+    snapshots_sent: Snapshots,
+    snapshots_received: Snapshots,
+}
+
+impl Default for PeerMetrics {
+    fn default() -> PeerMetrics {
+        PeerMetrics {
+            round_trips: Histogram::new(0.0001, 16),
+            disconnected: 0,
+            snapshots_sent: Snapshots::default(),
+            snapshots_received: Snapshots::default(),
+        }
+    }
+}
+
+/// Metrics of the Raft snapshots sent to, or received from, one peer.
+#[derive(Debug)]
+struct Snapshots {
+    /// The start time of each transfer in progress.
+    under_way: BTreeMap<GroupId, Mono>,
+    succeeded: u64,
+    failed: u64,
+    durations: Histogram,
+}
+
+impl Default for Snapshots {
+    fn default() -> Snapshots {
+        Snapshots {
+            under_way: BTreeMap::new(),
+            succeeded: 0,
+            failed: 0,
+            durations: Histogram::new(0.1, 10),
+        }
+    }
+}
+
+impl Snapshots {
+    fn begin(&mut self, group: GroupId, now: Mono) {
+        self.under_way.insert(group, now);
+    }
+    /// Records the end of a transfer and returns its duration, or `None` if no transfer was in
+    /// progress.
+    fn end(&mut self, group: GroupId, now: Mono, is_ok: bool) -> Option<Duration> {
+        let took = now.since(self.under_way.remove(&group)?);
+        if is_ok {
+            self.succeeded += 1;
+            self.durations.observe(took);
+        } else {
+            self.failed += 1;
+        }
+        Some(took)
+    }
+}
+
+impl Default for Metrics {
+    fn default() -> Metrics {
+        Metrics {
+            wal_fsync: Histogram::new(0.001, 14),
+            wal_write: Histogram::new(0.001, 14),
+            wal_bytes: AtomicU64::new(0),
+            backend_commit: Histogram::new(0.001, 14),
+            defragment: Histogram::new(0.1, 13),
+            defragments: AtomicU64::new(0),
+            behind_since: Mutex::default(),
+            disk_report: Mutex::default(),
+            proposals_failed: AtomicU64::new(0),
+            slow_applies: AtomicU64::new(0),
+            late_heartbeats: AtomicU64::new(0),
+            awake_groups: AtomicU64::new(0),
+            folds: AtomicU64::new(0),
+            saved: Mutex::default(),
+            slow_read_indexes: AtomicU64::new(0),
+            read_indexes_failed: AtomicU64::new(0),
+            leases_renewed: AtomicU64::new(0),
+            versions_compacted: AtomicU64::new(0),
+            compacted_at: AtomicU64::new(0),
+            snapshot_applies: AtomicU64::new(0),
+            applied: Mutex::new(ApplyTotals {
+                durations: BTreeMap::new(),
+                puts: 0,
+                put_bytes: 0,
+                deletes: 0,
+                txns: 0,
+                leases_granted: 0,
+                leases_revoked: 0,
+                leases_expired: 0,
+                lease_ttls: Histogram::new(1.0, 24),
+            }),
+            peers: Mutex::default(),
+        }
+    }
+}
+
+/// Threshold for counting a read-index request as slow. etcd retries the request after this time.
+const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
+
+impl Metrics {
+    /// Adds the bytes that a checkpoint wrote, by cause.
+    pub fn saved(&self, written: Causes) {
+        let mut totals = lock(&self.saved);
+        totals.requests += written.requests;
+        totals.compaction += written.compaction;
+        totals.defragmentation += written.defragmentation;
+    }
+
+    /// Stores the disk report and returns the previous one.
+    pub fn set_disk(&self, report: DiskReport) -> DiskReport {
+        std::mem::replace(&mut lock(&self.disk_report), report)
+    }
+
+    /// Returns the latest disk report.
+    pub fn disk_report(&self) -> DiskReport {
+        *lock(&self.disk_report)
+    }
+
+    /// Records when the oldest entry that is not yet checkpointed was applied; `None` if there is
+    /// no such entry.
+    pub fn set_file_behind_since(&self, since: Option<Mono>) {
+        *lock(&self.behind_since) = since;
+    }
+
+    /// Adds the age of the store file at `now`.
+    pub fn file_age(&self, page: &mut Page, now: Mono) {
+        let age = lock(&self.behind_since).map_or(Duration::ZERO, |since| now.since(since));
+        page.one(
+            "quorate_store_file_age_seconds",
+            Type::Gauge,
+            "Age of the oldest applied write that is not yet checkpointed to the store file; 0 if there is none.",
+            age.as_secs_f64(),
+        );
+    }
+
+    /// Records an apply job. Its duration is divided equally among its commands.
+    pub fn count_batch(&self, batch: &AppliedBatch, took: Duration) {
+        let mut totals = lock(&self.applied);
+        let commands: u32 = batch.commands.iter().map(|&(_, _, count)| count).sum();
+        for &(name, is_ok, count) in &batch.commands {
+            totals
+                .durations
+                .entry((name, is_ok))
+                .or_insert_with(|| Histogram::new(0.0001, 20))
+                .observe_times(took / commands.max(1), u64::from(count));
+        }
+        // Do not count the contents of an installed snapshot as writes.
+        if batch.replaced.is_some() {
+            return;
+        }
+        for (_, events) in &batch.changes.events.events {
+            totals.txns += u64::from(events.len() > 1);
+            for event in events {
+                match event.kind {
+                    EventKind::Put => {
+                        totals.puts += 1;
+                        totals.put_bytes += (event.kv.key.len() + event.kv.value.len()) as u64;
+                    }
+                    EventKind::Delete => totals.deletes += 1,
+                }
+            }
+        }
+        for change in &batch.changes.lease_changes {
+            match change {
+                LeaseChange::Granted { ttl_seconds, .. } => {
+                    totals.leases_granted += 1;
+                    let ttl = Duration::from_secs(u64::try_from(*ttl_seconds).unwrap_or(0));
+                    totals.lease_ttls.observe(ttl);
+                }
+                LeaseChange::Revoked { .. } => totals.leases_revoked += 1,
+                LeaseChange::Checkpoint { .. } => {}
+            }
+        }
+        totals.leases_expired += batch.changes.leases_expired;
+    }
+
+    /// Records the duration and result of a read-index request.
+    pub fn read_index(&self, took: Duration, is_ok: bool) {
+        if !is_ok {
+            self.read_indexes_failed.fetch_add(1, Ordering::Relaxed);
+        }
+        if took > SLOW_READ_INDEX {
+            self.slow_read_indexes.fetch_add(1, Ordering::Relaxed);
+        }
+    }
+
+    fn peer(&self, peer: NodeId, change: impl FnOnce(&mut PeerMetrics)) {
+        change(lock(&self.peers).entry(peer).or_default());
+    }
+    /// Records a round-trip time to a peer.
+    pub fn round_trip(&self, peer: NodeId, took: Duration) {
+        self.peer(peer, |peer| peer.round_trips.observe(took));
+    }
+    /// Counts a lost connection to a peer.
+    pub fn disconnected(&self, peer: NodeId) {
+        self.peer(peer, |peer| peer.disconnected += 1);
+    }
+    /// Drops the metrics of a removed member, as etcd does.
+    pub fn forget(&self, peer: NodeId) {
+        lock(&self.peers).remove(&peer);
+    }
+
+    /// Records the start of sending a Raft snapshot.
+    pub fn snapshot_send_begun(&self, group: GroupId, to: NodeId, now: Mono) {
+        self.peer(to, |peer| peer.snapshots_sent.begin(group, now));
+    }
+    /// Records that sending a Raft snapshot has finished or failed. Returns its duration, or `None`
+    /// if the end was already recorded.
+    pub fn snapshot_send_ended(
+        &self,
+        group: GroupId,
+        to: NodeId,
+        now: Mono,
+        is_ok: bool,
+    ) -> Option<Duration> {
+        lock(&self.peers).entry(to).or_default().snapshots_sent.end(group, now, is_ok)
+    }
+    /// Records the start of receiving a Raft snapshot.
+    pub fn snapshot_receive_begun(&self, group: GroupId, from: NodeId, now: Mono) {
+        self.peer(from, |peer| peer.snapshots_received.begin(group, now));
+    }
+    /// Records that receiving the group's Raft snapshot has finished or failed. Returns the sender
+    /// and the duration, if a transfer was in progress. A group receives only one snapshot at a
+    /// time.
+    pub fn snapshot_receive_ended(
+        &self,
+        group: GroupId,
+        now: Mono,
+        is_ok: bool,
+    ) -> Option<(NodeId, Duration)> {
+        let mut peers = lock(&self.peers);
+        let ended = peers.iter_mut().filter_map(|(&id, peer)| {
+            peer.snapshots_received.end(group, now, is_ok).map(|took| (id, took))
+        });
+        ended.last()
+    }
+}

@@ -1,0 +1,5 @@
+//! A member's log output and Prometheus metrics.
+
+pub mod logger;
+pub mod metrics;
+pub(crate) mod observer;

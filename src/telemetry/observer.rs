@@ -1,0 +1,141 @@
+//! Turns what the engine's runtime observes into log output and metrics.
+
+use crate::kv::mvcc::Keyspace;
+use crate::kv::types::NodeId;
+use crate::member::{KvFrontend, Shared};
+use quorate_engine::apply::snapshots::InstallStep;
+use quorate_engine::core::effect::LogEvent;
+use quorate_engine::multiraft::wire::NodeMessage;
+use quorate_engine::runtime::Observation;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+/// Logs and counts one observation.
+pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
+    let KvFrontend { metrics, logger, .. } = &shared.frontend;
+    let count = |counter: &AtomicU64| _ = counter.fetch_add(1, Ordering::Relaxed);
+    match observation {
+        Observation::Event(event) => report_event(shared, event),
+        Observation::ClusterChanged(root) => logger.follow(root.clone()),
+        Observation::Ticked(awake) => metrics.awake_groups.store(awake as u64, Ordering::Relaxed),
+        Observation::HeartbeatLate(interval, since) => {
+            count(&metrics.late_heartbeats);
+            logger.heartbeat_late(interval, since);
+        }
+        Observation::WalWritten(took, bytes) => {
+            metrics.wal_write.observe(took);
+            metrics.wal_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+        Observation::WalSynced(took) => {
+            metrics.wal_fsync.observe(took);
+            logger.synced(took);
+        }
+        Observation::Applied(batch, took) => metrics.count_batch(batch, took),
+        Observation::Published(job, took) if logger.applied(job, took) => {
+            count(&metrics.slow_applies)
+        }
+        Observation::StoreBehindSince(since) => metrics.set_file_behind_since(since),
+        Observation::CheckpointChunk(took) => metrics.backend_commit.observe(took),
+        Observation::Installing(step) => record_install_step(shared, step),
+        Observation::ChunkSent(to, message) => record_chunk_sent(shared, to, message),
+        Observation::Evicted => count(&metrics.folds),
+        Observation::PeerDown(peer) => metrics.disconnected(peer),
+        Observation::PeerRemoved(peer) => metrics.forget(peer),
+        Observation::RoundTrip(peer, took, clock_apart) => {
+            metrics.round_trip(peer, took);
+            logger.round_trip(peer, took, clock_apart);
+        }
+        _ => {}
+    }
+}
+
+fn report_event(shared: &Shared, event: LogEvent) {
+    let (metrics, logger) = (&shared.frontend.metrics, &shared.frontend.logger);
+    match event {
+        LogEvent::Note(group, note) => logger.note(group, &note),
+        LogEvent::Difference(group, found) => logger.difference(group, &found),
+        LogEvent::Cluster(news) => logger.cluster_event(&news),
+
+        LogEvent::Room(group) => {
+            tracing::info!(
+                keyspace = logger.keyspace(group),
+                "space is available again; disarming the NOSPACE alarm"
+            );
+        }
+        LogEvent::Disk(report) => match metrics.set_disk(report) {
+            before if before.condition() == report.condition() => {}
+            _ if report.is_full() => tracing::warn!(
+                "store-free-bytes" = report.store_free_bytes,
+                "wal-free-bytes" = report.wal_free_bytes,
+                "{report}"
+            ),
+            _ => tracing::info!("disk space is available again; this member accepts writes"),
+        },
+        LogEvent::SnapshotTooLarge(group) => tracing::warn!(
+            keyspace = logger.keyspace(group),
+            "not enough disk space for the leader's snapshot: installing the snapshot needs \
+                 room for a second copy of the keyspace. Free space on the store's disk; the \
+                 transfer is retried automatically"
+        ),
+        LogEvent::Offered { group, to, meta } => {
+            metrics.snapshot_send_begun(group, to, shared.io.clock.now());
+            logger.snapshot_offered(group, to, &meta);
+        }
+        LogEvent::Installed { group, meta } => logger.snapshot_applied(group, &meta),
+        LogEvent::Saved(written) => {
+            metrics.saved(written);
+            tracing::debug!(?written, "checkpoint completed");
+        }
+        LogEvent::Compacted(done) => {
+            metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);
+            let now_seconds = shared.io.clock.wall_ms() / 1000;
+            metrics.compacted_at.store(now_seconds, Ordering::Relaxed);
+            logger.log_compaction(&done);
+        }
+        LogEvent::Defragments { path, sizes } => {
+            metrics.defragments.store(1, Ordering::Relaxed);
+            logger.defragments(&path, sizes);
+        }
+        LogEvent::Defragmented { path, done, took_ms } => {
+            let took = Duration::from_millis(took_ms);
+            if done.asked {
+                metrics.defragment.observe(took);
+                metrics.defragments.store(0, Ordering::Relaxed);
+            }
+            logger.defragmented(&path, &done, took);
+        }
+    }
+}
+
+/// Records a step of receiving a Raft snapshot.
+fn record_install_step(shared: &Shared, step: &InstallStep) {
+    let (metrics, now) = (&shared.frontend.metrics, shared.io.clock.now());
+    match step {
+        InstallStep::Begin { group, .. } => {
+            // Assume that the snapshot comes from the current leader. If the leader has changed
+            // since the offer, only a metric is mislabelled.
+            let from = shared.leader(*group);
+            metrics.snapshot_receive_begun(*group, from.unwrap_or_default(), now);
+        }
+        InstallStep::Abort { group } | InstallStep::Finish { group } => {
+            let is_ok = matches!(step, InstallStep::Finish { .. });
+            if let Some((from, took)) = metrics.snapshot_receive_ended(*group, now, is_ok) {
+                shared.frontend.logger.snapshot_received(*group, from, took, is_ok);
+            }
+        }
+        InstallStep::Chunk(_) => {}
+    }
+}
+
+/// Records the end of a snapshot transfer, if `message` is its last chunk or reports that the
+/// snapshot is gone.
+fn record_chunk_sent(shared: &Shared, to: NodeId, message: &NodeMessage) {
+    let (group, is_ok) = match message {
+        NodeMessage::SnapshotChunk(chunk) if chunk.last => (chunk.group, true),
+        NodeMessage::SnapshotGone { group, .. } => (*group, false),
+        _ => return,
+    };
+    let now = shared.io.clock.now();
+    if let Some(took) = shared.frontend.metrics.snapshot_send_ended(group, to, now, is_ok) {
+        shared.frontend.logger.snapshot_sent(group, to, took, is_ok);
+    }
+}
