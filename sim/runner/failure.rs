@@ -53,12 +53,16 @@ pub fn commit() -> &'static str {
         let Some(rev) = git(&["rev-parse", "--short=10", "HEAD"]) else {
             return "unknown".to_owned();
         };
-        let changed = git(&["status", "--porcelain", "--untracked-files=no", "--", "src", "sim"]);
+        let status = ["status", "--porcelain", "--untracked-files=no", "--"];
+        let changed = git(&[&status[..], &SOURCE_DIRS[..]].concat());
         let changed = if changed.is_some_and(|c| !c.is_empty()) { "+changes" } else { "" };
         let stale = if is_older_than_sources() { "?" } else { "" };
         format!("{rev}{changed}{stale}")
     })
 }
+
+/// The directories whose code decides how a seed runs.
+const SOURCE_DIRS: [&str; 3] = ["crates", "src", "sim"];
 
 fn is_older_than_sources() -> bool {
     fn newest(dir: &Path) -> Option<SystemTime> {
@@ -71,7 +75,7 @@ fn is_older_than_sources() -> bool {
         entries.filter_map(time).max()
     }
     let root = crate::repository();
-    let sources = ["src", "sim"].iter().filter_map(|dir| newest(&root.join(dir))).max();
+    let sources = SOURCE_DIRS.iter().filter_map(|dir| newest(&root.join(dir))).max();
     let exe = std::env::current_exe().and_then(std::fs::metadata).and_then(|m| m.modified());
     matches!((sources, exe), (Some(sources), Ok(exe)) if sources > exe)
 }

@@ -103,6 +103,15 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
             chosen.to_path_buf()
         }
     };
+    // The store and WAL formats are the same, so only this file tells the directories apart.
+    let marker = data_dir.join(quorate_engine::boot::CLUSTER_NAME_FILE);
+    if disk.exists(&marker).map_err(|error| StartError::boot(error, &data_dir))? {
+        return Err(StartError::Identity(format!(
+            "the data directory {} belongs to another application that is built on the Quorate \
+             engine, and does not hold an etcd keyspace; choose another --data-dir",
+            data_dir.display()
+        )));
+    }
     let found = inspect::inspect(disk, &data_dir, location.wal_dir.as_deref())
         .map_err(|error| StartError::boot(error, &data_dir))?;
     Ok(Plan { action: decision_table::decide(&found)?, data_dir })

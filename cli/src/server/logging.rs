@@ -335,7 +335,7 @@ mod tests {
         assert_eq!(first["level"], "info");
         assert_eq!(first["ts"], "2026-01-02T03:04:05.678901Z");
         let caller = first["caller"].as_str().expect("a caller");
-        assert!(caller.starts_with("logging.rs:"), "{caller}");
+        assert!(caller.starts_with("server/logging.rs:"), "{caller}");
         assert_eq!(first["msg"], "it is so\n");
         assert_eq!(first["local-member-id"], "7");
         assert_eq!(first["count"], 3);

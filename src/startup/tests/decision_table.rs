@@ -161,6 +161,17 @@ async fn a_wal_that_was_used_is_no_leftover_of_a_bootstrap() {
     assert_eq!(outcome(&disk, options(None)).await, Outcome::Refused(StoreMissing));
 }
 
+#[test]
+fn the_data_directory_of_an_engine_application_is_refused() {
+    let disk = MemDisk::new(1);
+    Fixtures::new().crashed.put(&disk, "/data");
+    let plan = || crate::startup::plan(&dyn_disk(&disk), &options(None).location());
+    assert!(plan().is_ok());
+    write(&disk, "/data/member/cluster-name", b"1 bank");
+    let error = plan().unwrap_err().to_string();
+    assert!(error.contains("belongs to another application"), "{error}");
+}
+
 #[tokio::test]
 async fn a_forgotten_wal_dir_is_named_even_if_an_old_copy_is_in_the_default_place() {
     let fixtures = Fixtures::new();

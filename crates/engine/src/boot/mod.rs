@@ -58,6 +58,9 @@ use std::sync::Arc;
 
 /// Path, relative to the data directory, of the file that records the last `--wal-dir`.
 const WAL_DIR_FILE: &str = "member/wal-dir";
+/// Path, relative to the data directory, of the file that marks the directory of a `Node`. It holds
+/// the cluster's ID and name.
+pub const CLUSTER_NAME_FILE: &str = "member/cluster-name";
 
 /// The settings for opening a data directory.
 #[derive(Debug)]

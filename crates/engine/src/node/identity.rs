@@ -15,7 +15,7 @@
 
 use super::config::Urls;
 use super::{Config, StartError};
-use crate::boot::{self, Bootstrap, side_file};
+use crate::boot::{self, Bootstrap, CLUSTER_NAME_FILE, side_file};
 use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
 use crate::io::{Disk, Io, OpenMode};
@@ -26,7 +26,6 @@ use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
 use futures_util::future::join_all;
 use std::time::Duration;
 
-const NAME_FILE: &str = "member/cluster-name";
 /// Number of times that a joining member asks its peers, which may not have applied its addition yet.
 const JOIN_ATTEMPTS: u32 = 5;
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
@@ -74,7 +73,7 @@ pub(super) fn record_name(
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
-    side_file::set(disk, &dir.join(NAME_FILE), Some(&format!("{cluster} {}", config.cluster_name)))
+    side_file::set(disk, &dir.join(CLUSTER_NAME_FILE), Some(&format!("{cluster} {}", config.cluster_name)))
 }
 
 /// Returns the version for handshakes and member lists. Its fingerprint stands for the cluster's
@@ -116,7 +115,7 @@ fn is_of_etcd(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
 }
 
 fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<(), StartError> {
-    let line = side_file::read(disk, &config.data_dir.join(NAME_FILE))?.unwrap_or_default();
+    let line = side_file::read(disk, &config.data_dir.join(CLUSTER_NAME_FILE))?.unwrap_or_default();
     match line.strip_prefix(&format!("{cluster} ")) {
         None => Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() }),
         Some(name) if name == config.cluster_name => Ok(()),
