@@ -523,16 +523,16 @@ impl EventLogger {
     }
 }
 
-/// Formats a byte count as etcd's log does, for example `29 kB`.
+/// Formats a byte count in decimal units, as etcd and its tools do: `1.0 kB`, `29 kB`.
 pub fn bytes(count: u64) -> String {
     let (mut value, mut unit) = (count as f64, "B");
     for larger in ["kB", "MB", "GB", "TB"] {
-        if value < 1000.0 {
+        if value < 999.5 {
             break;
         }
         (value, unit) = (value / 1000.0, larger);
     }
-    let decimals = usize::from(unit != "B" && value < 10.0);
+    let decimals = usize::from(unit != "B" && value < 9.95);
     format!("{value:.decimals$} {unit}")
 }
 

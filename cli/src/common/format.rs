@@ -1,19 +1,7 @@
 //! Formats sizes and tables in the same way as etcd's tools.
 
 use super::go_quote::escape_controls;
-
-/// Formats a size in decimal units, with one decimal place below 10: `1.0 kB`, `20 kB`.
-pub fn human_bytes(bytes: u64) -> String {
-    let mut value = bytes as f64;
-    let mut units = ["B", "kB", "MB", "GB", "TB"].into_iter();
-    let mut unit = units.next().unwrap_or_default();
-    while value >= 999.5 {
-        let Some(next) = units.next() else { break };
-        (value, unit) = (value / 1000.0, next);
-    }
-    let digits = if unit != "B" && value < 9.95 { 1 } else { 0 };
-    format!("{value:.digits$} {unit}")
-}
+pub use quorate::telemetry::logger::bytes as human_bytes;
 
 /// Formats a configured size in binary or decimal units, whichever the user most likely typed: `2.0
 /// GiB`, `500 MB`.

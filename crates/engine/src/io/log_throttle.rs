@@ -58,6 +58,11 @@ impl LogThrottle {
         Some(LogPermit { left_out: (left_out > 0).then_some(left_out) })
     }
 
+    /// Returns whether an occurrence at `now` would be suppressed.
+    pub(super) fn suppresses(&self, now: Mono) -> bool {
+        now < self.state.lock().unwrap_or_else(PoisonError::into_inner).next
+    }
+
     /// Resets the rate limiter when the condition has ended, so that the next occurrence is logged
     /// immediately.
     pub fn reset(&self) {
