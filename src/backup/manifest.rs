@@ -26,7 +26,7 @@ const TIME_MAGIC: [u8; 8] = *b"quo-time";
 
 #[derive(Clone, PartialEq, Message)]
 struct Row {
-    /// The keyspace's name and settings, encoded by `codec::keyspace`.
+    /// The keyspace's name and settings, encoded by `quorate_engine::codec::group`.
     #[prost(bytes = "bytes", tag = "1")]
     keyspace: Bytes,
     /// The replica count, or 0 for a keyspace that is on every member.

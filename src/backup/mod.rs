@@ -3,7 +3,7 @@
 //! ```text
 //! KeyspaceView ─► Entries ─► SnapshotWriter ─► bytes ─► Maintenance.Snapshot, a file
 //!                               bbolt                        │
-//! node::restore ◄─ Import ◄─ Snapshot ◄──────────────────────┘  or a snapshot from etcd
+//! member::restore ◄─ Import ◄─ Snapshot ◄────────────────────┘  or a snapshot from etcd
 //! ```
 //!
 //! A snapshot is a bbolt file with etcd's buckets, followed by the SHA-256 of that file:

@@ -92,7 +92,7 @@ pub struct Settings {
     /// A `KeyspacePhase`.
     #[prost(int32, tag = "3")]
     pub phase: i32,
-    /// The keyspace's limits, in the order of `types::keyspace::Limit`.
+    /// The keyspace's limits, in the order of `kv::types::keyspace::Limit`.
     #[prost(uint64, repeated, tag = "4")]
     pub limits: Vec<u64>,
     /// Replication factor. 0 means a replica on every member.

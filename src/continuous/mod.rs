@@ -10,7 +10,7 @@
 //!             source        follower        journal          run
 //! cluster ──► RPCs ──► one per keyspace ──► records ──► segments, pruning ──► ObjectStore
 //!                                                                                  │
-//! node::restore ◄── prepared ◄── restore ◄── timeline ◄── history ◄────────────────┘
+//! member::restore ◄── prepared ◄── restore ◄── timeline ◄── history ◄──────────────┘
 //! ```
 //!
 //! Terms used in this module:

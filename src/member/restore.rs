@@ -10,7 +10,7 @@
 //! restored stores are equal, and the running cluster then removes the surplus replicas.
 //!
 //! Members of the old cluster cannot join by accident: IDs are derived from the URLs and the token,
-//! and the handshake checks the cluster ID (`transport::handshake`).
+//! and the handshake checks the cluster ID (the engine's `handshake`).
 //!
 //! ## Crash safety
 //!
@@ -187,7 +187,7 @@ pub trait RestoreSource {
         Ok(BTreeMap::new())
     }
 
-    /// The replica count of each placed keyspace, from 1 to `COPIES_MAX`. The others are on every
+    /// The replica count of each placed keyspace, from 1 to `REPLICAS_MAX`. The others are on every
     /// member.
     fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
         Ok(BTreeMap::new())

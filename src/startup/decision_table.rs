@@ -1,8 +1,8 @@
 //! The decision table: a pure function from the files on disk to the action that a start takes.
 //! docs/startup.md lists the same rows.
 //!
-//! `node::boot` checks later, also before anything is written, that the contents of the store and
-//! its WAL are consistent.
+//! `quorate_engine::boot` checks later, also before anything is written, that the contents of the
+//! store and its WAL are consistent.
 
 use super::inspect::{Defaults, EtcdMember, Found, Occupant, QuorateWal, StoreFile, WalDir};
 use quorate_storage::btree;

@@ -6,7 +6,7 @@
 //! table     decide: serve, bootstrap, take over etcd's files, or refuse
 //! identity  existing member: do the options describe it?    join: new member of a running cluster
 //! takeover  convert etcd's files                            force: --force-new-cluster
-//! node::start::open
+//! member::start::open
 //! ```
 //!
 //! A start never removes data, and a refused start writes nothing. All I/O goes through `Io`, so
@@ -117,7 +117,7 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
     Ok(Plan { action: decision_table::decide(&found)?, data_dir })
 }
 
-/// Starts the member that the options and the files describe. Stop it with `node::start::close`.
+/// Starts the member that the options and the files describe. Stop it with `member::start::close`.
 pub fn start(io: &Io, options: Options) -> BoxFutureRef<'_, Result<Running, StartError>> {
     // The future is boxed so that it is compiled and optimised with the library instead of the
     // caller.

@@ -7,7 +7,7 @@
 //!
 //! ```text
 //! 1  member/ is renamed to member-etcd.converting/
-//! 2  member/ is restored from it (`node::restore`); a start after a crash begins here
+//! 2  member/ is restored from it (`member::restore`); a start after a crash begins here
 //! 3  member-etcd.converting/ is renamed to member-etcd/ (or member-etcd.2/, ...), and left there
 //! ```
 //!

@@ -2,7 +2,7 @@
 //! state changes. `docs/log.md` lists the messages.
 //!
 //! Messages and field names match etcd's wherever runbooks and alerts search for them. Frequent
-//! messages are rate-limited (`io::seldom`).
+//! messages are rate-limited (`LogThrottle`).
 
 use crate::kv::codec::command::decode_proposal;
 use crate::kv::compactor::Progress;

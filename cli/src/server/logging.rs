@@ -1,7 +1,7 @@
 //! The server's log output, in etcd's format: one line per event, on standard error by default.
 //!
 //! A line looks like
-//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"node/core.rs:12","msg":"..."}`,
+//! `{"level":"info","ts":"2026-01-02T03:04:05.678901Z","caller":"core/mod.rs:12","msg":"..."}`,
 //! with the event's fields following `msg` in their original order. Spans are not shown.
 
 use super::log_rotation::{RotatingFile, Rotation, append_to};

@@ -55,8 +55,7 @@
 //! need only the items at the top level of this crate. The modules are for simulators, and for
 //! servers that extend the engine, as Quorate's etcd server does.
 
-#![warn(missing_docs)]
-
+#![deny(missing_docs)]
 // Doctests get the flag that build.rs sets, but not the workspace's lint settings.
 #![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
@@ -71,7 +70,6 @@ pub mod io;
 mod machine;
 mod memory;
 pub mod multiraft;
-#[deny(missing_docs)]
 mod node;
 pub mod runtime;
 pub mod tls;

@@ -37,7 +37,7 @@ pub struct Common {
     /// Ticks until another large jump in the term is accepted (`gate::ahead`).
     pub leap_wait: u32,
     /// The disk has lost acknowledged entries, so this replica no longer takes part in the group.
-    /// See "Disks that lose acknowledged writes" in the `raft` module.
+    /// See "Disks that lose acknowledged writes" in the crate's documentation.
     pub is_older_copy: bool,
 }
 

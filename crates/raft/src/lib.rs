@@ -10,6 +10,56 @@
 //!
 //! The *host* is the code that owns a `Replica`, feeds it inputs and carries out its effects.
 //!
+//! This host runs a group of one replica, which elects itself and commits a proposal:
+//!
+//! ```
+//! use bytes::Bytes;
+//! use quorate_raft::types::{ConfState, EntryKind, GroupId, HardState, LogIndex, NodeId, Term};
+//! use quorate_raft::{Boot, Config, Effect, Effects, Input, Replica, Role};
+//! use std::collections::VecDeque;
+//!
+//! // Every replica of a new group starts from the same state, at index 1 and term 1.
+//! let (id, index, term) = (NodeId(1), LogIndex(1), Term(1));
+//! let boot = Boot {
+//!     hard: HardState { term, vote: NodeId::NONE, commit: index },
+//!     conf: ConfState::of_voters(vec![id]),
+//!     applied: index,
+//!     start: (index, term),
+//!     last: index,
+//!     ..Boot::default()
+//! };
+//! let mut replica = Replica::new(Config::new(id, GroupId(1), 42, |_| Bytes::new()), boot);
+//!
+//! let mut effects = Effects::new();
+//! let mut applied = Vec::new();
+//! for request in [Input::Campaign, Input::Propose { data: vec![Bytes::from("hello")] }] {
+//!     let mut inputs = VecDeque::from([request]);
+//!     while let Some(input) = inputs.pop_front() {
+//!         replica.step(input, &mut effects);
+//!         // A real host writes the hard state and the entries to disk before it reports back.
+//!         for effect in effects.drain() {
+//!             match effect {
+//!                 Effect::SendOncePersisted(vote) => inputs.push_back(Input::Message(vote)),
+//!                 Effect::Append(entries) => {
+//!                     let last = entries.last().unwrap();
+//!                     inputs.push_back(Input::Persisted { term: last.term, index: last.index });
+//!                 }
+//!                 Effect::Apply(entries) => {
+//!                     inputs.push_back(Input::Applied { index: entries.last().unwrap().index });
+//!                     applied.extend(entries);
+//!                 }
+//!                 _ => {}
+//!             }
+//!         }
+//!     }
+//! }
+//!
+//! assert_eq!(replica.role(), Role::Leader);
+//! let entry = applied.last().unwrap();
+//! assert_eq!(entry.kind, EntryKind::Command);
+//! assert_eq!(entry.data, Bytes::from("hello"));
+//! ```
+//!
 //! # Overview
 //!
 //! A group of replicas agrees on one log. The replica that wins the election of a *term* is its
@@ -88,9 +138,9 @@
 //! The invariants are asserted where they could break. `Replica::step` ends by checking those that
 //! span several modules.
 //!
-//! - The term never decreases, and never jumps further than elections could have taken it (`gate`),
-//!   because a term can never be reused. A replica votes at most once per term, and the term and
-//!   the vote are durable before any peer learns of them.
+//! - The term never decreases, and never jumps further than elections could have taken it
+//!   (`validate`), because a term can never be reused. A replica votes at most once per term, and
+//!   the term and the vote are durable before any peer learns of them.
 //! - `start <= applied <= commit <= last`, and `applied`, `commit` and `start` never decrease.
 //! - No entry at or below the commit index is truncated. A leader never truncates its log.
 //! - A leader commits by counting replicas only for entries of its own term (paper, figure 8).
@@ -110,8 +160,8 @@
 //!   proves nothing. Reads are confirmed with a quorum.
 //! - **Transport, storage, clocks and logging.** A tick is an input, and `Note`s report what
 //!   happened.
-//! - **Multiple groups.** `multiraft` coalesces heartbeats, quiesces idle groups and shares one
-//!   disk among all groups. This module supports it with `Replica::is_quiet`, `Input::Rest` and
+//! - **Multiple groups.** The engine coalesces heartbeats, quiesces idle groups and shares one
+//!   disk among all groups. This crate supports it with `Replica::is_quiet`, `Input::Rest` and
 //!   `Input::Wake`. The host must find out by itself whether the followers have applied everything.
 //! - **The meaning of entries.** Entry data is opaque. The replica knows only *that* an entry is a
 //!   configuration change, and learns the outcome from `Input::ConfApplied`.
@@ -123,10 +173,12 @@
 //!
 //! Start with `replica` (dispatch by term and role) and `common` (the state that all roles share).
 //! Then read the roles: `follower`, `candidate`, and `leader` with `replication`. The building
-//! blocks are `log`, `progress`, `quorum`, `read_index`, `conf_change`, `apply` and `gate`.
+//! blocks are `log`, `progress`, `quorum`, `read_index`, `conf_change`, `apply` and `validate`.
 //! `scripts/*.txt` are test scenarios that show every message; start with `election.txt`.
 
-#![warn(missing_docs)]
+#![deny(missing_docs)]
+// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+#![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 mod replica;
 mod validate;

@@ -3,8 +3,40 @@
 //!
 //! Both are synchronous, and reach the disk only through the [`io::Disk`] trait. They never retry a
 //! failed write or sync, and never return data that fails its checksum.
+//!
+//! A change to a tree stays in memory until a checkpoint makes it durable:
+//!
+//! ```
+//! use bytes::Bytes;
+//! use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
+//! use quorate_storage::io::OsDisk;
+//! use quorate_storage::types::GroupId;
+//! use std::collections::BTreeMap;
+//! use std::sync::Arc;
+//!
+//! fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let dir = std::env::temp_dir().join(format!("store-{}", std::process::id()));
+//!     std::fs::create_dir_all(&dir)?;
+//!     let (path, options) = (dir.join("db"), StoreOptions::default());
+//!     let (group, kind) = (GroupId(1), TreeKind(1));
+//!
+//!     let store = Store::create(Arc::new(OsDisk), &path, StoreIdentity::default(), options)?;
+//!     let mut tree = store.tree(group, kind);
+//!     tree.put(b"greeting", Bytes::from("hello"), true)?;
+//!     let done = store.begin_checkpoint(vec![(group, kind, tree.view())], BTreeMap::new()).run()?;
+//!     tree.adopt(&done);
+//!     drop((done, tree, store));
+//!
+//!     let store = Store::open(Arc::new(OsDisk), &path, options)?;
+//!     let item = store.tree(group, kind).get(b"greeting")?;
+//!     assert_eq!(item.map(|item| item.value), Some(Bytes::from("hello")));
+//!     Ok(std::fs::remove_dir_all(dir)?)
+//! }
+//! ```
 
-#![warn(missing_docs)]
+#![deny(missing_docs)]
+// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+#![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 pub mod btree;
 mod compat;

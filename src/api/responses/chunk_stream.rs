@@ -1,7 +1,7 @@
 //! Response streams whose chunks are produced only as fast as the client reads them.
 //!
-//! The state that produces the next chunk is subject to timeouts (`node::lanes`). If the client
-//! stalls for too long, the state is dropped and the client gets an error.
+//! The state that produces the next chunk is subject to timeouts (`member::long_reads`). If the
+//! client stalls for too long, the state is dropped and the client gets an error.
 
 use super::step_stream::unfold;
 use crate::member::NodeHandle;

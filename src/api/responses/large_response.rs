@@ -6,9 +6,9 @@
 //! ```
 //!
 //! tonic encodes each message as a whole. A service therefore returns an empty message and stores
-//! the real body in the response's extensions, and `front` substitutes that body. A client that
-//! stops reading costs one pinned view plus its stream's window, and only until a timeout in
-//! `node::lanes` expires.
+//! the real body in the response's extensions, and `routing::dispatch` substitutes that body. A
+//! client that stops reading costs one pinned view plus its stream's window, and only until a
+//! timeout in `member::long_reads` expires.
 
 use super::chunk_stream::{NextChunk, suspendable_chunk_stream};
 use super::encoding::{DELETED_TAG, ENTRIES_TAG, put_entry};
@@ -157,7 +157,7 @@ impl ResponsePlan {
     }
 }
 
-/// Carries a large response's body to `front` in the response's extensions.
+/// Carries a large response's body to `routing::dispatch` in the response's extensions.
 #[derive(Clone)]
 pub struct LargeBodySlot(Arc<Mutex<Option<LargeBody>>>);
 

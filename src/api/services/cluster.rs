@@ -1,8 +1,8 @@
 //! The Cluster service: lists, adds, removes, updates and promotes members.
 //!
-//! The leader validates every change (`node::membership`) and commits it through the Raft log. This
-//! module parses URLs and builds the responses. Membership has no revision, so the headers report
-//! revision 0.
+//! The leader validates every change (`quorate_engine::cluster::membership`) and commits it through
+//! the Raft log. This module parses URLs and builds the responses. Membership has no revision, so
+//! the headers report revision 0.
 
 use super::common::header;
 use super::keyspaces::health::Observer;

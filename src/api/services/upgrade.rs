@@ -1,5 +1,5 @@
 //! The Upgrade service and its metrics, which report the cluster version and each member's release.
-//! The upgrade logic is in `node::upgrade`.
+//! The upgrade logic is in `quorate_engine::core::upgrade`.
 
 use super::common::header;
 use crate::api::proto::quorate as pb;

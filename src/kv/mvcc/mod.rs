@@ -48,8 +48,9 @@
 //!
 //! ## Out of scope
 //!
-//! `node` handles clocks, lease expiry and minimum TTLs, quotas, passwords and tokens, membership
-//! and wire encodings. Whatever apply needs from these is carried in the command.
+//! The engine, `member` and the rest of `kv` handle clocks, lease expiry and minimum TTLs, quotas,
+//! passwords and tokens, membership and wire encodings. Whatever apply needs from these is carried
+//! in the command.
 //!
 //! ## Why not one revision for an expiry of many leases?
 //!

@@ -20,7 +20,7 @@
 //! | starts after that entry | entries in between are lost: refused |
 //!
 //! The whole log is replayed, because the recorded commit index lags behind what was acknowledged
-//! (see `survivor`).
+//! (see `quorate_engine::boot::force_new_cluster`).
 
 use super::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
 use crate::kv::Applier;

@@ -2,7 +2,7 @@
 //! so that its dashboards and alerts work, even though several of its `*_total` metrics are gauges.
 //!
 //! Recording a value updates an atomic or takes a short lock. `text` formats the values on each
-//! scrape. No logic depends on them, and modules below `node` do not use them.
+//! scrape. No logic depends on them, and `kv` and the engine do not use them.
 
 mod histogram;
 mod page;

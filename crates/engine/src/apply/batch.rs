@@ -95,7 +95,7 @@ pub struct AppliedBatch<M: StateMachine> {
     pub view: M::View,
     /// Size of the group's trees after the last entry.
     pub used_bytes: u64,
-    /// The rolling hash of the keyspace's state after the last entry.
+    /// The rolling hash of the group's state after the last entry.
     pub state_hash: u64,
     /// State hashes at sampled log indexes, for comparing replicas that are at different indexes.
     pub sampled_hashes: Vec<(LogIndex, u64)>,

@@ -33,9 +33,9 @@ pub struct CheckpointPolicy {
     /// The file is defragmented once it exceeds 1.25 times the size of its contents by this many
     /// bytes.
     pub slack_bytes: u64,
-    /// A checkpointed keyspace is evicted after this many milliseconds without use.
+    /// A checkpointed group is evicted after this many milliseconds without use.
     pub fold_ms: u64,
-    /// Maximum size of a large keyspace's overwrite buffer (`btree::Buffered`).
+    /// Maximum size of a large group's overwrite buffer (`btree::Buffered`).
     pub buffer_bytes: u64,
 }
 

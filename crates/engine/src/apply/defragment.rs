@@ -59,7 +59,7 @@ pub(super) struct Defragmentation {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waiting until each group is compacted up to its compaction revision at the start.
+    /// Waiting until each group is compacted up to the compaction target that it had at the start.
     Compacting(BTreeMap<GroupId, i64>),
     /// Waiting until `Applier::checkpoints` reaches this count.
     Settling(u64),

@@ -1,10 +1,9 @@
-//! Evicts (*folds*) unused keyspaces from the applier's memory, so that they exist only in the
-//! store.
+//! Evicts unused groups from the applier's memory, so that they exist only in the store.
 //!
-//! A keyspace is evicted when it is fully checkpointed, nothing was applied to it between two
-//! eviction rounds, and it has no readers. Checkpoints then skip it. Any operation that needs it
-//! loads it first, which reads a few pages. Readers get a view of the loaded state before they see
-//! that operation's effects. The root group is never evicted.
+//! A group is evicted when it is fully checkpointed, nothing was applied to it between two eviction
+//! rounds, and it has no readers. Checkpoints then skip it. Any operation that needs it loads it
+//! first, which reads a few pages. Readers get a view of the loaded state before they see that
+//! operation's effects. The root group is never evicted.
 
 use super::meta::GroupMeta;
 use super::{Applier, GroupState, open_machine};
@@ -15,8 +14,8 @@ use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// After this many eviction rounds without a checkpoint, a keyspace that needs only a checkpoint to
-/// be evicted requests one.
+/// After this many eviction rounds without a checkpoint, a group that needs only a checkpoint to be
+/// evicted requests one.
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
@@ -35,7 +34,7 @@ pub(super) struct Eviction {
 }
 
 impl<M: StateMachine> Applier<M> {
-    /// Returns whether the group's keyspace is evicted.
+    /// Returns whether the group's state machine is evicted.
     pub fn is_evicted(&self, group: GroupId) -> bool {
         self.eviction.evicted.contains(&group)
     }
@@ -46,7 +45,7 @@ impl<M: StateMachine> Applier<M> {
         self.running.is_none() && (is_round_due || !self.eviction.round.is_empty())
     }
 
-    /// Evicts a few unused keyspaces. `try_release` must return false if the keyspace has readers, and
+    /// Evicts a few unused groups. `try_release` must return false if the group has readers, and
     /// otherwise drop the caller's view of it.
     pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
         if !self.is_eviction_due(now_ms) {
@@ -83,7 +82,7 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Loads the group's keyspace into memory if it is evicted.
+    /// Loads the group's state machine into memory if it is evicted.
     pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
         if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
             let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
@@ -92,7 +91,7 @@ impl<M: StateMachine> Applier<M> {
         Ok(())
     }
 
-    /// Opens a keyspace from the store, and queues its view for readers (`take_opened`).
+    /// Opens a state machine from the store, and queues its view for readers (`take_opened`).
     pub(super) fn open_group(
         &mut self,
         group: GroupId,

@@ -4,8 +4,9 @@
 //!
 //! 1. an empty checkpoint, which writes only a meta page and so releases the pages that the older checkpoint held;
 //! 2. the reserve file;
-//! 3. holding the checkpoint back. Entries are still applied and compacted in memory, and the WAL keeps them. That
-//!    can make the checkpoint small enough to fit. The core stops accepting entries that add data (`node::full_disk`).
+//! 3. holding the checkpoint back. Entries are still applied and compacted in memory, and the WAL
+//!    keeps them. That can make the checkpoint small enough to fit. The core stops accepting
+//!    entries that add data (`core::full_disk`).
 
 use super::Applier;
 use crate::StateMachine;
@@ -20,7 +21,7 @@ const RESERVED_STEP_BYTES: u64 = 256 << 10;
 /// What the core must know about the store's space besides `Pressure`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
-    /// Disk space needed to expire all leases.
+    /// Disk space that the state machines may need without warning (`ApplyHooks::reserved_bytes`).
     pub reserved_bytes: u64,
     /// Disk space missing for a checkpoint that is held back, or 0 if none is held back.
     pub missing_bytes: u64,
@@ -42,8 +43,7 @@ pub(super) struct Space {
     missing_bytes: u64,
     /// Whether an empty checkpoint would free WAL entries and pages.
     pub wants_release: bool,
-    /// Disk space needed to expire each group's leases, including evicted groups. Zeros are
-    /// omitted.
+    /// The `ApplyHooks::reserved_bytes` of each group, including evicted groups. Zeros are omitted.
     reserved: BTreeMap<GroupId, u64>,
     reserved_bytes: u64,
 }

@@ -14,10 +14,15 @@ use std::fmt;
 /// A member's core and workers. Every field is `Send`, and the fields share only the store's pages,
 /// so the runtime can move them to separate threads.
 pub struct Engine<M: StateMachine> {
+    /// Makes the member's decisions.
     pub core: Core<M>,
+    /// Writes and reads the WAL.
     pub log: WalWorker,
+    /// Applies committed entries.
     pub state: ApplyWorker<M>,
+    /// Writes checkpoints and transfers Raft snapshots.
     pub store: StoreWorker,
+    /// Keeps other processes out of the data directory until it is dropped.
     pub lock: Box<dyn DiskLock>,
 }
 

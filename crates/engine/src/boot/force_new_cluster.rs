@@ -11,7 +11,7 @@
 //!
 //! There are two ways to recover:
 //!
-//! - `caught_up` yields a state for `backup`, from which `restore` creates a cluster with a new ID
+//! - `caught_up` yields a state for a backup, from which a restore creates a cluster with a new ID
 //!   that the old members cannot join.
 //! - `stand_alone` turns the directory into a single-member cluster with the old ID. The operator
 //!   must ensure that the other members are gone: if they still have a quorum, they continue under
@@ -29,7 +29,9 @@ use std::sync::Arc;
 /// What to do with entries that this member does not know to be committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
+    /// Keep the entries, which may include acknowledged writes.
     Kept,
+    /// Discard the entries, as etcd does.
     #[cfg(any(test, feature = "inside"))]
     Committed,
 }
@@ -68,9 +70,9 @@ pub fn caught_up<M: StateMachine>(
     Ok(member)
 }
 
-/// Makes this member the only member of its cluster (etcd's `--force-new-cluster`). It is
-/// idempotent. A crash leaves either the old or the new membership: the checkpoint is the commit
-/// point, and `boot` repairs the log's start.
+/// Makes this member the only member of its cluster. It is idempotent. A crash leaves either the
+/// old or the new membership: the checkpoint is the commit point, and `boot` repairs the log's
+/// start.
 pub fn stand_alone<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
@@ -102,7 +104,7 @@ pub fn stand_alone<M: StateMachine>(
     Ok(())
 }
 
-/// Logs each keyspace that this member has no replica of: its data is lost with the other members.
+/// Logs each group that this member has no replica of: its data is lost with the other members.
 fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
     let root = applier.root();
     for (&group, listed) in &root.catalogue.groups {

@@ -56,7 +56,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Path, relative to the data directory, of the file that records the last `--wal-dir`.
+/// Path, relative to the data directory, of the file that records the last `wal_dir`.
 const WAL_DIR_FILE: &str = "member/wal-dir";
 /// Path, relative to the data directory, of the file that marks the directory of a `Node`. It holds
 /// the cluster's ID and name.
@@ -65,8 +65,9 @@ pub const CLUSTER_NAME_FILE: &str = "member/cluster-name";
 /// The settings for opening a data directory.
 #[derive(Debug)]
 pub struct BootConfig<M: StateMachine> {
+    /// The directory that holds the store, and by default the WAL.
     pub data_dir: PathBuf,
-    /// A separate directory for the WAL (etcd's `--wal-dir`).
+    /// A separate directory for the WAL.
     pub wal_dir: Option<PathBuf>,
     /// `core.incarnation` is used only for bootstrapping. An existing data directory keeps its own.
     pub core: CoreConfig,
@@ -74,9 +75,13 @@ pub struct BootConfig<M: StateMachine> {
     pub extension: ConfigOf<M>,
     /// How to bootstrap an empty data directory.
     pub bootstrap: Bootstrap,
+    /// The WAL's settings.
     pub wal: WalOptions,
+    /// The store's settings.
     pub store: StoreOptions,
+    /// When checkpoints are due.
     pub checkpoint: CheckpointPolicy,
+    /// Size of the chunks in which Raft snapshots are sent.
     pub chunk_bytes: usize,
 }
 
@@ -129,7 +134,12 @@ pub enum Bootstrap {
     /// Bootstrap an initial member of a new cluster. All initial members must be given the same
     /// values, because these form the state that every Raft log starts from. `groups` are the
     /// groups to create besides the root group.
-    New { members: Vec<MemberRow>, groups: Vec<GroupId> },
+    New {
+        /// The initial members.
+        members: Vec<MemberRow>,
+        /// The groups to create besides the root group.
+        groups: Vec<GroupId>,
+    },
     /// Bootstrap a member that was added to a running cluster. It has no state and does not vote
     /// until a leader sends it a snapshot. It learns of non-root groups from the catalogue.
     Join,
@@ -143,59 +153,107 @@ const REMEDY: &str =
 /// An error from opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum BootError {
+    /// A disk operation failed, or a file is damaged.
     #[error(transparent)]
     Storage(#[from] StorageError),
     /// The data directory holds no member, and bootstrapping is not allowed.
     #[error("{path} contains no member data")]
-    NoData { path: PathBuf },
+    NoData {
+        /// The path that was searched.
+        path: PathBuf,
+    },
     /// The directory belongs to another cluster.
     #[error(
         "{path} belongs to cluster {found}, but this member belongs to cluster {expected}; check \
          --data-dir and --wal-dir"
     )]
-    OtherCluster { path: PathBuf, expected: ClusterId, found: ClusterId },
+    OtherCluster {
+        /// The directory or file that was opened.
+        path: PathBuf,
+        /// The configured cluster.
+        expected: ClusterId,
+        /// The cluster that the data belongs to.
+        found: ClusterId,
+    },
     /// The directory belongs to another member.
     #[error(
         "{path} belongs to member {found}, but this member is {expected}; check --data-dir and \
          --wal-dir"
     )]
-    OtherMember { path: PathBuf, expected: NodeId, found: NodeId },
+    OtherMember {
+        /// The directory or file that was opened.
+        path: PathBuf,
+        /// The configured member.
+        expected: NodeId,
+        /// The member that the data belongs to.
+        found: NodeId,
+    },
     /// The WAL and the store come from different data directories.
     #[error(
         "the store and the WAL come from different data directories (their directory IDs are \
          {store} and {wal}); check --data-dir and --wal-dir"
     )]
-    Mixed { store: Incarnation, wal: Incarnation },
+    Mixed {
+        /// The directory ID in the store.
+        store: Incarnation,
+        /// The directory ID in the WAL.
+        wal: Incarnation,
+    },
     /// Entries are missing between the store's applied index and the start of the Raft log.
     #[error(
         "log entries are missing in Raft group {group} (one keyspace's log): the store ends at \
          index {applied}, but the WAL begins after index {log_start}. To recover, {}",
         REMEDY
     )]
-    Gap { group: GroupId, applied: LogIndex, log_start: LogIndex },
+    Gap {
+        /// The affected group.
+        group: GroupId,
+        /// The group's applied index in the store.
+        applied: LogIndex,
+        /// The index after which the group's Raft log begins.
+        log_start: LogIndex,
+    },
     /// The Raft log ends before the store's applied index, or has another term there.
     #[error(
         "the WAL has lost entries of Raft group {group} (one keyspace's log): the store has \
          applied index {applied}, but the WAL ends at index {log_last}. To recover, {}",
         REMEDY
     )]
-    LogLost { group: GroupId, applied: LogIndex, log_last: LogIndex },
+    LogLost {
+        /// The affected group.
+        group: GroupId,
+        /// The group's applied index in the store.
+        applied: LogIndex,
+        /// The last index of the group's Raft log.
+        log_last: LogIndex,
+    },
     /// The store exists, but the WAL is missing or empty.
     #[error(
         "the store exists, but there is no WAL in {path}, or the WAL is empty. Correct --wal-dir \
          or mount the WAL's volume. If the WAL is lost, {}",
         REMEDY
     )]
-    LogMissing { path: PathBuf },
+    LogMissing {
+        /// Where the WAL was expected.
+        path: PathBuf,
+    },
     /// The member of this directory was removed from its cluster.
     #[error(
         "{path}: member {node} has been removed from its cluster; to rejoin, add it again and \
          start it with an empty data directory"
     )]
-    NotAMember { path: PathBuf, node: NodeId },
+    NotAMember {
+        /// The location of the member's data.
+        path: PathBuf,
+        /// The removed member.
+        node: NodeId,
+    },
     /// A restore was interrupted, so the directory holds only part of the data.
     #[error("{path} is left over from an interrupted restore: run the restore again")]
-    RestoreUnfinished { path: PathBuf },
+    RestoreUnfinished {
+        /// The location of the incomplete data.
+        path: PathBuf,
+    },
     /// The WAL exists, but the store has lost every checkpoint except the empty one that it was
     /// created with.
     #[error(
@@ -203,13 +261,19 @@ pub enum BootError {
          and the member cannot rebuild the store from the WAL alone. To recover, {}",
         REMEDY
     )]
-    StoreEmpty { path: PathBuf },
+    StoreEmpty {
+        /// The location of the empty store.
+        path: PathBuf,
+    },
     /// A group is in the store but not in the WAL.
     #[error(
         "a keyspace (Raft group {group}) is in the store but missing from the WAL. To recover, {}",
         REMEDY
     )]
-    GroupMissing { group: GroupId },
+    GroupMissing {
+        /// The group without a Raft log.
+        group: GroupId,
+    },
 }
 
 /// Returns the identity of a data directory and the root state in its last checkpoint, which is
@@ -243,7 +307,7 @@ pub fn lock_existing(
     disk.exists(&path)?.then(|| disk.lock(&path)).transpose()
 }
 
-/// Returns the `--wal-dir` of the last start on this data directory, if it had one.
+/// Returns the WAL directory of the last start on this data directory, if it had one.
 pub fn last_wal_dir(disk: &dyn Disk, data_dir: &Path) -> Result<Option<PathBuf>, StorageError> {
     Ok(side_file::read(disk, &data_dir.join(WAL_DIR_FILE))?.map(PathBuf::from))
 }
@@ -277,6 +341,7 @@ pub fn boot<M: StateMachine>(
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalReport {
+    /// Number of segment files.
     pub segments: usize,
     /// The invalid tail that a start would discard, if any.
     pub torn_tail: Option<TornTail>,
@@ -541,7 +606,7 @@ fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Bo
         && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
 }
 
-/// Records `--wal-dir`, so that a later start with another value can say where the WAL is.
+/// Records the WAL directory, so that a later start with another value can say where the WAL is.
 fn record_wal_dir<M: StateMachine>(
     disk: &dyn Disk,
     config: &BootConfig<M>,

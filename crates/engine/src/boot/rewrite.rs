@@ -1,5 +1,5 @@
-//! Offline defragmentation (`quorateutl defrag`): rewrites a stopped member's store without its
-//! free pages. A running member defragments incrementally instead (`multiraft::defragment`).
+//! Offline defragmentation: rewrites a stopped member's store without its free pages.
+//! A running member defragments incrementally instead (`apply::defragment`).
 
 use super::BootError;
 use crate::io::{Disk, OpenMode};

@@ -1,4 +1,4 @@
-//! The catalogue of non-root groups, replicated in the root group: the named keyspaces and their
+//! The catalogue of non-root groups, replicated in the root group: the named groups and their
 //! settings.
 //!
 //! Only the catalogue creates and destroys replicas; a Raft message never does. Group IDs are never
@@ -31,10 +31,10 @@ pub struct CatalogueEntry {
     /// The group's initial voters. Groups with the same voters share the set, because there may be
     /// thousands.
     pub born: Arc<BTreeSet<NodeId>>,
-    /// The keyspace's name and settings.
+    /// The group's name and settings.
     pub keyspace: GroupInfo,
-    /// Set if the keyspace was created to restore a backup. An empty replica is then known to be
-    /// lagging, and is not mistaken for an empty keyspace without users.
+    /// Set if the group was created to restore a backup. An empty replica is then known to be
+    /// lagging, and is not mistaken for a group whose state is really empty.
     pub load: Option<LoadId>,
     /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
@@ -108,7 +108,7 @@ impl Catalogue {
         group != GroupId::ROOT && group <= self.newest && !self.groups.contains_key(&group)
     }
 
-    /// Returns the settings of every named keyspace.
+    /// Returns the settings of every named group.
     pub fn listed(&self) -> BTreeMap<GroupId, GroupInfo> {
         self.groups.iter().map(|(&group, listed)| (group, listed.keyspace.clone())).collect()
     }
@@ -122,7 +122,7 @@ impl Catalogue {
         self.groups.iter().filter(differs).map(|(group, _)| *group)
     }
 
-    /// Returns the group of the keyspace with this name.
+    /// Returns the group with this name.
     pub fn find(&self, name: &str) -> Option<GroupId> {
         if name == ROOT_GROUP_NAME {
             return Some(GroupId::ROOT);
@@ -130,8 +130,7 @@ impl Catalogue {
         self.groups.iter().find(|(_, listed)| listed.keyspace.name == name).map(|(group, _)| *group)
     }
 
-    /// Returns the phase of the group's keyspace, or `Phase::Serving` if the group is not in the
-    /// catalogue.
+    /// Returns the phase of the group, or `Phase::Serving` if the group is not in the catalogue.
     pub fn phase(&self, group: GroupId) -> Phase {
         self.groups.get(&group).map(|listed| listed.keyspace.phase).unwrap_or_default()
     }

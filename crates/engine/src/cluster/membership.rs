@@ -1,5 +1,5 @@
 //! Member and cluster IDs as etcd computes them, and the checks that a leader runs before proposing
-//! a membership change. The checks at apply time are in `multiraft::root`.
+//! a membership change. The checks at apply time are in `cluster::state`.
 
 use super::change::{JOINT_CHANGES_MAX, RootChange, put_tagged};
 use super::state::ClusterState;
@@ -16,30 +16,44 @@ use std::collections::BTreeSet;
 pub enum MembershipChange {
     /// Adds a member. As in etcd, `unix_seconds` is hashed into its ID.
     Add {
+        /// The URLs at which the other members reach the new member.
         peer_urls: Vec<String>,
+        /// Whether the member joins as a learner.
         learner: bool,
+        /// The time of the request, in seconds since the Unix epoch.
         unix_seconds: u64,
     },
+    /// Removes a member. Its ID can never be used again.
     Remove {
+        /// The member to remove.
         id: NodeId,
     },
+    /// Turns a learner into a voter.
     Promote {
+        /// The learner to promote.
         id: NodeId,
     },
+    /// Replaces a member's peer URLs.
     UpdatePeerUrls {
+        /// The member to update.
         id: NodeId,
+        /// The new URLs.
         peer_urls: Vec<String>,
     },
     /// Turns a voter into a learner. Valid only as part of a joint change.
     Demote {
+        /// The voter to demote.
         id: NodeId,
     },
     /// Changes several members at once through joint consensus. Without `auto_leave`, the joint
     /// configuration stays in effect until `LeaveJoint`.
     Joint {
+        /// The changes that take effect together.
         changes: Vec<MembershipChange>,
+        /// Whether the leader ends the joint configuration by itself.
         auto_leave: bool,
     },
+    /// Ends a joint configuration.
     LeaveJoint,
 }
 
@@ -79,7 +93,9 @@ fn first_u64(digest: &[u8]) -> u64 {
 /// The leader's view of the cluster's health, for validating membership changes.
 #[derive(Clone, Debug, Default)]
 pub struct Health {
+    /// Whether to refuse changes that endanger the quorum (`CoreConfig::strict_reconfig`).
     pub strict: bool,
+    /// Maximum number of learners.
     pub learners_max: usize,
     /// Members that have been connected for at least `CoreConfig::healthy_ms`, including the
     /// leader.
@@ -88,6 +104,7 @@ pub struct Health {
     pub up: BTreeSet<NodeId>,
     /// The match index of each other member. `leader_matched` is the leader's last index.
     pub matched: Vec<(NodeId, u64)>,
+    /// The last index of the leader's log.
     pub leader_matched: u64,
 }
 

@@ -1,10 +1,10 @@
 //! The cluster's membership, as replicated in the root group.
 //!
 //! It is stored in its own tree (`ROOT_TREE`) together with the catalogue of groups (`catalogue`),
-//! and does not affect the default keyspace's revisions, hash or quota. Only two kinds of entry
-//! change it: the root group's configuration changes, whose context is a `RootChange`, and root
-//! commands. Both are checked here, on apply, so that every node reaches the same result. The
-//! leader's checks before proposing (health, strict reconfiguration) are in `node::membership`.
+//! and does not affect the root group's state machine, or its hash or quota. Only two kinds of
+//! entry change it: the root group's configuration changes, whose context is a `RootChange`, and
+//! root commands. Both are checked here, on apply, so that every node reaches the same result. The
+//! leader's checks before proposing (health, strict reconfiguration) are in `cluster::membership`.
 //!
 //! A removed ID is remembered forever. A member's incarnation is set only once. Another data
 //! directory that claims the same ID is refused until the operator removes the member and adds it

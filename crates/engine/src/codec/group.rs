@@ -1,4 +1,4 @@
-//! Encoding of a keyspace's replicated settings.
+//! Encoding of a group's replicated settings.
 //!
 //! `name | quota varint | phase u8 | count and limits, varints`
 //!
@@ -13,7 +13,7 @@ use quorate_raft::types::variants::{Numbered, numbered};
 
 numbered!(Phase { 0 => Serving, 1 => Suspended, 2 => Deleted, 3 => Loading });
 
-/// Appends a keyspace's settings.
+/// Appends a group's settings.
 pub fn encode_group(info: &GroupInfo, out: &mut BytesMut) {
     let GroupInfo { name, quota_bytes, phase, limits } = info;
     put_bytes(out, name.as_bytes());

@@ -28,126 +28,170 @@ pub struct Token(pub u64);
 #[derive(Debug)]
 pub enum Action<M: StateMachine> {
     /// A clock tick, sent at least once per heartbeat interval. `now_ms` never decreases. It drives
-    /// Raft ticks, deadlines and lease expiry. After a pause, the core catches up at most two Raft
-    /// ticks.
+    /// Raft ticks, deadlines and the extension's timers. After a pause, the core catches up at most
+    /// two Raft ticks.
     Tick {
+        /// The monotonic time in milliseconds.
         now_ms: u64,
     },
     /// A message from the peer `from`, whose connection the transport has authenticated as
     /// `incarnation`. Messages on one connection arrive in order and at most once.
     Frame {
+        /// The sender.
         from: NodeId,
+        /// The ID of the sender's data directory.
         incarnation: Incarnation,
+        /// The decoded message.
         message: NodeMessage,
     },
     /// The connection to `peer` is up in both directions.
     PeerUp {
+        /// The connected member.
         peer: NodeId,
     },
     /// The handshake with `peer` reported the newest cluster version that the peer supports.
     PeerSupports {
+        /// The member that reported its version.
         peer: NodeId,
+        /// The newest cluster version that the peer supports.
         version: ClusterVersion,
     },
     /// The connection to `peer` broke. Recently sent messages may have been lost.
     PeerDown {
+        /// The disconnected member.
         peer: NodeId,
     },
     /// A message for `peer` could not be sent and was dropped.
     Unreachable {
+        /// The intended recipient.
         peer: NodeId,
     },
 
     /// A client write. The core checks its size, the alarms and the quota before proposing it.
     Propose {
+        /// The group to write to.
         group: GroupId,
+        /// Identifies the request in its response.
         token: Token,
+        /// The command to replicate.
         command: M::Command,
     },
     /// A cluster-wide command, proposed to the root group.
     ProposeCluster {
+        /// Identifies the request in its response.
         token: Token,
+        /// The command to replicate.
         command: ClusterCommand,
     },
     /// A read barrier for a linearizable read. The response carries the applied index, and is sent
     /// only after this member has applied the read index.
     Read {
+        /// The group to read from.
         group: GroupId,
+        /// Identifies the request in its response.
         token: Token,
     },
-    /// Like `Read`, but also allowed while the keyspace is not serving clients.
+    /// Like `Read`, but also allowed while the group is not serving clients.
     ReadInAnyPhase {
+        /// The group to read from.
         group: GroupId,
+        /// Identifies the request in its response.
         token: Token,
     },
     /// Transfers the group's leadership (etcd's `MoveLeader`).
     Transfer {
+        /// The group whose leader is to change.
         group: GroupId,
+        /// Identifies the request in its response.
         token: Token,
+        /// The new leader.
         to: NodeId,
     },
+    /// Requests a membership change.
     Membership {
+        /// Identifies the request in its response.
         token: Token,
+        /// The requested change.
         change: MembershipChange,
     },
     /// Requests the upgrade status. Answered immediately with `AnswerOf::Upgrade`.
     UpgradeStatus {
+        /// Identifies the request in its response.
         token: Token,
     },
     /// Answered with `AnswerOf::Upgrade` once the cluster has the newest version that this member
     /// supports.
     FinalizeUpgrade {
+        /// Identifies the request in its response.
         token: Token,
     },
     /// The client has gone away. The core drops the request without answering it.
     Cancel {
+        /// The request to drop.
         token: Token,
     },
 
     /// The WAL batch has been written and synced.
     Persisted {
+        /// The batch that is durable.
         batch: BatchId,
     },
     /// An apply job has finished, and its results are visible to readers.
     Applied {
+        /// The results of the job.
         batch: Box<AppliedBatch<M>>,
     },
     /// A physical compaction has finished. `answered` holds the requests that were waiting for it.
     Compacted {
+        /// The applied entries whose responses were held back until now.
         answered: Vec<AppliedEntry<M>>,
     },
+    /// Entries were read back from the WAL, as Raft requested.
     EntriesRead {
+        /// The group whose log was read.
         group: GroupId,
+        /// What Raft needs the entries for.
         purpose: quorate_raft::ReadFor,
+        /// The first index that was requested.
         from: LogIndex,
+        /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
     /// A checkpoint is durable. For each group in either valid meta page, `held` has the index that
     /// both checkpoints cover.
     CheckpointDone {
+        /// The index up to which each group's Raft log may be trimmed.
         held: Vec<(GroupId, LogIndex)>,
     },
     /// The data directory durably requires this version.
     VersionPrepared {
+        /// The version that a binary must support to open the directory.
         version: ClusterVersion,
     },
     /// Reports the store's space usage when it has changed outside an apply job.
     Space {
+        /// The store's current usage.
         pressure: Pressure,
     },
+    /// Reports the store's need for disk space, and what is available.
     StoreSpace(StoreSpace),
     /// Reports the WAL's free space. `is_blocked` is set while a batch is waiting for disk space.
     WalMeasured {
+        /// The measurement.
         space: WalSpace,
+        /// Whether a batch is waiting for disk space.
         is_blocked: bool,
     },
     /// The disk has no space for the next chunk of the snapshot at `index`.
     SnapshotTooLarge {
+        /// The group whose snapshot is being fetched.
         group: GroupId,
+        /// The snapshot's log index.
         index: LogIndex,
     },
     /// Requests that the store file's free pages be returned to the file system.
     Defragment {
+        /// Identifies the request in its response.
         token: Token,
     },
     /// The requested defragmentation has finished.
@@ -155,31 +199,43 @@ pub enum Action<M: StateMachine> {
     /// The applier has pinned a Raft snapshot of `group` for `to`, and the snapshot server is ready
     /// to serve it.
     SnapshotReady {
+        /// The snapshot's group.
         group: GroupId,
+        /// The follower that needs the snapshot.
         to: NodeId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
+    /// A Raft snapshot for a follower could not be provided.
     SnapshotFailed {
+        /// The snapshot's group.
         group: GroupId,
+        /// The follower that needs the snapshot.
         to: NodeId,
     },
     /// The installer has accepted or rejected a snapshot chunk.
     ChunkInstalled(ChunkInstalled),
     /// The fetched snapshot of `group` has been installed and is part of a durable checkpoint.
     SnapshotDurable {
+        /// The snapshot's group.
         group: GroupId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
     /// The applier did not install the snapshot, because its state is at least as new or the
     /// installation was not possible.
     SnapshotRefused {
+        /// The snapshot's group.
         group: GroupId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
     /// The peer `by` rejected this member as removed from the cluster. `agreed` is set if a
     /// majority of the other known members have done so.
     RemovalReported {
+        /// The peer that rejected this member.
         by: NodeId,
+        /// Whether a majority of the other known members have rejected this member.
         agreed: bool,
     },
     /// Starts a graceful shutdown: fails pending requests and transfers leadership.
@@ -204,32 +260,42 @@ pub enum AnswerOf<R, Q> {
     Extension(Q),
     /// This member has applied the root command and acted on the resulting changes.
     Root {
+        /// The command's result.
         reply: ClusterReply,
+        /// The command's index in the root group's log.
         index: LogIndex,
     },
     /// The local state contains every write that was acknowledged before the read began, so the
     /// read can proceed.
     Barrier {
+        /// The group's applied index on this member.
         applied: LogIndex,
+        /// The group's Raft term.
         term: Term,
     },
+    /// The leadership transfer has completed.
     Transferred,
     /// The store file has been shrunk as far as possible. If `began` is false, another
     /// defragmentation was already running and this request did nothing.
     Defragmented {
+        /// Whether this request started the defragmentation.
         began: bool,
     },
     /// The membership after a change. `member` is the member that the change affected.
     Members {
+        /// The member that the change affected, if there is one.
         member: Option<Member>,
+        /// All members after the change.
         members: Vec<Member>,
     },
+    /// The progress of the cluster's upgrade.
     Upgrade(Box<UpgradeStatus>),
 }
 
 /// The reason why the core rejects a peer's messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum NotAdmitted {
+    /// The peer was removed from the cluster.
     RemovedMember,
     /// The peer's data directory is not the one registered for its member ID: its disk was wiped or
     /// replaced with an old copy.
@@ -247,7 +313,12 @@ pub enum StopReason {
     IncarnationRefused,
     /// The Raft log ends at `last`, but this member had acknowledged `acked`, so its data directory
     /// is an outdated copy.
-    OlderCopy { acked: LogIndex, last: LogIndex },
+    OlderCopy {
+        /// The index that this member had acknowledged.
+        acked: LogIndex,
+        /// The last index of this member's Raft log.
+        last: LogIndex,
+    },
 }
 
 /// The successful end of a request to a core that runs `M`.

@@ -10,48 +10,63 @@ use crate::multiraft::host::TrimPolicy;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 use quorate_raft::types::prng::Prng;
 
-/// One day, which is long enough to notice that the wrong keyspace was deleted.
+/// One day, which is long enough to notice that the wrong group was deleted.
 const DELETED_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A member's identity and tuning parameters. Times are in milliseconds.
 #[derive(Clone, Debug)]
 pub struct CoreConfig {
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
+    /// The member's ID.
     pub node: NodeId,
+    /// The random ID of the member's data directory.
     pub incarnation: Incarnation,
     /// Random ID of this process, chosen at each start. It distinguishes the process's requests and
     /// read-index rounds from those of others.
     pub origin: u64,
-    /// Seeds the election timeouts and the generated lease IDs.
+    /// Seeds the election timeouts and the extension's random choices.
     pub seed: u64,
+    /// The name that the member publishes to the cluster.
     pub name: String,
+    /// The client URLs that the member publishes to the cluster.
     pub client_urls: Vec<String>,
     /// Duration of one Raft tick (etcd's heartbeat interval).
     pub tick_ms: u64,
+    /// The minimum election timeout, in ticks.
     pub election_ticks: u32,
+    /// Whether a candidate collects pre-votes before it raises its term.
     pub pre_vote: bool,
+    /// The limits of each Raft replica.
     pub bounds: quorate_raft::Bounds,
+    /// How much of each Raft log is kept for lagging followers.
     pub trim: TrimPolicy,
+    /// When idle groups quiesce, and how fast they wake.
     pub quiescence: QuiescenceConfig,
     /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
     pub tail_bytes: u64,
     /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to
     /// forwarded ones.
     pub waiting_bytes_max: usize,
+    /// Maximum size of a client's request.
     pub request_bytes_max: usize,
     /// Storage quota of the member; 0 means unlimited.
     pub quota_bytes: u64,
     /// Free disk space below which writes that add data are refused.
     pub disk_reserve_bytes: u64,
+    /// Maximum number of pending requests. Any more fail with `Error::TooManyRequests`.
     pub pending_max: usize,
+    /// Whether to refuse membership changes that endanger the quorum.
     pub strict_reconfig: bool,
+    /// Maximum number of learners in the cluster.
     pub learners_max: usize,
     /// How long a peer must have been connected to count as healthy (etcd: 5 s).
     pub healthy_ms: u64,
-    /// How long a deleted keyspace can be undeleted.
+    /// How long a deleted group can be undeleted.
     pub deleted_grace_ms: u64,
     /// How long a member may be silent before its replicas are recreated on other members.
     pub lost_ms: u64,
+    /// When the cluster version is raised.
     pub upgrade: UpgradeConfig,
 }
 

@@ -36,30 +36,43 @@ use std::sync::Arc;
 /// An output of the core or of a worker, for the driver to execute.
 #[derive(Debug)]
 pub enum Effect<M: StateMachine> {
+    /// Pass an action to the core.
     Core(Action<M>),
+    /// Queue a job for the WAL worker.
     Log(WalJob),
+    /// Queue a job for the apply worker.
     State(StateJob),
+    /// Queue a job for the store worker.
     Store(StoreJob),
 
     /// Publishes the roles and commit indexes as of this iteration. It comes before any message is
     /// sent, because a sole voter must stop skipping read-index rounds before a second voter learns
     /// that it has been added.
     Roles {
+        /// The changes of leader, role or term.
         roles: Vec<SoftState>,
         /// The groups that were stepped.
         stepped: BTreeMap<GroupId, Stepped>,
     },
+    /// Send a message to a peer.
     Send {
+        /// The recipient.
         to: NodeId,
+        /// The message to send.
         message: NodeMessage,
     },
     /// Like `Send`, but for snapshot chunks, which are not latency-sensitive.
     SendChunk {
+        /// The recipient.
         to: NodeId,
+        /// The message to send.
         message: NodeMessage,
     },
+    /// Respond to a request.
     Answer {
+        /// The request that is answered.
         token: Token,
+        /// The response or error.
         answer: RequestResult<M>,
     },
     /// The root state has changed, so peer connections must be updated to match the membership.
@@ -73,8 +86,11 @@ pub enum Effect<M: StateMachine> {
     /// Replaces the view that readers see. An outdated view keeps otherwise free pages from being
     /// reused.
     View {
+        /// The group that the view shows.
         group: GroupId,
+        /// The index of the last entry that the view includes.
         applied: LogIndex,
+        /// The new view.
         view: M::View,
     },
     /// Publishes the store's space usage.
@@ -93,8 +109,11 @@ pub enum Effect<M: StateMachine> {
 /// An event that is reported in logs and metrics, and has no other effect.
 #[derive(Debug)]
 pub enum LogEvent {
+    /// An event of a group's Raft replica.
     Note(GroupId, quorate_raft::Note),
+    /// The replicas of a group have different state hashes.
     Difference(GroupId, Difference),
+    /// A change of leader, membership, placement or alarms.
     Cluster(ClusterEvent),
     /// Space is available again, and the NOSPACE alarm is about to be disarmed.
     Room(GroupId),
@@ -104,25 +123,38 @@ pub enum LogEvent {
     SnapshotTooLarge(GroupId),
     /// A Raft snapshot was pinned for a follower.
     Offered {
+        /// The snapshot's group.
         group: GroupId,
+        /// The follower that needs the snapshot.
         to: NodeId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
     /// A fetched Raft snapshot has replaced the group's state.
     Installed {
+        /// The snapshot's group.
         group: GroupId,
+        /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
     /// A checkpoint is durable. Carries the bytes that it wrote, by cause.
     Saved(Causes),
+    /// A background compaction has finished.
     Compacted(Compacted),
+    /// A defragmentation has begun.
     Defragments {
+        /// The store file.
         path: PathBuf,
+        /// The store's sizes at the start.
         sizes: Sizes,
     },
+    /// A defragmentation has finished.
     Defragmented {
+        /// The store file.
         path: PathBuf,
+        /// The defragmentation's result.
         done: Defragmented,
+        /// The duration in milliseconds.
         took_ms: u64,
     },
 }

@@ -1,5 +1,5 @@
-//! Cluster events that the core reports: changes of leader, membership and alarms. `telling` logs
-//! them, and the simulator inspects them.
+//! Cluster events that the core reports: changes of leader, membership and alarms. The frontend
+//! logs them, and the simulator inspects them.
 //!
 //! Each member reports an event when it has applied the change or its Raft replica has observed it.
 //! No logic depends on these events.
@@ -25,53 +25,75 @@ const LEADERLESS_REPEAT_MS_MAX: u64 = 60_000;
 pub enum ClusterEvent {
     /// This member has observed a leader change. `NodeId::NONE` means no leader.
     Leader {
+        /// The group whose leader changed.
         group: GroupId,
+        /// The group's current term.
         term: Term,
+        /// The new leader.
         leader: NodeId,
+        /// The previous leader.
         before: NodeId,
     },
     /// The group still has no leader, so writes and linearizable reads are blocked.
     NoLeader {
+        /// The group without a leader.
         group: GroupId,
+        /// The group's current term.
         term: Term,
+        /// Milliseconds without a leader so far.
         for_ms: u64,
         /// The voters that this member is not connected to. If they include a quorum, no leader can
         /// be elected here.
         away: Vec<NodeId>,
     },
+    /// A member was added to the cluster.
     MemberAdded(Member),
+    /// A member was removed from the cluster.
     MemberRemoved(Member),
     /// A learner became a voter.
     MemberPromoted(Member),
+    /// A voter became a learner.
     MemberDemoted(Member),
     /// A member's peer URLs changed.
     MemberMoved(Member),
     /// A member has started and published its name, client URLs and incarnation.
     MemberPublished(Member),
-    /// A keyspace has been given a new placement target, or has reached its target.
+    /// A group has been given a new placement target, or has reached its target.
     GroupMoves {
+        /// The group's name.
         name: String,
+        /// The members that are to host the group.
         to: Members,
+        /// Why the target was chosen.
         reason: Reason,
+        /// Whether the group has reached the target.
         is_done: bool,
-        /// Number of replicas, of any keyspace, that remain on the members that this keyspace is
-        /// leaving.
+        /// Number of replicas, of any group, that remain on the members that this group is leaving.
         remaining: usize,
     },
+    /// An alarm became active.
     AlarmRaised {
+        /// The group that stores the alarm.
         group: GroupId,
+        /// The member that the alarm is about.
         member: NodeId,
+        /// The kind of alarm.
         alarm: AlarmKind,
     },
+    /// An alarm was cleared.
     AlarmDisarmed {
+        /// The group that stores the alarm.
         group: GroupId,
+        /// The member that the alarm is about.
         member: NodeId,
+        /// The kind of alarm.
         alarm: AlarmKind,
     },
     /// The cluster version was raised.
     ClusterVersion(ClusterVersion),
     /// A peer has forwarded a proposal that this member could not apply.
     ProposalDropped {
+        /// The peer that forwarded the proposal.
         from: NodeId,
     },
 }

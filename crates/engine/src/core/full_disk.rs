@@ -57,6 +57,7 @@ pub struct DiskReport {
     /// Bytes that must be freed for the store before writes are accepted again. This and
     /// `wal_lacks_bytes` are 0 unless the member is full.
     pub store_lacks_bytes: u64,
+    /// Bytes that must be freed for the WAL before writes are accepted again.
     pub wal_lacks_bytes: u64,
     /// Bytes that must be freed before a postponed checkpoint can run.
     pub checkpoint_lacks_bytes: u64,

@@ -50,12 +50,11 @@ pub struct Group<M: StateMachine> {
     /// that index is retained for them.
     pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
-    /// Bytes that the keyspace uses in the store. `pending_bytes` is what pending proposals will
-    /// add.
+    /// Bytes that the group uses in the store. `pending_bytes` is what pending proposals will add.
     pub(super) used_bytes: u64,
     pub(super) pending_bytes: u64,
     pub(super) nospace_proposed_ms: Option<u64>,
-    /// Whether NOSPACE was disarmed and the keyspace has not grown since.
+    /// Whether NOSPACE was disarmed and the group has not grown since.
     pub(super) is_disarmed: bool,
     pub(super) divergence_reported_ms: Option<u64>,
     /// Since when a NOSPACE alarm that this member is responsible for disarming has been obsolete.

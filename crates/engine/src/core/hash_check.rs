@@ -7,7 +7,7 @@
 //! ```
 //!
 //! Members apply at different speeds, so only hashes at equal indexes are compared. Those are the
-//! hashes sampled at fixed log intervals (`Keyspace::sampled_hashes`), and that of the newest
+//! hashes sampled at fixed log intervals (`AppliedBatch::sampled_hashes`), and that of the newest
 //! entry, which is the same everywhere in an idle group. The hash is chained, so a replica that has
 //! diverged stays different.
 //!
@@ -88,6 +88,7 @@ impl HashHistory {
 pub struct Difference {
     /// The log index at which the hashes were compared.
     pub index: LogIndex,
+    /// The members that were compared, each with its hash at `index`.
     pub hashes: Vec<(NodeId, u64)>,
     /// The members whose hash differs from the majority's. Empty if there is no majority.
     pub wrong: BTreeSet<NodeId>,

@@ -1,6 +1,6 @@
 //! Keeps this member's groups in line with the catalogue. It creates and destroys replicas, drops
 //! Raft logs that no checkpoint needs, and makes each group's configuration follow the membership.
-//! Placed groups follow `moves` instead.
+//! Placed groups follow `replica_moves` instead.
 //!
 //! A destroyed group loses its replica immediately, its trees at the next checkpoint, and its log
 //! only when neither valid checkpoint contains the group. If the log went first, a start from the
@@ -174,7 +174,7 @@ impl<M: StateMachine> Core<M> {
         });
     }
 
-    /// Permanently destroys the deleted keyspaces whose grace period has passed. The root leader
+    /// Permanently destroys the deleted groups whose grace period has passed. The root leader
     /// counts from when it first sees the deletion, so a leader change can only extend the period.
     pub(super) fn destroy_deleted(&mut self) {
         if !self.groups[&GroupId::ROOT].leads() || self.is_leaving() {

@@ -84,7 +84,9 @@ const REQUESTS_COUNTED_MAX: usize = 1_000;
 /// Monotonic counters of the core.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CoreCounters {
+    /// Number of times that input from a peer was dropped as unauthorized or invalid.
     pub frames_refused: u64,
+    /// Number of Raft snapshots that were fetched and made durable.
     pub snapshots_fetched: u64,
     /// Number of log starts repaired at boot, because the member had stopped after checkpointing a
     /// Raft snapshot but before writing the log's new start.
@@ -136,7 +138,9 @@ pub struct Core<M: StateMachine> {
 /// The state of one replica at startup, recovered from the WAL and the store's checkpoint.
 #[derive(Debug)]
 pub struct GroupStart<M: StateMachine> {
+    /// The replica's group.
     pub group: GroupId,
+    /// The replica's Raft state.
     pub boot: quorate_raft::Boot,
     /// The applied state when the store was opened (`Applier::boot_batch`).
     pub state: AppliedBatch<M>,

@@ -18,11 +18,11 @@
 //!
 //! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
 //!
-//! A quiesced group is evicted (`multiraft::folding`), and its Raft log is trimmed as far as the
-//! checkpoints allow.
+//! A quiesced group is evicted (`multiraft::evicting_map`), and its Raft log is trimmed as far as
+//! the checkpoints allow.
 //!
-//! Timed work (lease expiry, disarming alarms, automatic compaction) is still checked twice a
-//! second in quiesced groups. Any resulting proposal wakes the group.
+//! Timed work (disarming alarms, and the extension's timers) is still checked twice a second in
+//! quiesced groups. Any resulting proposal wakes the group.
 
 use super::Core;
 use super::group::Group;
@@ -37,6 +37,7 @@ use std::collections::BTreeSet;
 /// Settings for quiescing and waking groups.
 #[derive(Clone, Copy, Debug)]
 pub struct QuiescenceConfig {
+    /// Number of idle ticks after which a group quiesces.
     pub after_ticks: u32,
     /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
     /// simultaneous elections would delay the heartbeats of busy groups.

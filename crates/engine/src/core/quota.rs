@@ -1,13 +1,13 @@
 //! Storage quotas and the NOSPACE alarm.
 //!
-//! As in etcd, the member that receives a write checks its estimated cost (`mvcc::quota_cost`)
+//! As in etcd, the member that receives a write checks its estimated cost (`ApplyHooks::growth`)
 //! before proposing it. The cost is added to the size of the trees, checkpointed or not, and to the
 //! cost of this member's other pending writes. So only writes in flight through other members can
 //! exceed the quota. A full disk refuses the same writes, but raises the alarm only if the group
 //! cannot commit without this member (`full_disk`).
 //!
-//! A named keyspace may have its own quota within the member's. Reaching it does not affect other
-//! keyspaces.
+//! A named group may have its own quota within the member's. Reaching it does not affect other
+//! groups.
 //!
 //! A member raises NOSPACE through the Raft log to declare that it is full. After it has had enough
 //! space for a while, it disarms its alarm, as an operator would with `alarm disarm`. The leader
@@ -53,7 +53,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns whether a command of this cost, plus all pending ones, fits in both the member's and
-    /// the keyspace's quota.
+    /// the group's quota.
     fn fits_quota(&self, group: GroupId, cost: u64) -> bool {
         let held = self.pressure.in_use_bytes.saturating_add(self.requests.pending_bytes());
         let entry = &self.groups[&group];
@@ -65,7 +65,7 @@ impl<M: StateMachine> Core<M> {
             )
     }
 
-    /// Returns the keyspace's own quota in bytes; 0 means unlimited.
+    /// Returns the group's own quota in bytes; 0 means unlimited.
     fn own_quota(&self, group: GroupId) -> u64 {
         self.root.catalogue.groups.get(&group).map_or(0, |listed| listed.keyspace.quota_bytes)
     }

@@ -9,7 +9,7 @@ use super::action::Token;
 use crate::types::LogIndex;
 use std::collections::BTreeMap;
 
-/// Time after which an unanswered read-index round or lease request is retried.
+/// Time after which an unanswered read-index round or forwarded query is retried.
 pub const ROUND_RETRY_MS: u64 = 500;
 /// Maximum number of rounds in flight. Several are allowed so that a read need not wait for the
 /// previous round to finish.
@@ -18,6 +18,7 @@ const ROUNDS_MAX: usize = 8;
 /// The party that is waiting for a read index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reader<R> {
+    /// A client's read barrier.
     Client(Token),
     /// A reader of the state machine's extension.
     Extension(R),
@@ -28,8 +29,11 @@ pub enum Reader<R> {
 /// A read that is waiting for its read index to be confirmed and applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Waiting<R> {
+    /// The party to notify.
     pub reader: Reader<R>,
+    /// When the read began, on the core's clock.
     pub start_ms: u64,
+    /// When the read times out, on the core's clock.
     pub deadline_ms: u64,
 }
 

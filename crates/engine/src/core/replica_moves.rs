@@ -1,4 +1,4 @@
-//! A member's part in moving replicas between members; `multiraft::placement` describes the steps.
+//! A member's part in moving replicas between members; `cluster::placement` describes the steps.
 //! The root leader plans moves, a group's leader changes its configuration, and a former holder
 //! discards its replica.
 //!

@@ -278,6 +278,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
+    /// Returns whether any member has an active alarm of this kind in the group.
     pub fn has_alarm(&self, group: GroupId, kind: AlarmKind) -> bool {
         self.groups[&group].alarms.iter().any(|(_, active)| *active == kind)
     }
@@ -302,7 +303,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Checks that the group's keyspace is serving clients on this member.
+    /// Checks that the group is serving clients on this member.
     pub(super) fn check_served(&self, group: GroupId) -> Result<(), Error> {
         self.check_hosted(group)?;
         self.root.catalogue.phase(group).check_served()

@@ -82,8 +82,7 @@ impl<M: StateMachine> Core<M> {
         self.lead_membership(group);
     }
 
-    /// Asserts that, after a tick, no read or membership change is past its deadline and no lease
-    /// request is overdue for a retry.
+    /// Asserts that, after a tick, no read or membership change is past its deadline.
     fn check_deadlines(&self) {
         if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_COUNTED_MAX {
             return;

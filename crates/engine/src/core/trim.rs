@@ -48,7 +48,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Retries the postponed trims. Checkpoints do not report evicted keyspaces, so they would not
+    /// Retries the postponed trims. Checkpoints do not report evicted groups, so they would not
     /// trigger a retry.
     pub(super) fn trim_again(&mut self) {
         let held = std::mem::take(&mut self.untrimmed.0);

@@ -63,7 +63,9 @@ impl Default for UpgradeConfig {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct UpgradeStatus {
+    /// The cluster version in force.
     pub cluster_version: ClusterVersion,
+    /// What this member knows of each member's version.
     pub members: BTreeMap<NodeId, MemberVersion>,
     /// `None` if nothing is to be finalized, a member lacks the new release, or a member holds the
     /// version.
@@ -74,6 +76,7 @@ pub struct UpgradeStatus {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct MemberVersion {
+    /// Whether the member is currently reachable.
     pub is_connected: bool,
     /// The newest cluster version that the member supports, as of its last connection. `None` if it
     /// has not connected since this member started.

@@ -1,6 +1,5 @@
-//! Computes each placed keyspace's weight from its size and write rate. The keyspace's leader
-//! reports the weight to the root group, which balances it across members
-//! (`multiraft::placement::plan`).
+//! Computes each placed group's weight from its size and write rate. The group's leader reports the
+//! weight to the root group, which balances it across members (`cluster::placement::plan`).
 //!
 //! Moves are expensive, so the write rate is averaged over more than a minute, and a weight is
 //! reported only if it has changed by more than half. Reads are not counted, because no single
@@ -13,12 +12,11 @@ use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
 const WEIGH_MS: u64 = 10_000;
-/// The size that adds as much weight as an empty keyspace has. The next constant is the write rate
+/// The size that adds as much weight as an empty group has. The next constant is the write rate
 /// that does so.
 const UNIT_BYTES: u64 = 64 << 20;
 const UNIT_WRITES_PER_SECOND: u64 = 100;
-/// Cap on the weight from writes, so that a busy keyspace displaces only a limited number of
-/// others.
+/// Cap on the weight from writes, so that a busy group displaces only a limited number of others.
 const WRITE_UNITS_MAX: u64 = 8;
 /// The newest sample contributes 1/`AVERAGE_DIVISOR` to the moving average of the write rate.
 const AVERAGE_DIVISOR: u64 = 8;

@@ -85,7 +85,7 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     fn on_progress(core: &mut Core<M>, group: GroupId) {}
 
     /// Returns the command that raises or disarms an alarm, if the state machine stores alarms. It
-    /// then reports them in [`AppliedBatch::alarms`].
+    /// then reports them in [`AppliedBatch::alarms`](crate::apply::AppliedBatch::alarms).
     fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<M::Command> {
         None
     }

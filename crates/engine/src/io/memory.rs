@@ -2,7 +2,7 @@
 //!
 //! The allocator releases memory only while a thread allocates heavily. Without this module, an
 //! idle member would stay at its peak memory use after a burst, such as a start with thousands of
-//! keyspaces.
+//! groups.
 
 #![allow(
     clippy::disallowed_methods,

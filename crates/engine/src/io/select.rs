@@ -60,6 +60,8 @@ pub fn never() -> std::future::Pending<Infallible> {
     pending()
 }
 
+/// Waits for the first of several futures, like `tokio::select!`, but always polls them in the
+/// order written, so that simulated runs are reproducible. [`crate::io::select`] has the syntax.
 #[macro_export]
 macro_rules! biased_select {
     (@wait) => { $crate::io::select::never() };

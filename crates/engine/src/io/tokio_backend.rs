@@ -1,7 +1,7 @@
 //! The production implementations of `Clock`, `Net`, `Tasks` and `Entropy`, on Tokio and the
 //! operating system.
 //!
-//! Apart from `sockets` and `tls`, this is the only code below `api` that uses Tokio's timers,
+//! Apart from `sockets` and `tls`, this is the only code in the engine that uses Tokio's timers,
 //! sockets or `spawn`.
 #![allow(
     clippy::disallowed_methods,

@@ -1,8 +1,8 @@
 //! A per-group map that keeps the values of idle groups in a compact form.
 //!
-//! A quiesced group's state fits in a few numbers, so its value is evicted (*folded*) to just
-//! those. Accessing the value transparently loads (*unfolds*) it, and it stays loaded until the
-//! next `evict`. Iteration is always in ascending order of group ID.
+//! A quiesced group's state fits in a few numbers, so its value is evicted to just those. Accessing
+//! the value transparently loads it, and it stays loaded until the next `evict`.
+//! Iteration is always in ascending order of group ID.
 
 use crate::types::GroupId;
 use quorate_storage::types::map::Map;

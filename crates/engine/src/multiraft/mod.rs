@@ -3,7 +3,7 @@
 //! ```text
 //!   inputs of all groups ──► Host ──► `drain`: messages, apply jobs, reads, ...; `seal`: one WAL batch
 //!                                        │
-//!          apply jobs ──► Applier (store, keyspaces, membership) ──► AppliedBatch
+//!          apply jobs ──► Applier (store, machines, membership) ───► AppliedBatch
 //!                            │                     ▲
 //!                       checkpoints           Raft snapshot
 //!                            ▼                     │
@@ -22,7 +22,7 @@
 //! - A checkpoint records each group's applied index (`meta`), and logs are trimmed only up to the
 //!   older of the two valid checkpoints.
 //!
-//! Start with `turn` (the host's output), `host` and `apply`, and then read `snapshots`.
+//! Start with `output` and `host`. The applier and the snapshots are in `crate::apply`.
 
 pub mod evicting_map;
 pub mod host;

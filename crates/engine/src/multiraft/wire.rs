@@ -40,7 +40,7 @@ pub enum NodeMessage {
     MembershipRequest {
         /// The request that waits for the change.
         id: RequestId,
-        /// The change, as encoded by `node::membership`.
+        /// The change, as encoded by `cluster::membership`.
         change: Bytes,
     },
     /// Reports a replica's rolling state hashes to the group's leader, which compares them.
@@ -62,7 +62,8 @@ pub enum NodeMessage {
     NodeHeartbeat(NodeHeartbeat),
     /// The sender's state in an upgrade.
     VersionReport(VersionReport),
-    /// Asks the receiver to give up rolling back to a release that lacks `version` (`node::upgrade`).
+    /// Asks the receiver to give up rolling back to a release that lacks `version`
+    /// (`core::upgrade`).
     PrepareVersion {
         /// The cluster version to prepare for.
         version: ClusterVersion,
@@ -80,7 +81,8 @@ pub struct VersionReport {
     pub hold: bool,
 }
 
-/// The node heartbeat, which replaces the Raft heartbeats of all quiesced groups (`node::rest`).
+/// The node heartbeat, which replaces the Raft heartbeats of all quiesced groups
+/// (`core::quiescence`).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct NodeHeartbeat {
     /// Groups that the sender leads and is now quiescing, each with the sender's term and last

@@ -403,6 +403,8 @@ fn encode(message: &NodeMessage) -> Bytes {
 /// The connection state and transport counters of one peer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PeerNow {
+    /// The traffic to and from the peer.
     pub counters: PeerCounters,
+    /// Whether the connection is up.
     pub is_up: bool,
 }

@@ -10,9 +10,9 @@
 //!   committed earlier;
 //! - the previous process had caught it up and stopped gracefully at this very state
 //!   (`clean_shutdown`);
-//! - its keyspace was created after the root group had caught up, so no earlier answer exists.
+//! - its group was created after the root group had caught up, so no earlier answer exists.
 //!
-//! The root group routes every request, so no keyspace is served before it has caught up. A replica
+//! The root group routes every request, so no group is served before it has caught up. A replica
 //! that has caught up stays so: within one process the applied state only moves forward.
 
 use super::Frontend;
@@ -29,13 +29,13 @@ use std::time::Duration;
 use tokio::sync::Notify;
 
 /// A request waits this long plus two election timeouts. With the default timeouts that is less
-/// than the 5 s after which etcdctl gives up, so its user sees the reason.
+/// than the 5 s after which a typical client gives up, so its user sees the reason.
 const WAIT: Duration = Duration::from_secs(2);
 /// Bounds of the backoff between failed rounds. The minimum is short because the core learns of a
 /// new replica slightly after this module does.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
-/// Interval between warnings about keyspaces that are still catching up. Each lists at most
+/// Interval between warnings about groups that are still catching up. Each lists at most
 /// `REPORTED_NAMES_MAX` names.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const REPORTED_NAMES_MAX: usize = 10;
@@ -62,11 +62,14 @@ impl Cause {
     }
 }
 
-/// Why this member does not serve a keyspace yet.
+/// Why this member does not serve a group yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CatchingUp {
+    /// The group's name.
     pub keyspace: String,
+    /// Why the replica has to catch up.
     pub cause: Cause,
+    /// Whether this member knows a leader of the group.
     pub has_leader: bool,
 }
 
@@ -273,7 +276,7 @@ impl<F: Frontend> Shared<F> {
         self.readiness.is_current(group)
     }
 
-    /// Why this keyspace is not served yet; `None` once it is current.
+    /// Why this group is not served yet; `None` once it is current.
     pub fn catching_up(&self, group: GroupId) -> Option<CatchingUp> {
         let (group, cause) = self.readiness.blocker(group)?;
         Some(self.describe(group, cause))
@@ -284,7 +287,7 @@ impl<F: Frontend> Shared<F> {
         self.readiness.pending().iter().filter(|it| it.1 == cause).count()
     }
 
-    /// Waits a few seconds at most for this keyspace to become current.
+    /// Waits a few seconds at most for this group to become current.
     pub async fn wait_current(&self, group: GroupId) -> Result<(), CatchingUp> {
         let clock = &*self.io.clock;
         let election = Duration::from_millis(self.election_ms.load(Ordering::Relaxed));

@@ -111,7 +111,12 @@ pub enum ExitReason {
     IncarnationRefused,
     /// The data directory is an outdated copy: its Raft log ends at `last`, but this member had
     /// acknowledged `acked`.
-    OlderCopy { acked: LogIndex, last: LogIndex },
+    OlderCopy {
+        /// The index that this member had acknowledged.
+        acked: LogIndex,
+        /// The last index of this member's Raft log.
+        last: LogIndex,
+    },
     /// A disk operation failed or a file is damaged. Such failures are never retried.
     Storage(StorageError),
 }
@@ -120,15 +125,23 @@ pub enum ExitReason {
 pub struct Shared<F: Frontend> {
     /// The application's own shared state.
     pub frontend: F,
+    /// The member's access to the operating system.
     pub io: Io,
+    /// The ID of the member's cluster.
     pub cluster: ClusterId,
+    /// The member's ID.
     pub node: NodeId,
+    /// The core's input queue.
     pub core: Mailbox<Action<F::Machine>>,
+    /// The apply worker's input queue.
     pub state: Mailbox<StateJob>,
+    /// The requests that are waiting for a response.
     pub waiters: Waiters<F::Machine>,
     pub(super) slots: Slots<F>,
     pub(super) readiness: Readiness,
+    /// The membership and the catalogue, as last published.
     pub root: Mutex<Arc<ClusterState>>,
+    /// The store's space usage, as last published.
     pub pressure: Mutex<Pressure>,
     /// The peer connections; set once the member listens for peers.
     pub streams: OnceLock<Arc<Streams<F>>>,
@@ -196,14 +209,14 @@ impl<F: Frontend> Shared<F> {
         answer
     }
 
-    /// Stops the member: fails all waiting requests and signals every task and watch stream to
+    /// Stops the member: fails all waiting requests and signals every task and response stream to
     /// exit.
     pub fn end(&self, why: ExitReason) {
         lock(&self.ended).get_or_insert(why);
         self.stopping.store(true, Ordering::Release);
         self.on_stop.notify_waiters();
         self.waiters.fail_all(&Error::Stopped.into());
-        // Watch streams check `is_stopping` when they are woken.
+        // Response streams check `is_stopping` when they are woken.
         for slot in self.slots() {
             F::interrupt(&slot.frontend);
         }

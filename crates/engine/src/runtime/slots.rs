@@ -1,9 +1,9 @@
-//! The per-keyspace state that a member publishes to its client tasks.
+//! The per-group state that a member publishes to its client tasks.
 //!
-//! Every keyspace has a `RaftStatus` with its Raft status. A keyspace that is not evicted
-//! (`multiraft::unused`) also has a `GroupSlot` with its view, watchers and auth tokens. Holding a
-//! slot prevents eviction. A task that needs the slot of an evicted keyspace asks the apply worker
-//! to load it, and waits.
+//! Every group has a `RaftStatus` with its Raft status. A group that is not evicted
+//! (`apply::eviction`) also has a `GroupSlot` with its view and the frontend's state. Holding a
+//! slot prevents eviction. A task that needs the slot of an evicted group asks the apply worker to
+//! load it, and waits.
 
 use super::shared::{Shared, lock};
 use super::{Frontend, Observation, ViewOf};
@@ -16,13 +16,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use tokio::sync::Notify;
 
-/// A group's published Raft status. It is kept while the keyspace is evicted.
+/// A group's published Raft status. It is kept while the group is evicted.
 #[derive(Default)]
 pub struct RaftStatus {
+    /// The current term.
     pub term: AtomicU64,
     /// The leader's ID, or 0 if there is no leader.
     pub leader: AtomicU64,
+    /// The commit index.
     pub commit: AtomicU64,
+    /// Number of leader changes that this member has seen.
     pub leader_changes: AtomicU64,
     /// Whether this member is the group's leader and only voter. Its view then has every
     /// acknowledged write, so linearizable reads skip the read-index round.
@@ -48,10 +51,12 @@ impl RaftStatus {
 pub struct GroupSlot<F: Frontend> {
     /// The frontend's state for this group.
     pub frontend: F::Slot,
+    /// The group's ID.
     pub group: GroupId,
+    /// The group's Raft status.
     pub standing: RaftStatus,
-    /// Set while clients are not served, because the keyspace is suspended, deleted or about to
-    /// leave this member.
+    /// Set while clients are not served, because the group is suspended, deleted or about to leave
+    /// this member.
     is_closed: AtomicBool,
     /// The newest applied state: what serializable reads see.
     pub view: Mutex<ViewOf<F>>,
@@ -75,11 +80,11 @@ impl<F: Frontend> GroupSlot<F> {
     pub fn applied(&self) -> LogIndex {
         LogIndex(self.applied.load(Ordering::Acquire))
     }
-    /// Returns whether this member has stopped serving the keyspace.
+    /// Returns whether this member has stopped serving the group.
     pub fn is_closed(&self) -> bool {
         self.is_closed.load(Ordering::Acquire)
     }
-    /// Sets `is_closed`. If that changes it, wakes the watch streams so that they notice.
+    /// Sets `is_closed`. If that changes it, wakes the group's waiting clients so that they notice.
     fn close(&self, is_closed: bool) {
         if self.is_closed.swap(is_closed, Ordering::AcqRel) != is_closed {
             F::interrupt(&self.frontend);
@@ -89,21 +94,21 @@ impl<F: Frontend> GroupSlot<F> {
     fn follow(&self, root: &ClusterState, node: NodeId) {
         if let Some(listed) = root.catalogue.groups.get(&self.group) {
             F::on_settings(&self.frontend, &listed.keyspace);
-            // Close the slot before this replica stops receiving entries, so that watchers resume
-            // on the new replicas.
+            // Close the slot before this replica stops receiving entries, so that subscribers
+            // resume on the new replicas.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
     }
 }
 
-/// The remainder of a slot while its keyspace is evicted.
+/// The remainder of a slot while its group is evicted.
 struct Evicted<F: Frontend> {
     applied: LogIndex,
     standing: RaftStatus,
     summary: F::Summary,
     is_wanted: AtomicBool,
-    /// Notified when the keyspace has been loaded or removed.
+    /// Notified when the group has been loaded or removed.
     loaded_or_removed: Notify,
 }
 
@@ -199,8 +204,8 @@ impl<F: Frontend> Shared<F> {
         })
     }
 
-    /// Returns the group's slot, loading the keyspace if it is evicted. Returns `None` if this
-    /// member has no replica or is stopping.
+    /// Returns the group's slot, loading the group if it is evicted. Returns `None` if this member
+    /// has no replica or is stopping.
     pub async fn load(&self, group: GroupId) -> Option<Arc<GroupSlot<F>>> {
         loop {
             let evicted = match self.slots.get(group)? {
@@ -281,8 +286,7 @@ impl<F: Frontend> Shared<F> {
         slots.insert(group, SlotEntry::Slot(Arc::new(slot)));
     }
 
-    /// Publishes a new root state, and updates or removes the slots of the keyspaces that it
-    /// changes.
+    /// Publishes a new root state, and updates or removes the slots of the groups that it changes.
     pub fn follow(&self, root: Arc<ClusterState>) {
         // Remove only the slots that this change takes away. The apply worker may be ahead, and may
         // have published a group that this root state does not place here yet.

@@ -24,8 +24,10 @@ const STOP_LIMIT: Duration = Duration::from_millis(1_800);
 /// An error from starting a member.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
+    /// The data directory could not be opened.
     #[error(transparent)]
     Boot(BootError),
+    /// The peer transport could not be started.
     #[error(transparent)]
     Peers(StartError),
 }

@@ -2,10 +2,10 @@
 //! on a thread of its own.
 //!
 //! ```text
-//!  clients ─► core mailbox ─► core task: handle, end_turn ─► frames to peers
+//!  clients ─► core mailbox ─► core task: handle, end_iteration ─► frames to peers
 //!                                │ WAL batch: write and fdatasync on this thread
 //!                                ▼ apply jobs
-//!                             apply task: apply, publish the view, feed watchers, respond
+//!                             apply task: apply, publish the view, run hooks, respond
 //!                                │ frozen trees            ▲ checkpoint is durable
 //!                                ▼                         │
 //!                             store task: checkpoint steps, snapshot chunks in and out
@@ -17,8 +17,8 @@
 //! followers are sent before the write.
 //!
 //! A disk error stops the member: nothing is retried, and no client gets a response that might be
-//! wrong. This module decides only *when* a step runs. What the step does is in `core` and `lanes`,
-//! which the simulator can drive without this module.
+//! wrong. This module decides only *when* a step runs. What the step does is in `core` and
+//! `workers`, which the simulator can drive without this module.
 
 use super::clean_shutdown::{Marker, Position};
 use super::mailbox::Mailbox;
@@ -246,7 +246,7 @@ impl<F: Frontend> CoreTask<F> {
             }
             let now = clock.now();
             // Handle the clock before the queue in every iteration, so that heartbeats go out even
-            // under load. Leases and requests are timed from this value too.
+            // under load. Requests and the extension's timers are timed from this value too.
             self.core.at(now.0 / 1_000_000);
             let is_tick = now >= next_tick;
             if is_tick {

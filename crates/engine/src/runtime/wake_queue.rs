@@ -23,8 +23,9 @@ pub type AnswerSender<M> = oneshot::Sender<RequestResult<M>>;
 
 /// One pending wake-up of a client task.
 pub enum Wakeup<M: StateMachine> {
-    /// A watch stream has something to send.
+    /// A response stream has something to send.
     Stream(Arc<Notify>),
+    /// A response, with the channel to the client that waits for it.
     Answer(AnswerSender<M>, RequestResult<M>),
 }
 

@@ -174,7 +174,7 @@ impl TlsContext {
             return None;
         }
         let stream = Stream::Secure(Box::new(Peekable::new(Secure::from(stream))));
-        // As in etcd, the common name identifies a user only with `--client-cert-auth`.
+        // As in etcd, the common name identifies a user only with `client_cert_auth`.
         let names = self.port == Port::Clients && self.options.client_cert_auth;
         let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
         Some(AcceptedConnection { stream, common_name, server_name })

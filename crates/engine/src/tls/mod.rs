@@ -11,8 +11,8 @@
 //! This module does not interpret the traffic on a connection, apart from using the first bytes to
 //! distinguish the peer protocol from HTTP.
 //!
-//! Read first: `side` (handshakes), `verify` and `x509` (which certificates are accepted), `door`
-//! (TLS detection), `net` (peer connections).
+//! Read first: `context` (handshakes), `verify` and `x509` (which certificates are accepted),
+//! `acceptor` (TLS detection), `net` (peer connections).
 
 pub mod acceptor;
 mod certificate;
@@ -39,8 +39,7 @@ pub use stream::AcceptedConnection;
 
 use std::path::{Path, PathBuf};
 
-/// TLS settings for the client ports (`--cert-file` and related flags) or the peer ports
-/// (`--peer-cert-file` and related flags). The default disables TLS.
+/// TLS settings for the client ports or the peer ports of a member. The default disables TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsOptions {
     /// PEM file with the certificate chain to present, leaf first.

@@ -9,14 +9,19 @@ const BASE64: GeneralPurpose = GeneralPurpose::new(
     GeneralPurposeConfig::new().with_decode_allow_trailing_bits(true),
 );
 
+/// One block of a PEM file, from its `BEGIN` line to its `END` line.
 pub struct Block {
+    /// The type on the `BEGIN` line, such as `CERTIFICATE`.
     pub label: String,
+    /// The content, decoded from base64.
     pub der: Vec<u8>,
     /// Whether the content is protected by a passphrase, in the PKCS#8 or legacy OpenSSL format.
     pub is_encrypted: bool,
 }
 
+/// The blocks of a PEM file, and the defects found in it.
 pub struct Pem {
+    /// The intact blocks, in file order.
     pub blocks: Vec<Block>,
     /// The labels of blocks that were skipped because they are truncated or not base64.
     pub damaged: Vec<String>,
@@ -25,6 +30,7 @@ pub struct Pem {
 }
 
 impl Pem {
+    /// Parses a PEM file. Damaged blocks are skipped and recorded, so parsing never fails.
     pub fn parse(bytes: &[u8]) -> Pem {
         let mut pem = Pem { blocks: Vec::new(), damaged: Vec::new(), has_misplaced_marker: false };
         let text = String::from_utf8_lossy(bytes);

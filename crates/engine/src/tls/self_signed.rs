@@ -1,5 +1,4 @@
-//! Self-signed certificates for `--auto-tls` and `--peer-auto-tls`. They provide encryption but no
-//! authentication.
+//! Self-signed certificates for `TlsOptions::auto`. They provide encryption but no authentication.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,

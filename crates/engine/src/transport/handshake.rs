@@ -76,7 +76,7 @@ impl fmt::Display for DirectoryMark {
     }
 }
 
-/// Identifies the state that a member's Raft logs start from (`node::initial_state`).
+/// Identifies the state that a member's Raft logs start from.
 ///
 /// It travels as build metadata of the server version, `0.1.0+state.0123456789abcdef`, which
 /// releases that do not know it ignore.

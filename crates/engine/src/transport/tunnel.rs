@@ -1,6 +1,6 @@
 //! A stream between two members that carries unframed bytes in both directions after the handshake.
-//! It relays clients whose member has no replica of their keyspace. Only a member that has proved
-//! its identity can open one.
+//! It relays clients whose member has no replica of their group. Only a member that has proved its
+//! identity can open one.
 //!
 //! A tunnel does not interpret the bytes, and ends when either side closes it.
 

@@ -37,51 +37,71 @@ pub enum Payload<C> {
 pub enum ClusterCommand {
     /// Publishes a member's name, client URLs and incarnation.
     PublishMember {
+        /// The member that publishes its attributes.
         id: NodeId,
+        /// The member's name.
         name: String,
+        /// The URLs at which the member serves clients.
         client_urls: Vec<String>,
+        /// The random ID of the member's data directory.
         incarnation: Incarnation,
     },
-    /// Creates a named keyspace, whose group gets the next unused ID. Does nothing if a keyspace
-    /// with the same name and quota exists.
+    /// Creates a named group, which gets the next unused ID. Does nothing if a group with the same
+    /// name and quota exists.
     CreateGroup {
+        /// The new group's name.
         name: String,
+        /// The group's storage quota, or 0 for none.
         quota_bytes: u64,
     },
-    /// Creates a named keyspace in `Phase::Loading`, to be filled from a backup.
+    /// Creates a named group in `Phase::Loading`, to be filled from a backup.
     CreateToLoad {
+        /// The new group's name.
         name: String,
+        /// The group's storage quota, or 0 for none.
         quota_bytes: u64,
+        /// Identifies the backup.
         load: LoadId,
     },
-    /// Starts serving a keyspace that is in `Phase::Loading`. Does nothing in any other phase.
+    /// Starts serving a group that is in `Phase::Loading`. Does nothing in any other phase.
     GroupLoaded {
+        /// The group that has been filled.
         group: GroupId,
     },
+    /// Changes some of a group's limits.
     SetLimits {
+        /// The group to change.
         group: GroupId,
+        /// Each limit to set, with its new value; 0 means unlimited.
         limits: Vec<(LimitId, u64)>,
     },
-    /// Changes a keyspace's quota or phase. A field that is `None` is left unchanged.
+    /// Changes a group's quota or phase. A field that is `None` is left unchanged.
     ChangeGroup {
+        /// The group to change.
         group: GroupId,
+        /// The new storage quota; 0 means none.
         quota_bytes: Option<u64>,
+        /// The new phase.
         phase: Option<Phase>,
     },
-    /// Destroys a keyspace and all of its data, on every member.
+    /// Destroys a group and all of its data, on every member.
     DestroyGroup {
+        /// The group to destroy.
         group: GroupId,
-        /// If set, the keyspace must still be in this phase. This protects a keyspace that was
-        /// undeleted or finished loading in the meantime.
+        /// If set, the group must still be in this phase. This protects a group that was undeleted
+        /// or finished loading in the meantime.
         only_in: Option<Phase>,
     },
+    /// Creates or moves a group that has replicas on only some members.
     Place(PlaceCommand),
     /// Records the target version of a downgrade. An empty target cancels the downgrade.
     SetDowngrade {
+        /// The version to downgrade to.
         target: String,
     },
     /// Raises the cluster version, unless the cluster has a member that is not among `members`.
     SetClusterVersion {
+        /// The new cluster version.
         version: ClusterVersion,
         /// The members that have prepared for `version`.
         members: Vec<NodeId>,
@@ -105,6 +125,7 @@ impl ClusterCommand {
         }
     }
 
+    /// Returns the command's name, for logs and metrics.
     pub fn name(&self) -> &'static str {
         match self {
             ClusterCommand::PublishMember { .. } => "ClusterMemberAttrSet",
@@ -124,14 +145,18 @@ impl ClusterCommand {
 /// The response to an applied root command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClusterReply {
+    /// The command succeeded and has no result.
     Done,
-    /// The group of a keyspace that was created or already existed.
+    /// The group that was created or already existed.
     Group(GroupId),
 }
 
+/// A condition that restricts a group's requests until it is disarmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
+    /// A storage quota is exceeded, or a disk is full.
     NoSpace,
+    /// A replica's data is corrupt.
     Corrupt,
 }
 

@@ -2,22 +2,22 @@
 
 use super::Error;
 
-/// Name of the root group's keyspace. It always exists, and cannot be created, changed or deleted.
+/// Name of the root group. The group always exists, and cannot be created, changed or deleted.
 pub const ROOT_GROUP_NAME: &str = "default";
-/// Maximum length of a keyspace name. It is that of a DNS label, so the name can be used as one.
+/// Maximum length of a group name. It is that of a DNS label, so the name can be used as one.
 const NAME_BYTES_MAX: usize = 63;
 
-/// A keyspace's lifecycle state, which determines whether it serves clients.
+/// A group's lifecycle state, which determines whether it serves clients.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Phase {
-    /// The keyspace serves clients.
+    /// The group serves clients.
     #[default]
     Serving,
-    /// Requests are refused and leases do not expire. The data is kept unchanged.
+    /// Requests are refused. The data is kept unchanged.
     Suspended,
-    /// Like `Suspended`, but the keyspace is destroyed after a grace period unless it is undeleted.
+    /// Like `Suspended`, but the group is destroyed after a grace period unless it is undeleted.
     Deleted,
-    /// The keyspace is being restored from a backup and refuses requests. It then either starts
+    /// The group is being restored from a backup and refuses requests. It then either starts
     /// serving or is destroyed.
     Loading,
 }
@@ -35,8 +35,8 @@ impl Phase {
     }
 }
 
-/// Identifies the backup that a keyspace is restored from. The keyspace's creator chooses it. 0
-/// means unidentified, and a repeated create request with 0 is refused.
+/// Identifies the backup that a group is restored from. The group's creator chooses it. 0 means
+/// unidentified, and a repeated create request with 0 is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
@@ -49,7 +49,7 @@ pub struct LimitId(pub u8);
 pub const LIMITS: usize = 7;
 
 /// A value for each `LimitId`, where 0 means unlimited. Without any limits it takes one word, which
-/// matters with thousands of keyspaces.
+/// matters with thousands of groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits(Option<Box<[u64; LIMITS]>>);
 
@@ -74,23 +74,22 @@ impl Limits {
     }
 }
 
-/// The settings of a named keyspace, as replicated in the root group.
+/// The settings of a named group, as replicated in the root group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct GroupInfo {
-    /// The keyspace's name (see `is_group_name`). It never changes, and is unique among existing
-    /// keyspaces.
+    /// The group's name (see `is_group_name`). It never changes, and is unique among existing
+    /// groups.
     pub name: String,
-    /// Maximum size of the keyspace in each member's store. With 0, only the member's quota
-    /// applies.
+    /// Maximum size of the group in each member's store. With 0, only the member's quota applies.
     pub quota_bytes: u64,
-    /// Whether the keyspace serves clients.
+    /// Whether the group serves clients.
     pub phase: Phase,
     /// Limits other than the quota.
     pub limits: Limits,
 }
 
-/// Returns whether `name` is valid for a named keyspace. Like a DNS label, it must consist of
-/// lowercase letters, digits and inner hyphens. The default keyspace's name is reserved.
+/// Returns whether `name` is valid for a named group. Like a DNS label, it must consist of
+/// lowercase letters, digits and inner hyphens. The root group's name is reserved.
 pub fn is_group_name(name: &str) -> bool {
     let is_inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=NAME_BYTES_MAX).contains(&name.len())

@@ -19,7 +19,7 @@ pub const GROUPS_MAX: usize = 16_384;
 /// Target size of one chunk of a Raft snapshot, which bounds the memory used at both ends.
 pub const SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 
-/// Default maximum size of a client request (etcd's `--max-request-bytes`).
+/// Default maximum size of a client request.
 pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
 
 /// Default storage quota, the same as etcd's.
@@ -72,8 +72,8 @@ pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
 /// Maximum open inbound peer streams, including those of unknown peers.
 pub const PEER_INBOUND_MAX: usize = 1024;
 
-/// Returns the maximum size of a keyspace's overwrite buffer. Every checkpoint may have to write
-/// the whole buffer.
+/// Returns the maximum size of a group's overwrite buffer. Every checkpoint may have to write the
+/// whole buffer.
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }

@@ -1,24 +1,24 @@
-//! The replicated state that says which members host each keyspace. `multiraft::placement`
-//! describes how it changes.
+//! The replicated state that says which members host each group. `cluster::placement` describes how
+//! it changes.
 
 use super::group::LoadId;
 use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum replica count of a placed keyspace. More voters make a group slower and no safer.
+/// Maximum replica count of a placed group. More voters make a group slower and no safer.
 pub const REPLICAS_MAX: u64 = 7;
 
 /// A set of members.
 pub type Members = BTreeSet<NodeId>;
 
-/// The placement of a keyspace that is not replicated on every member.
+/// The placement of a group that is not replicated on every member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Placement {
     /// The desired number of replicas.
     pub copies: u64,
     /// The members that the operator has pinned the replicas to. Empty means any members.
     pub pins: Members,
-    /// The members that currently serve the keyspace's clients.
+    /// The members that currently serve the group's clients.
     pub homes: Members,
     /// The members that should become the group's voters.
     pub target: Members,
@@ -39,8 +39,8 @@ pub struct Placement {
     pub mover: Term,
     /// A committed entry of the group at which no former holder was in its configuration any more.
     pub cleared: (LogIndex, Term),
-    /// A replica's load beyond that of an empty keyspace, based on its size and write rate
-    /// (`node::weights`).
+    /// A replica's load beyond that of an empty group, based on its size and write rate
+    /// (`core::weights`).
     pub weight: u16,
 }
 
@@ -67,18 +67,18 @@ impl Placement {
         [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
     }
 
-    /// Returns whether the keyspace prevents the removal of these members. Without a quorum it
-    /// could never drop their replicas, and there may be no member that can take its last replica.
+    /// Returns whether the group prevents the removal of these members. Without a quorum it could
+    /// never drop their replicas, and there may be no member that can take its last replica.
     pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
         !self.holders.is_disjoint(removed)
             && (!self.has_quorum(up) || self.homes.is_subset(removed))
     }
 }
 
-/// Why a keyspace's current target was chosen.
+/// Why a group's current target was chosen.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reason {
-    /// The keyspace still has its initial placement.
+    /// The group still has its initial placement.
     #[default]
     Created,
     /// A member was unreachable for too long.
@@ -127,13 +127,13 @@ pub struct Site {
 /// The root group's placement commands. A stale or repeated command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceCommand {
-    /// Creates a placed keyspace, like `ClusterCommand::CreateGroup` or `CreateToLoad`.
+    /// Creates a placed group, like `ClusterCommand::CreateGroup` or `CreateToLoad`.
     Create {
-        /// The keyspace's name.
+        /// The group's name.
         name: String,
-        /// The keyspace's storage quota, or 0 for none.
+        /// The group's storage quota, or 0 for none.
         quota_bytes: u64,
-        /// Set if the keyspace will be restored from a backup.
+        /// Set if the group will be restored from a backup.
         load: Option<LoadId>,
         /// The number of replicas.
         copies: u64,
@@ -142,7 +142,7 @@ pub enum PlaceCommand {
     },
     /// Sets the replica count and pinned members that the operator wants.
     Want {
-        /// The keyspace's group.
+        /// The group's ID.
         group: GroupId,
         /// The desired number of replicas.
         copies: u64,
@@ -162,7 +162,7 @@ pub enum PlaceCommand {
     },
     /// Starts a move to a new target.
     Move {
-        /// The keyspace's group.
+        /// The group's ID.
         group: GroupId,
         /// The expected `Placement::moves`. The command is ignored if it differs.
         moves: u64,
@@ -173,7 +173,7 @@ pub enum PlaceCommand {
     },
     /// Reports the progress of a move. The group's leader proposes it.
     Report {
-        /// The keyspace's group.
+        /// The group's ID.
         group: GroupId,
         /// The `Placement::moves` of the move being reported.
         moves: u64,
@@ -186,7 +186,7 @@ pub enum PlaceCommand {
     },
     /// Reports that a former holder has deleted its replica from disk.
     Forgotten {
-        /// The keyspace's group.
+        /// The group's ID.
         group: GroupId,
         /// The former holder.
         member: NodeId,
@@ -195,7 +195,7 @@ pub enum PlaceCommand {
     },
     /// Updates `Placement::weight`. The group's leader proposes it.
     Weigh {
-        /// The keyspace's group.
+        /// The group's ID.
         group: GroupId,
         /// The new weight.
         weight: u16,

@@ -4,7 +4,7 @@
 pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Determines which log commands, peer messages and disk formats a cluster may use. The members
-/// agree on it through the root group's log (`node::upgrade`). It is unrelated to
+/// agree on it through the root group's log (`core::upgrade`). It is unrelated to
 /// `CLUSTER_VERSION`, which is reported to etcd's clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);

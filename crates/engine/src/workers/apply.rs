@@ -33,15 +33,18 @@ const SHORT_COMPACT_ENTRIES: usize = 64;
 /// A job for the apply worker.
 #[derive(Debug)]
 pub enum StateJob {
+    /// Applies a group's committed entries.
     Apply(ApplyJob),
     /// Replaces the group's state with a fetched Raft snapshot.
     Install(Box<InstallReady>),
     /// Pins a Raft snapshot of the group for a follower.
     Pin {
+        /// The group to take a snapshot of.
         group: GroupId,
+        /// The follower that needs the snapshot.
         to: NodeId,
     },
-    /// Loads an evicted keyspace for a waiting client.
+    /// Loads an evicted group for a waiting client.
     Unfold(GroupId),
     /// Reports that the running checkpoint is durable.
     Saved(Box<CheckpointDone>),
@@ -49,6 +52,7 @@ pub enum StateJob {
     Defragment,
     /// A job of the state machine's extension, from `Core::run_on_apply_worker`.
     Extension(Box<dyn Any + Send + Sync>),
+    /// Replaces the applier's policy for using disk space.
     SpacePolicy(SpacePolicy),
     /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
@@ -74,11 +78,13 @@ impl StateJob {
 /// The next step of the apply worker.
 #[derive(Debug)]
 pub enum StateStep<'a> {
+    /// Run a queued job.
     Job(&'a StateJob),
     /// Begin a checkpoint.
     Save,
-    /// Remove a batch of versions that a compaction has made obsolete.
+    /// Remove a batch of records that a compaction has made obsolete.
     Compact(GroupId),
+    /// Run one step of the defragmentation.
     Defragment,
     /// Do housekeeping after a period without activity.
     Idle,
@@ -87,8 +93,8 @@ pub enum StateStep<'a> {
 /// Timing and batch sizes of the apply worker.
 #[derive(Clone, Copy, Debug)]
 pub struct StateBounds {
-    /// Number of applied entries that triggers a checkpoint, provided that it is cheap
-    /// (`--snapshot-count`).
+    /// Number of applied entries that triggers a checkpoint, provided that it is cheap (like etcd's
+    /// snapshot count).
     pub save_entries: u64,
     /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
     pub save_gap_ms: u64,
@@ -113,21 +119,27 @@ impl Default for StateBounds {
     }
 }
 
-/// Statistics of a compaction that has removed all of its obsolete versions.
+/// Statistics of a compaction that has removed all of its obsolete records.
 #[derive(Clone, Copy, Debug)]
 pub struct Compacted {
+    /// The compacted group.
     pub group: GroupId,
     /// The point up to which data was removed (`Compaction::target`).
     pub target: i64,
+    /// Number of records removed.
     pub removed: u64,
+    /// The duration in milliseconds.
     pub took_ms: u64,
+    /// The store's space usage afterwards.
     pub pressure: Pressure,
 }
 
 /// The apply worker: the applier, its queues and the checkpoint schedule.
 #[derive(Debug)]
 pub struct ApplyWorker<M: StateMachine> {
+    /// Owns the trees and the state machines.
     pub applier: Applier<M>,
+    /// The limits that schedule the worker's checkpoints and background work.
     pub bounds: StateBounds,
     /// Jobs that change a group's state, in order.
     changes: VecDeque<StateJob>,
@@ -137,8 +149,8 @@ pub struct ApplyWorker<M: StateMachine> {
     others: VecDeque<StateJob>,
     /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
-    /// For each running compaction: its revision, the number of versions removed so far, and its
-    /// start time.
+    /// For each running compaction: its target, the number of records removed so far, and its start
+    /// time.
     compactions: BTreeMap<GroupId, (i64, u64, u64)>,
     checkpoint_ended_ms: Option<u64>,
     age: FileAge,
@@ -334,8 +346,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
-        // Publish the views of new keyspaces first, so that a client that created one finds it when
-        // the response arrives, and its watchers miss no events.
+        // Publish the views of new groups first, so that a client that created one finds it when
+        // the response arrives, and its subscribers miss no events.
         let begun = self.applier.take_opened().into_iter();
         effects
             .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));

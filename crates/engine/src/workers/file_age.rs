@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 /// arrival.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
-/// A paced checkpoint takes this many times as long as an unpaced one (see `shell`).
+/// A paced checkpoint takes this many times as long as an unpaced one (see `runtime::tasks`).
 const PACED_SLOWDOWN: u64 = 4;
 
 /// Applied entries that are not in the file yet.

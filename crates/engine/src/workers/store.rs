@@ -18,10 +18,14 @@ pub enum StoreJob {
     Checkpoint(Box<CheckpointJob>),
     /// Makes a pinned Raft snapshot available for followers to fetch.
     Offer(Pin),
+    /// Answers a follower's request for a chunk of a Raft snapshot.
     Serve {
+        /// The follower.
         to: NodeId,
+        /// The follower's request.
         fetch: SnapshotFetch,
     },
+    /// Runs one step of installing a fetched Raft snapshot.
     Install(InstallStep),
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,
@@ -30,13 +34,16 @@ pub enum StoreJob {
 /// The next step of the store worker.
 #[derive(Debug)]
 pub enum StoreStep<'a> {
+    /// Run a queued job.
     Job(&'a StoreJob),
+    /// Continue the running checkpoint.
     Checkpoint,
 }
 
 /// The store worker: its queue of snapshot jobs and the running checkpoint.
 #[derive(Debug)]
 pub struct StoreWorker {
+    /// Holds the pinned Raft snapshots, and serves their chunks.
     pub server: SnapshotServer,
     installer: Installer,
     jobs: VecDeque<StoreJob>,

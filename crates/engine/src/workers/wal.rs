@@ -12,13 +12,16 @@ use std::collections::VecDeque;
 /// A job for the WAL worker.
 #[derive(Debug)]
 pub enum WalJob {
+    /// Writes a batch, without syncing it.
     Write(WalBatch),
     /// Syncs a batch. The worker queues this itself after each write.
     Sync(BatchId),
+    /// Reads entries back for Raft.
     Read(LogRead),
     /// Measures the free space and reports it with `Action::WalMeasured`. If `is_short` is set,
     /// spare segments are deleted first.
     Measure {
+        /// Whether disk space is short.
         is_short: bool,
     },
 }
@@ -26,7 +29,9 @@ pub enum WalJob {
 /// The result of one WAL maintenance step.
 #[derive(Debug)]
 pub enum Maintenance {
+    /// More maintenance remains.
     More,
+    /// No maintenance remains.
     Done,
     /// There is no space for a spare segment. This is not fatal, because no write needs the space
     /// yet.
@@ -36,6 +41,7 @@ pub enum Maintenance {
 /// The WAL worker: the WAL and its queue of jobs.
 #[derive(Debug)]
 pub struct WalWorker {
+    /// The WAL of all groups.
     pub wal: Wal,
     jobs: VecDeque<WalJob>,
     needs_upkeep: bool,

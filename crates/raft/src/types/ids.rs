@@ -82,8 +82,7 @@ counter! {
 pub struct GroupId(pub u64);
 
 impl GroupId {
-    /// The root group. It holds the default keyspace, the membership and the catalogue of named
-    /// keyspaces.
+    /// The root group. It holds a state machine, the membership and the catalogue of named groups.
     pub const ROOT: GroupId = GroupId(1);
 }
 

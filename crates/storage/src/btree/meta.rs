@@ -24,7 +24,7 @@ const MAGIC: &[u8; 8] = b"quorate\x01";
 ///
 /// - Format 2 allows a record to omit its key.
 /// - Format 3 allows a tree to have an overwrite buffer.
-/// - Format 4 allows a keyspace to have a history limit and the ID of the restore that loaded it.
+/// - Format 4 allows a group to have a history limit and the ID of the restore that loaded it.
 /// - Format 5 allows the root group to have a cluster version.
 pub const FORMAT: u32 = 5;
 /// The format that is written until `Store::raise_format` is called.

@@ -1,4 +1,4 @@
-//! Copy-on-write B+trees in a single file, in which every keyspace stores its data.
+//! Copy-on-write B+trees in a single file, in which every group stores its data.
 //!
 //! # Overview
 //!

@@ -1,7 +1,7 @@
 //! Merges leaves that removals have left partly empty.
 //!
 //! In a tree that only grows at the end, inserts never refill such leaves, so a tree of old
-//! versions would not shrink after a compaction. Only runs of adjacent dirty leaves are merged. A
+//! records would not shrink after a compaction. Only runs of adjacent dirty leaves are merged. A
 //! checkpoint has to write those anyway, so packing reads nothing and reduces what is written.
 
 use super::insert::separator;

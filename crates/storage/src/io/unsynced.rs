@@ -1,5 +1,5 @@
-//! The real file system without fsync (etcd's `--unsafe-no-fsync`), for tests and disposable
-//! clusters. A power failure may lose or corrupt any data.
+//! The real file system without fsync, for tests and disposable clusters. A power failure may lose
+//! or corrupt any data.
 
 use super::disk::{Disk, DiskLock, File, OpenMode};
 use super::os_disk::OsDisk;

@@ -63,7 +63,8 @@
 //!    lost when the segment that it was written to is released. Replay checks the header against
 //!    the state that it has computed.
 //! 6. Every entry of every Raft log is in a segment that has not been released. Entries that exist
-//!    only in an old segment are copied forward (`forward.rs`) before that segment is released.
+//!    only in an old segment are copied forward (`copy_forward.rs`) before that segment is
+//!    released.
 //!
 //! # Crash safety, case by case
 //!

@@ -1,8 +1,8 @@
 //! Watches: tracks which watchers cover which keys, and queues events for them.
 //!
 //! The [`Hub`] does no I/O. Streams and watchers are numeric IDs, time is passed in, and output is
-//! polled. `node` publishes applied events to it and drives catch-up; `api` encodes [`WatchOut`] as
-//! responses.
+//! polled. `member` publishes applied events to it and drives catch-up; `api` encodes [`WatchOut`]
+//! as responses.
 //!
 //! ```text
 //!              publish (latest events)

@@ -1,6 +1,6 @@
-//! Placed keyspaces, which have replicas on only some members, and the root group's protocol for
-//! moving them. `plan` chooses the targets, and `node::moves` performs the moves. A replica moves
-//! from member A to member D in these steps:
+//! Placed groups, which have replicas on only some members, and the root group's protocol for
+//! moving them. `plan` chooses the targets, and `core::replica_moves` performs the moves. A replica
+//! moves from member A to member D in these steps:
 //!
 //! | root group entry | proposed by | effect |
 //! |---|---|---|

@@ -2,7 +2,7 @@
 //! members.
 //!
 //! A replica goes to a voter that is reachable, not full and not drained. The planner prefers the
-//! zone with the fewest replicas of that keyspace, and then the member with the lowest load. Every
+//! zone with the fewest replicas of that group, and then the member with the lowest load. Every
 //! optional move makes one of these two measures more even, so the moves eventually stop.
 
 use crate::cluster::state::ClusterState;
@@ -11,19 +11,18 @@ use crate::types::{GroupId, NodeId};
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 
-/// Maximum number of keyspaces moving at the same time.
+/// Maximum number of groups moving at the same time.
 const MOVES_MAX: usize = 16;
 
 type Next = Option<(Members, Reason)>;
 
-/// Plans the placement of new keyspaces and the moves of existing ones.
+/// Plans the placement of new groups and the moves of existing ones.
 pub struct Planner<'a> {
     root: &'a ClusterState,
     away: &'a Members,
     /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
-    /// For each voter that is not departing, the total load of the keyspaces whose target includes
-    /// it.
+    /// For each voter that is not departing, the total load of the groups whose target includes it.
     loads: BTreeMap<NodeId, usize>,
 }
 
@@ -45,7 +44,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Chooses the members for a new keyspace. Returns fewer than `copies` if too few are eligible,
+    /// Chooses the members for a new group. Returns fewer than `copies` if too few are eligible,
     /// and none unless they form a majority of `copies`.
     ///
     /// Every member must compute the same result, including one whose older release ignored
@@ -171,7 +170,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Returns whether the member is eligible for a new replica of this keyspace.
+    /// Returns whether the member is eligible for a new replica of this group.
     fn is_eligible(&self, placement: &Placement, id: NodeId) -> bool {
         self.reason_to_leave(id).is_none()
             && !self.away.contains(&id)

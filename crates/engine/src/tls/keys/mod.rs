@@ -56,10 +56,14 @@ use std::ops::RangeInclusive;
 /// a signature.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
+/// A hash function for signatures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hash {
+    /// SHA-256.
     Sha256,
+    /// SHA-384.
     Sha384,
+    /// SHA-512.
     Sha512,
 }
 
@@ -73,6 +77,7 @@ impl Hash {
         ring::digest::digest(algorithm, message)
     }
 
+    /// Returns the length of a digest in bytes.
     pub fn bytes(self) -> usize {
         match self {
             Hash::Sha256 => 32,
@@ -85,6 +90,7 @@ impl Hash {
 /// A signature algorithm.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scheme {
+    /// RSA with PKCS #1 v1.5 padding.
     RsaPkcs1(Hash),
     /// RSA-PSS with a salt as long as the hash.
     RsaPss(Hash),
@@ -92,13 +98,18 @@ pub enum Scheme {
     RsaPssAnySalt(Hash),
     /// ECDSA with a DER-encoded signature.
     Ecdsa(Hash),
+    /// EdDSA over Curve25519.
     Ed25519,
 }
 
+/// An elliptic curve for ECDSA.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Curve {
+    /// NIST P-256 (secp256r1).
     P256,
+    /// NIST P-384 (secp384r1).
     P384,
+    /// NIST P-521 (secp521r1).
     P521,
 }
 
@@ -122,6 +133,7 @@ impl Curve {
         Err(format!("the curve {name} is not supported; {advice}"))
     }
 
+    /// Returns the curve's name, for messages.
     pub fn name(self) -> &'static str {
         match self {
             Curve::P256 => "P-256",

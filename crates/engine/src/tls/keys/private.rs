@@ -11,6 +11,7 @@ use ring::signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _, RsaKeyPa
 use rsa::BoxedUint;
 use std::fmt;
 
+/// A key that can sign, with its public half.
 pub struct PrivateKey {
     secret: Secret,
     public: PublicKey,
@@ -55,6 +56,7 @@ impl PrivateKey {
         }
     }
 
+    /// Returns the key that verifies this key's signatures.
     pub fn public(&self) -> &PublicKey {
         &self.public
     }

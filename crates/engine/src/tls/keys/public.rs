@@ -10,18 +10,24 @@ use ring::signature::{self, RsaPublicKeyComponents, UnparsedPublicKey};
 use rsa::BoxedUint;
 use std::fmt;
 
+/// A key that verifies signatures.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PublicKey {
     /// An RSA key. Both numbers are big-endian, without leading zeros.
     Rsa {
+        /// The modulus *n*.
         modulus: Vec<u8>,
+        /// The public exponent *e*.
         exponent: Vec<u8>,
     },
     /// An ECDSA key. The point is uncompressed.
     Ecdsa {
+        /// The curve that the point is on.
         curve: Curve,
+        /// The public point, in SEC 1 encoding.
         point: Vec<u8>,
     },
+    /// An Ed25519 key, as its raw bytes.
     Ed25519(Vec<u8>),
 }
 
