@@ -129,10 +129,11 @@ impl From<ApiError> for Status {
             ),
             ApiError::ClusterVersionTooLow { needed, held_back_by } => {
                 let remedy = match held_back_by.as_str() {
-                    "" => "which all members support: run \"quorate ctl upgrade finalize\"".into(),
+                    "" => "and every member already supports that version. To raise the cluster \
+                        version, run \"quorate ctl upgrade finalize\"".into(),
                     members => format!(
-                        "but the upgrade to that version is held back by {members}. Upgrade, \
-                         start or remove each of these members"
+                        "but the cluster cannot move to that version because of these members: \
+                         {members}. Upgrade, start or remove each of them"
                     ),
                 };
                 Status::new(

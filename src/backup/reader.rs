@@ -418,9 +418,9 @@ impl RestoreSource for Snapshot {
         let mut warnings = manifest.warnings();
         warnings.extend(self.etcd_wal.as_ref().map(|dir| {
             format!(
-                "etcd's WAL in {} is not replayed, so the last writes are missing if etcd \
-                 crashed. To include those writes, start etcd on the data directory, stop etcd \
-                 with SIGTERM, and try again",
+                "etcd's WAL in {} is not replayed. If etcd crashed, its last writes may exist \
+                 only in that WAL. To include those writes, start etcd on the data directory, \
+                 stop etcd with SIGTERM, and run this command again",
                 dir.display()
             )
         }));
@@ -433,9 +433,9 @@ impl RestoreSource for Snapshot {
             && self.rows("cluster")?.is_empty()
         {
             warnings.push(
-                "this snapshot is from an earlier release of Quorate, whose snapshots left out \
-                 keyspaces that were placed on other members. If the cluster had such keyspaces, \
-                 restore each one from its own export"
+                "this snapshot may lack keyspaces: it was written by an earlier release of \
+                 Quorate, in which a member did not save keyspaces placed on other members. \
+                 Restore any missing keyspace from a separate backup of that keyspace"
                     .to_string(),
             );
         }

@@ -84,8 +84,7 @@ impl Replay {
         if target.compact_revision > target.revision || base.revision > target.revision {
             return Err(snapshot.invalid_data(
                 "meta",
-                "a base snapshot taken at or before the revision \
-                 that is being restored",
+                "a snapshot whose revision is not newer than the revision to restore",
             ));
         }
         let bucket = bucket_of(group, "key");

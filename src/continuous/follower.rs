@@ -117,8 +117,8 @@ async fn attempt(
     if head.revision < stored.revision {
         return Err(follower.diverged(
             &format!(
-                "the cluster is behind the backup: in the cluster, the keyspace has only reached \
-                 revision {}",
+                "the keyspace's revision in the cluster is only {}, which is lower than in the \
+                 backup",
                 head.revision
             ),
             &stored,
@@ -474,8 +474,8 @@ impl Follower<'_> {
             .map_err(Error::from)?;
         if meta.revision < recorded {
             return Err(Stop::Failed(
-                "the member sent an outdated snapshot: its revision is lower than the revision \
-                 that the backup has already recorded"
+                "the member sent an outdated snapshot: the backup already contains a newer \
+                 revision"
                     .to_string(),
             ));
         }

@@ -57,7 +57,8 @@ impl Object {
         if !changes.changes.iter().map(|change| change.revision).eq(self.first..=self.last) {
             return Err(Error::damaged(
                 &name,
-                "the revisions in this backup file differ from the revisions in its name",
+                "this backup file does not contain the range of revisions that its file name \
+                 states",
             ));
         }
         Ok(changes)
@@ -124,7 +125,7 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         let oldest =
             chains.first().map(|it| format!("; the oldest snapshot is from {}", describe(it.base)));
         return Err(Error::Refused(format!(
-            "the backup has no snapshot from before the requested point{}",
+            "the backup has no snapshot from before the requested time or revision{}",
             oldest.unwrap_or_default()
         )));
     };
@@ -149,7 +150,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             chain.check_no_gap()?;
             let after = next.map(|next| format!(" and {}", describe(next))).unwrap_or_default();
             return Err(Error::Refused(format!(
-                "{} is not covered by the backup; the nearest times that are covered: {}{after}",
+                "{} is not covered by the backup; you can restore to the nearest times that the \
+                 backup has covered: {}{after}",
                 format_time(from_ms),
                 describe(last)
             )));

@@ -203,8 +203,8 @@ impl History {
         {
             return Err(Error::damaged(
                 &object,
-                "the name stored inside this backup file differs \
-                 from its file name",
+                "this backup file may have been renamed: its file name differs from the name \
+                 recorded inside the file",
             ));
         }
         Ok(segment)

@@ -148,17 +148,18 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "an earlier release of Quorate backed up the default keyspace up to revision \
-             {in_format1}, which is newer than the state being restored. To restore that \
-             revision, use --to-revision {in_format1}"
+            "the backup also holds a newer revision of the default keyspace ({in_format1}), \
+             which an earlier release of Quorate saved. To restore that revision instead, use \
+             --to-revision {in_format1}"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
         others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
         if others.iter().any(History::has_base) {
-            let warning = "the backup also has older histories (separate timelines) of this \
-                           cluster; to restore from one of them, select it with --history";
+            let warning = "this cluster has older backup histories too (a new history starts \
+                when, for example, the cluster is restored); to restore from an older history, \
+                select it with --history";
             prepared.report.warnings.push(warning.to_string());
         }
     }
@@ -234,8 +235,11 @@ async fn nearest(
         states.push(format!("{} (revision {revision})", format_time(time_ms)));
     }
     Ok(match states.is_empty() {
-        true => "the backup does not cover any point in time".to_string(),
-        false => format!("the nearest times that are covered: {}", states.join(" and ")),
+        true => "the backup has no point in time that can be restored in full".to_string(),
+        false => format!(
+            "you can restore to the nearest times that the backup has covered: {}",
+            states.join(" and ")
+        ),
     })
 }
 
@@ -256,7 +260,8 @@ async fn not_found(
                 "backup history {} has no base snapshot yet, so there is nothing to restore",
                 history.name
             ),
-            false => format!("the backup has no keyspace {name}; it has {}", names.join(", ")),
+            false => format!("the backup has no keyspace {name}; the keyspaces in the backup \
+                are: {}", names.join(", ")),
         }));
     };
     let newest = last.state.find(name).map_or(0, |(_, keyspace)| keyspace.revision);
@@ -319,8 +324,8 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered; its last state stored in the backup is from {since} \
-             (revision {revision}): {}",
+            "keyspace {name} is not covered; its last backed-up state is from {since} (revision \
+             {revision}). Later writes were not backed up because of this problem: {}",
             stall.reason
         );
         found.push((text, needs_consent));
@@ -380,8 +385,7 @@ async fn download(
                 Error::damaged(
                     &history.name,
                     format!(
-                        "the backup's record of the auth users of keyspace {name} is missing or \
-                         invalid"
+                        "the backup has no valid copy of the users and roles of keyspace {name}"
                     ),
                 )
             })?,
@@ -539,9 +543,10 @@ pub(super) async fn download_format1(
         )));
     }
     report.warnings.push(
-        "this state is stored in the older backup format 1, so the restore may be incomplete. \
-         Format 1 does not record keyspaces created after the snapshot, keyspaces placed on other \
-         members, replica counts, or the times when the backup process was down"
+        "the restore may be incomplete, because this part of the backup is in the older backup \
+         format 1. That format omits keyspaces created after the snapshot, keyspaces not stored \
+         on the member that was backed up, and replica counts. It also does not record when the \
+         backup process was down"
             .to_string(),
     );
     Ok(Prepared { report, parts, spool })

@@ -410,8 +410,8 @@ impl Shared {
             match self.stored_state(&mut history).await {
                 Ok(state) => stored = Some((history, state)),
                 Err(Error::Damaged(why)) => self.log(&format!(
-                    "warning: cannot continue the existing history of the backup, so a new \
-                     history is started: {why}"
+                    "warning: starting a new backup history, because the existing history is \
+                     damaged: {why}"
                 )),
                 Err(error) => return Err(error),
             }
@@ -447,8 +447,8 @@ impl Shared {
             let mut needed = keyspace.needed_segments().into_iter().flatten();
             if !has_base || !needed.all(|sequence| sequences.contains(&sequence)) {
                 self.log(&format!(
-                    "warning: backup objects of keyspace {} are missing; taking a new base \
-                     snapshot",
+                    "warning: some backup files of keyspace {} are missing; taking a new base \
+                     snapshot of the keyspace",
                     keyspace.settings.name
                 ));
                 // Clearing the anchor makes the follower start a new chain.

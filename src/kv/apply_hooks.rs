@@ -170,7 +170,7 @@ impl ApplyHooks<Keyspace> for KvExtension {
                 return Err(StorageError::corrupt(
                     path,
                     0,
-                    "only leases granted by applied log entries of this replica",
+                    "every lease to come from a log entry that this replica has applied",
                     found,
                 ));
             }

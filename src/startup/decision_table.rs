@@ -150,10 +150,11 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
             None => Ok(Action::Serve),
             Some(newer) => refuse(
                 RefusalKind::WalElsewhere,
-                format!("the WAL in {wal} is an older copy of the WAL in {}", newer.path.display()),
+                format!("found two copies of this member's WAL, and the configured copy in {wal} \
+                    is older than the copy in {}", newer.path.display()),
                 format!(
-                    "{}. If you rolled {dir} back to an older copy on purpose, delete the file \
-                     member/wal-dir in that directory to skip this check",
+                    "{}. If you deliberately replaced {dir} with an older copy, delete \
+                     {dir}/member/wal-dir to skip this check",
                     use_wal(found, newer)
                 ),
             ),
@@ -170,11 +171,10 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                     last.unwrap_or_default()
                 ),
                 format!(
-                    "set --wal-dir to the directory that this member last used or was restored \
-                     with, and check that its volume is mounted. If the WAL is lost, {REPLACE}. \
-                     As a last resort, run quorate utl \
-                     snapshot restore --skip-hash-check on {dir}/member/snap/db; that file lacks \
-                     the latest writes"
+                    "set --wal-dir to the directory that holds this member's WAL, and check that \
+                     the volume is mounted. If the WAL is lost, {REPLACE}. As a last resort, run \
+                     `quorate utl snapshot restore --skip-hash-check` on {dir}/member/snap/db, \
+                     which lacks the latest writes"
                 ),
             )
         }
@@ -223,8 +223,7 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
             RefusalKind::WalMissing,
             format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
             format!(
-                "set --wal-dir to the WAL directory that etcd ran with or was restored with. \
-                 Alternatively, restore \
+                "set --wal-dir to the directory that holds etcd's WAL. Alternatively, restore \
                  {dir}/member/snap/db into a new directory with quorate utl snapshot restore \
                  --skip-hash-check"
             ),
@@ -248,7 +247,8 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
              with SIGTERM",
         ),
         Ok(_) => (
-            format!("{dir} is an etcd data directory from a cluster with several members"),
+            format!("{dir} is an etcd data directory from a cluster with several members, and \
+                Quorate can take over only a single-member cluster's directory"),
             MIGRATE,
         ),
         Err(why) => (
@@ -297,8 +297,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         describe(&found.wal),
         found.data_dir.display()
     );
-    let remedy = "correct --wal-dir. If you have just restored this member and the WAL is from \
-     before the restore, move the WAL elsewhere and restore again into empty directories";
+    let remedy = "set --wal-dir to this member's own WAL directory. If the WAL is left over from \
+        before a restore, move the WAL elsewhere, and repeat the restore into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

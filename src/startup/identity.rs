@@ -38,8 +38,8 @@ pub(super) async fn check(
     let namesake = root.members.values().find(|other| other.name == config.name);
     if let (Some(member), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
-            "{belongs}. That member is named \"{}\", but --name=\"{}\" is the name of a different \
-             member, {}: give each member its own --data-dir",
+            "{belongs}. That member is named \"{}\", but --name=\"{}\" names another member (ID \
+             {}): correct --name or --data-dir, so that each member has its own --data-dir",
             member.name, other.name, other.id
         )));
     }
@@ -47,8 +47,8 @@ pub(super) async fn check(
         && let Some((url, other)) = another_cluster(io, config, cluster).await
     {
         return Err(StartError::Identity(format!(
-            "{belongs}, but {url} in --initial-cluster belongs to cluster {other}: give this \
-             member its own --data-dir"
+            "{belongs}, but the peer {url} in --initial-cluster belongs to cluster {other}: to \
+             join that cluster, give this member its own --data-dir"
         )));
     }
 
@@ -71,8 +71,8 @@ pub(super) async fn check(
         if !names.same(&urls, &config.advertise_peer_urls) {
             let ours = joined(&config.advertise_peer_urls);
             differences.push(format!(
-                "--initial-advertise-peer-urls={ours} (peers connect to {}; to change that, run: \
-                 etcdctl member update {} --peer-urls={ours})",
+                "--initial-advertise-peer-urls={ours} (peers still connect to the stored URLs, \
+                 {}; to use the new URLs, run: etcdctl member update {} --peer-urls={ours})",
                 joined(&urls),
                 node
             ));

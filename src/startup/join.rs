@@ -142,8 +142,9 @@ fn assign(
     }
     if roster.members.len() != config.initial_cluster.len() {
         return Err(invalid(format!(
-            "member count is unequal: the cluster has {}, --initial-cluster lists {}. In that \
-             flag, list all members that \"etcdctl member list\" shows, including this one",
+            "member count is unequal: the cluster has {} members, but --initial-cluster lists \
+             {}. In that flag, list all members that \"etcdctl member list\" shows, including \
+             this one",
             roster.members.len(),
             config.initial_cluster.len()
         )));
@@ -160,8 +161,9 @@ fn assign(
     let learners = roster.members.iter().filter(|member| member.is_learner).count();
     if learners > learners_max {
         return Err(format!(
-            "membership: too many learner members in cluster: it has {learners}, --max-learners \
-             is {}. Start every member with the same --max-learners value",
+            "membership: too many learner members in cluster: the cluster has {learners}, but \
+             this member's --max-learners is {}. Start every member with the same --max-learners \
+             value",
             learners_max
         ));
     }

@@ -155,8 +155,9 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
         Err(error) => {
             tracing::warn!(
                 %error,
-                "took over an etcd data directory, but cannot rename the directory with the \
-                 original etcd files; the member does not need those files"
+                "took over an etcd data directory, but failed to rename the subdirectory that \
+                 holds etcd's original files. This is harmless: the member does not use those \
+                 files"
             )
         }
     }

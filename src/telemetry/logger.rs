@@ -268,8 +268,8 @@ impl EventLogger {
                 "remote-peer-id" = %peer,
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
-                "a member's data directory is an older copy: the member has lost log entries \
-                 that it had acknowledged. Remove that member and add it again"
+                "a peer's data directory is an older copy: the peer has lost log entries that it \
+                 had acknowledged. Remove that peer from the cluster and add it again"
             ),
             Note::TermLeap { from, term } => {
                 if let Some(LogPermit { left_out }) = self.term_jumps.record(self.clock.now()) {
@@ -353,7 +353,8 @@ impl EventLogger {
                 rtt = ?took,
                 "expected-duration" = ?self.expected.round_trip,
                 "left-out" = left_out,
-                "high round trip time to a remote peer: longer than --heartbeat-interval"
+                "high round trip time to a remote peer: the round trip took longer than \
+                 --heartbeat-interval"
             );
         }
     }

@@ -72,9 +72,9 @@ fn report_event(shared: &Shared, event: LogEvent) {
         },
         LogEvent::SnapshotTooLarge(group) => tracing::warn!(
             keyspace = logger.keyspace(group),
-            "not enough disk space for the leader's snapshot: installing the snapshot needs \
-                 room for a second copy of the keyspace. Free space on the store's disk; the \
-                 transfer is retried automatically"
+            "not enough disk space for the leader's snapshot: this member needs space for a \
+             second copy of the keyspace. Free up space on the disk that holds --data-dir; the \
+             transfer is retried automatically"
         ),
         LogEvent::Offered { group, to, meta } => {
             metrics.snapshot_send_begun(group, to, shared.io.clock.now());

@@ -32,9 +32,9 @@ With `-w json`, the reporting commands print these objects:
 | command | fields |
 |---|---|
 | `diagnose` | A JSON object with `healthy`, `members` (a count), `cluster_version`, and the lists `notes` and `problems`. Each problem has the fields `kind`, `problem` and `remedy`. Scripts should match on `kind`, because the wording of the other two fields may change |
-| `top` | One JSON object per refresh, on one line, with a list `members`. Each member has `endpoint`, `name` and `role`. A member that could not be measured has `error`. The other members have `raft_lag` (in Raft entries), `puts_per_second`, `rpcs_per_second`, `read_seconds` (latency of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`, `alarms` and `memory_bytes`. A figure that was not measured is `null` |
+| `top` | One JSON object per refresh, on one line, with a list `members`. Each entry has the fields `endpoint`, `name` and `role`. If the member could not be queried, the entry also has `error`. Otherwise it has `raft_lag` (in Raft entries), `puts_per_second`, `rpcs_per_second`, `read_seconds` (latency of one linearizable read), `fsync_p99_seconds`, `used_bytes`, `quota_bytes`, `alarms` and `memory_bytes`. A figure that was not measured is `null` |
 | `history` | A JSON object with `key`, `compact_revision` and a list `events`. Each event has `type` (`PUT` or `DELETE`) and `kv` (the key-value pair). Keys and values are base64-encoded, as in `get -w json` |
-| `du` | A JSON object with `revision`, the totals `keys` and `bytes`, and a list `prefixes`. Each entry of the list has `prefix` and that prefix's `keys` and `bytes` |
+| `du` | A JSON object with `revision`, `keys` (total number of keys), `bytes` (their total size) and a list `prefixes`. Each entry of the list has the fields `prefix`, `keys` and `bytes` |
 ";
 
 const UTL_INTRO: &str = "\

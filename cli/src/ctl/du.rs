@@ -17,10 +17,11 @@ pub struct Du {
     /// Count only keys with this prefix
     #[arg(default_value = "", hide_default_value = true)]
     prefix: ByteArg,
-    /// Character that separates the segments of a key
+    /// Character that separates the path levels in a key
     #[arg(long, default_value = "/")]
     delimiter: char,
-    /// Number of key segments after PREFIX by which keys are grouped, like --max-depth of Unix du
+    /// Group keys by this many path levels below PREFIX. For example, at depth 2 with no PREFIX,
+    /// the key /a/b/c/d is counted under /a/b/
     #[arg(long, default_value_t = 2)]
     depth: usize,
     /// Maximum number of prefixes to show, largest first

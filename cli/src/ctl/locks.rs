@@ -27,7 +27,8 @@ pub struct Lock {
     /// Lock name, and an optional command to run while the lock is held
     #[arg(value_name = "NAME [COMMAND]")]
     args: Vec<String>,
-    /// TTL of the lock's lease, in seconds; the lock is released this long after its holder dies
+    /// TTL of the lock's lease, in seconds. If the lock holder dies, the lock is released when the
+    /// TTL expires
     #[arg(long, default_value_t = 10)]
     ttl: i64,
 }

@@ -103,8 +103,8 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "{left_out} keyspaces are hosted on other members and were left out. This member runs \
-             an older release, whose snapshots contain only the keyspaces that the member hosts. \
+            "{left_out} keyspaces are hosted on other members and were left out. The member that \
+             took the snapshot runs an older release, which saves only locally hosted keyspaces. \
              Take the snapshot from an upgraded member, or run `keyspace export` for each missing \
              keyspace"
         )

@@ -83,9 +83,9 @@ impl Upgrade {
                 || status.message().starts_with("etcdserver: request timed out");
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
-                    "finalization timed out: a member does not respond, or there is no quorum. It \
-                     may already be too late to roll back some members; run \"quorate ctl upgrade \
-                     status\" to check. Finalize again when all members are healthy",
+                    "finalization timed out: a member does not respond, or there is no quorum. \
+                     Run \"quorate ctl upgrade status\" to see which members can still be rolled \
+                     back. Finalize again when all members are healthy",
                 ),
                 _ => status,
             }
@@ -160,7 +160,8 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "Other members support a newer cluster version: upgrade this member.".to_string()
+        "The member that answered runs an older release than other members, and needs to be \
+         upgraded.".to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(
             "The upgrade to cluster version {target} is waiting for these members to be \

@@ -33,7 +33,8 @@ pub struct Watch {
     /// Watch all keys with the prefix KEY
     #[arg(long)]
     prefix: bool,
-    /// Revision to start from, which may be in the past (default: the next revision)
+    /// Revision to start watching from; a past revision replays earlier changes (default: only new
+    /// changes)
     #[arg(long, default_value_t = 0, hide_default_value = true)]
     rev: i64,
     /// Also print the previous key-value pair of each event
@@ -77,8 +78,8 @@ impl Watch {
             // etcdctl also ignores the extra arguments.
             _ => {
                 eprintln!(
-                    "Warning: watch was given more than two arguments: only the first is \
-                     used, as the key to watch"
+                    "Warning: watch was given more than two arguments: the first argument is the \
+                     key to watch, and all the others are ignored"
                 );
                 &args[..1]
             }

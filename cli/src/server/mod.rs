@@ -147,10 +147,10 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
         }
         ExitReason::OlderCopy { acked, last } => {
             format!(
-                "this member's Raft log ends at index {last}, but the member had acknowledged \
-                 index {acked}, so its data directory is an older copy. To recover, remove the \
-                 member, add it again, and start it with an empty data directory and \
-                 --initial-cluster-state existing"
+                "this member has lost Raft log entries, because its data directory is an older \
+                 copy: the member had acknowledged index {acked}, but its log ends at index \
+                 {last}. To recover, remove the member, add it again, and start it with an empty \
+                 data directory and --initial-cluster-state existing"
             )
         }
         // A restart is unsafe: after a failed write, the kernel may serve data that never reached

@@ -39,8 +39,8 @@ pub enum Backup {
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Succeed even if some keyspaces are missing from the backup, or were not backed up as far
-        /// as the selected time or revision
+        /// Succeed even if some keyspaces are missing from the backup, or their backup ends before
+        /// the selected time or revision
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -53,15 +53,16 @@ pub struct BackupRun {
     place: String,
     #[command(flatten)]
     connection: Connection,
-    /// How long changes are buffered before they are written to the backup, in seconds or as a
-    /// duration such as 500ms. If the cluster is lost, changes that are still buffered may be
-    /// missing from the backup
+    /// How long changes are buffered before they are written to the backup, such as 500ms; a bare
+    /// number means seconds. If the cluster is lost, the backup may lack the changes from this last
+    /// interval
     #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
     lag: Duration,
-    /// Interval between full snapshots of each keyspace, in hours or as a duration such as 90m
+    /// Interval between full snapshots of each keyspace, such as 90m; a bare number means hours
     #[arg(long, default_value = "24", value_name = "DURATION", value_parser = duration::<3600>)]
     snapshot_every: Duration,
-    /// How long to keep backup data, in days or as a duration such as 36h. You can restore to any point in this period
+    /// How long to keep backup data, such as 36h; a bare number means days. You can restore to any
+    /// point in this period
     #[arg(long, default_value = "14", value_name = "DURATION", value_parser = duration::<86_400>)]
     keep: Duration,
     /// File to write Prometheus metrics to, for node_exporter's textfile collector
@@ -83,14 +84,13 @@ pub struct StateFlags {
     /// For a continuous backup: use the state at this RFC 3339 time, such as 2026-12-17T21:24:40Z
     #[arg(long, value_parser = time)]
     to_time: Option<Target>,
-    /// Name of the history to use, if a continuous backup contains several. A history is one
-    /// timeline of a cluster; a new one begins when the cluster is restored or re-created. Run
-    /// `backup list` to see the names
+    /// For a continuous backup: name of the history to read, as shown by `backup list`. A backup
+    /// starts a new history (a separate sequence of revisions) each time the cluster is restored or
+    /// re-created
     #[arg(long)]
     history: Option<String>,
-    /// ID of the cluster whose data to use, if a continuous backup contains several clusters. If
-    /// that cluster has several histories (separate timelines), the newest is used; see `backup
-    /// list`
+    /// For a continuous backup that contains several clusters: ID of the cluster to read. The
+    /// cluster's newest history is used; to choose an older history, use --history
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
@@ -211,8 +211,8 @@ fn list(histories: &[HistoryListing]) -> Exit {
             );
             if base.format == 1 {
                 out.push_str(
-                    "  format 1 (written by Quorate 0.1): named keyspaces can be restored only to \
-                     the time of the base snapshot (a full copy)\n",
+                    "  written by Quorate 0.1 (backup format 1): named keyspaces can be restored \
+                     only to the time of the full snapshot that starts this period\n",
                 );
             }
         }
@@ -224,7 +224,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
             let (from, until) = (format_time(outage.from_ms), format_time(outage.until_ms));
             let _ = writeln!(
                 out,
-                "  not covered: keyspace {}, {from} to {until}: {}",
+                "  not covered: keyspace {} was not backed up from {from} to {until}: {}",
                 outage.keyspace, outage.reason
             );
         }

@@ -34,8 +34,8 @@ struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// In etcdutl 3.7, how long to wait for a locked data directory. Has no effect: Quorate fails
-    /// at once if the directory is locked
+    /// Accepted for etcdutl 3.7 compatibility; has no effect. Quorate does not wait for a locked
+    /// data directory, and fails at once
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
@@ -104,7 +104,8 @@ pub(crate) enum SnapshotFile {
     Status {
         /// Snapshot file, or a copy of a member's store file (member/snap/db)
         file: PathBuf,
-        /// List the snapshot's keyspaces instead of the summary, each with its name, state, revision, replica count and quota
+        /// Instead of the summary, list each keyspace in the snapshot with its name, state,
+        /// revision, replica count and quota
         #[arg(long)]
         keyspaces: bool,
         #[command(flatten)]
@@ -136,7 +137,8 @@ enum Snapshot {
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// Data directory of a stopped member. Repeat the flag to read several members; the newest copy of each keyspace is then saved
+        /// Data directory of a stopped member. Repeat the flag for several members; each keyspace
+        /// is then saved from the member that has its newest data
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
         /// WAL directory, if the member runs with --wal-dir. Give this flag once for each --data-dir, in the same order
@@ -184,8 +186,8 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "directory {} belongs to user {owner}, who would be unable to read files that root \
-             writes there. Run this command as that user, not as root (runuser -u NAME -- ...)",
+            "directory {} belongs to user {owner}. Run this command as that user (runuser -u NAME \
+             -- ...), not as root, because that user could not read files created by root",
             data_dir.display()
         )),
         false => Ok(()),

@@ -37,14 +37,15 @@ pub struct Restore {
     /// Data directory to create (default: NAME.quorate, where NAME is the value of --name)
     #[arg(long)]
     data_dir: Option<PathBuf>,
-    /// Directory for the new member's WAL; give the server the same --wal-dir
+    /// Directory for the new member's WAL. Start the server with the same --wal-dir
     #[arg(long)]
     wal_dir: Option<PathBuf>,
     /// All members of the new cluster as NAME=PEER_URL, comma-separated; use the same value for
     /// every member
     #[arg(long, default_value = "default=http://localhost:2380")]
     initial_cluster: String,
-    /// Token from which the new cluster's ID is derived. Choose a new token, and use it for every member
+    /// Token from which the new cluster's ID is derived. Use the same token for every member, but
+    /// not the old cluster's token
     #[arg(long, default_value = "etcd-cluster")]
     initial_cluster_token: String,
     /// Peer URLs of this member, comma-separated
@@ -129,7 +130,7 @@ impl Restore {
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
         text.push_str(&state);
         for member in &wanted.members {
-            let is_this = if member.id == node { ", which is this one" } else { "" };
+            let is_this = if member.id == node { " (the restored member)" } else { "" };
             writeln!(
                 text,
                 "added member {} ({}) to cluster {}{is_this}",

@@ -121,7 +121,8 @@ fn open_members(
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
                 "cannot use the WAL in {}: {why}. Either omit this member's --data-dir, or \
-                 restore from its store file alone: run `snapshot restore {} --ignore-wal`",
+                 restore from the member's store file without the WAL by running `snapshot \
+                 restore {} --ignore-wal`",
                 wal.display(),
                 store.display()
             ),

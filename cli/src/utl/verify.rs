@@ -65,9 +65,9 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     if let Some(tail) = wal.torn_tail {
         writeln!(
             text,
-            "Warning: when the member next starts, it will discard an invalid tail of the WAL, \
-             {tail}: this is expected after a power failure, and needs no action. If there was no \
-             power failure, check the disk: acknowledged writes may have been damaged"
+            "Warning: found an invalid tail of the WAL, {tail}: the member will discard these \
+             bytes when it next starts. After a power failure, this is expected and needs no \
+             action. Otherwise check the disk, because acknowledged writes may have been damaged"
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }

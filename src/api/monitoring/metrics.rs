@@ -79,9 +79,8 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
     page.family(
         name,
         Type::Gauge,
-        "Number of keyspace replicas on this member that refuse \
-         requests until they have caught up with their leader. The cause label is unclean_shutdown or \
-         new_replica.",
+        "Number of keyspace replicas on this member that refuse requests until they have caught \
+         up with their leader, by cause (unclean_shutdown or new_replica).",
     );
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));
@@ -89,7 +88,8 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
     page.one(
         "quorate_server_is_current",
         Type::Gauge,
-        "1 once this member has caught up with the cluster after starting. While it is 0, the member serves no keyspace.",
+        "1 if this member has caught up with the cluster since it started, otherwise 0. The \
+         member serves no keyspace until it has caught up.",
         u64::from(node.is_current()),
     );
     node.metrics(page);

@@ -107,8 +107,8 @@ pub async fn answer(
     let options = front.http().clone();
     if !is_secure && let Some(host) = options.disallowed_host(&request) {
         let text = format!(
-            "the Host header of this request names \"{host}\", which is not in --host-whitelist: use \
-             TLS, or add the name\n"
+            "the Host header of this request names \"{host}\", which is not in --host-whitelist: \
+             connect with TLS, or add that host name to the flag\n"
         );
         let mut response = Response::new(Body::new(text));
         *response.status_mut() = StatusCode::MISDIRECTED_REQUEST;

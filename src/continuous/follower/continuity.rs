@@ -25,7 +25,8 @@ impl Follower<'_> {
         self.shared.journal(|journal, _| {
             if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
                 return Err(Stop::Failed(
-                    "the endpoint now belongs to another cluster".to_string(),
+                    "the cluster at the endpoint has a different cluster ID than the cluster \
+                     that was being backed up".to_string(),
                 ));
             }
             let (known, found) = (&journal.state.members, &probe.members);
@@ -56,8 +57,8 @@ impl Follower<'_> {
             }
             Some(_) => {
                 return Err(self.diverged(
-                    "the hash of the keyspace's history differs between the cluster and the \
-                     backup",
+                    "the cluster and the backup have different hashes (HashKV) for the same \
+                     revision",
                     stored,
                 ));
             }
@@ -84,8 +85,7 @@ impl Follower<'_> {
         }
         if digest != stored.digest {
             return Err(self.diverged(
-                "the most recent revisions contain different changes in the cluster than in \
-                     the backup",
+                "the cluster and the backup have different writes at the same revisions",
                 stored,
             ));
         }
@@ -115,16 +115,16 @@ impl Follower<'_> {
         }
         if stored.base.is_some() {
             self.shared.log(&format!(
-                "keyspace {}: cannot verify that the cluster continues from revision {} of the \
-                 backup, usually because that revision was compacted. The backup is taking a new \
-                 base snapshot",
+                "keyspace {}: cannot verify that the cluster still matches the backup at revision \
+                 {}, usually because the cluster has compacted that revision; taking a new base \
+                 snapshot",
                 self.name, stored.revision
             ));
         }
         self.shared.journal(|journal, now| {
             if let Some(liveness) = journal.liveness.get_mut(&self.id) {
                 liveness.problem.get_or_insert_with(|| {
-                    "the keyspace's base snapshot is still being taken".to_string()
+                    "the backup is still taking a base snapshot of the keyspace".to_string()
                 });
             }
             if stored.base.is_some() {

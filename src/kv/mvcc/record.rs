@@ -321,8 +321,7 @@ fn invalid_index_entry() -> StorageError {
     StorageError::corrupt(
         "keyspace",
         0,
-        "a valid key index entry, which describes the key's \
-         newest version",
+        "a valid entry in the key index",
         "invalid data",
     )
 }

@@ -89,9 +89,9 @@ impl StoreSource {
         match find_wal(disk, path, wal)? {
             Some(dir) => source.replay(disk, dir)?,
             None if *wal == WalSource::Beside => source.warnings.push(format!(
-                "there is no WAL beside {}, so writes made after that store file's last \
-                 checkpoint are not included. If you have the member's WAL, pass its directory \
-                 with --source-wal-dir",
+                "there is no WAL beside the store file {}, so the restore lacks any writes that \
+                 the member had not yet flushed to that file. If you have the member's WAL, pass \
+                 its directory with --source-wal-dir",
                 path.display()
             )),
             None => {}
@@ -141,8 +141,8 @@ impl StoreSource {
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {
                     return Err(unusable(format!(
-                        "the store file is older than the WAL, so the writes between the two are \
-                         missing: for one keyspace (Raft group {group}), the store file ends at \
+                        "writes are missing between the end of the store file and the start of \
+                         the WAL: for one keyspace (Raft group {group}), the store file ends at \
                          log entry {}, but the WAL starts after entry {}",
                         before.applied, log.start.0
                     )));
@@ -158,7 +158,9 @@ impl StoreSource {
         }
         if undecided > 0 {
             self.warnings.push(format!(
-                "the last {undecided} WAL entries are included although the member had not recorded them as committed. They are kept because the cluster may already have acknowledged those writes to clients"
+                "the restore includes {undecided} WAL entries that the member had not yet marked \
+                 as committed, because the cluster may already have acknowledged those writes to \
+                 clients"
             ));
         }
         if entries > 0 {

@@ -209,7 +209,8 @@ impl Metrics {
         page.one(
             "quorate_store_file_age_seconds",
             Type::Gauge,
-            "Age of the oldest applied write that is not yet checkpointed to the store file; 0 if there is none.",
+            "Age of the oldest write that has been applied but not yet flushed to the store \
+             file; 0 if there is none.",
             age.as_secs_f64(),
         );
     }

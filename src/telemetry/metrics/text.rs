@@ -52,7 +52,9 @@ fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
         (
             "quorate_long_reads_refused_total",
             Type::Counter,
-            "Number of long reads (such as large ranges) that were refused because their queue was full, they waited too long, or sorting the result needed too much memory.",
+            "Number of long reads (such as large ranges) that were refused. A read is refused if \
+             the queue is full, if it waits too long, or if sorting its result needs too much \
+             memory.",
             count(&counters.refused),
         ),
         (
@@ -68,7 +70,8 @@ fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Time spent running long reads, such as large ranges. The unit is one time slice of about 0.5 ms.",
+        "Number of time slices (about 0.5 ms each) spent running long reads, such as large \
+         ranges.",
         count(&counters.turns),
     );
 }
@@ -116,7 +119,8 @@ impl Metrics {
         page.one(
             "quorate_checkpoint_missing_bytes",
             Type::Gauge,
-            "Bytes of disk space to free before the next checkpoint (flush to the store file) can run; 0 if no checkpoint is waiting for space.",
+            "Bytes of disk space that must be freed before this member can flush its pending \
+             writes to the store file; 0 if there is enough space.",
             report.checkpoint_lacks_bytes,
         );
     }
@@ -144,7 +148,8 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Bytes written to disk, by cause: WAL writes (log), or store file writes caused by requests, compaction or defragmentation.",
+            "Bytes written to disk, by cause. The cause log counts writes to the WAL. The other \
+             causes count writes to the store file for requests, compaction and defragmentation.",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),

@@ -205,9 +205,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
-            "check --endpoints for a wrong address. If the addresses are right, a member may have \
-             formed its own cluster because it was restored or bootstrapped with a different \
-             --initial-cluster. Move that member's data directory away, and add the member again",
+            "check --endpoints for a wrong address. If the addresses are right, one member may \
+             have been restored or bootstrapped with a different --initial-cluster, and so formed \
+             a separate cluster. Move that member's data directory away, and add the member again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
@@ -242,8 +242,8 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "even-voters",
             format!(
-                "the number of voting members is even: a cluster of {voters} tolerates no \
-                 more failures than a cluster of {}",
+                "the number of voting members is even: {voters} voting members tolerate only as \
+                 many failures as {} would",
                 voters - 1
             ),
             "add or remove a member, so that the number of voting members is odd",
@@ -284,7 +284,9 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 }
                 Some(name) => Finding::new(
                     "alarm-nospace",
-                    nospace(&format!(" in keyspace {name} because a quota is reached")),
+                    nospace(&format!(
+                        " because keyspace {name} or the member itself reached its quota"
+                    )),
                     format!(
                         "run `quorate ctl keyspace list` to compare the keyspace's size with its \
                          quota. If the keyspace is full, delete keys and compact, or run `quorate \
@@ -295,8 +297,9 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
             None => Finding::new(
                 "alarm-nospace",
                 nospace(""),
-                "check whether the member's disk is full or its quota is reached. The member did \
-                 not report its status, so the cause is unknown. See docs/disk-full.md",
+                "the member did not report its status, so the cause of the alarm is unknown. \
+                 Check whether the member's disk is full or the member has reached its quota. See \
+                 docs/disk-full.md",
             ),
         });
     }

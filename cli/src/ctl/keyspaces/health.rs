@@ -80,8 +80,9 @@ pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
         let name = &keyspace.name;
         if keyspace.phase() != Phase::Deleted && names.contains(name) {
             eprintln!(
-                "Warning: keyspace {name} has an active alarm, such as NOSPACE at its quota, and \
-                 rejects writes. Run `quorate ctl --keyspace={name} alarm list` to see the alarm"
+                "Warning: keyspace {name} has an active alarm and rejects writes, for example \
+                 because it reached its quota. Run `quorate ctl --keyspace={name} alarm list` to \
+                 see the alarm"
             );
         }
     }

@@ -27,8 +27,8 @@ use tonic::Code;
 pub enum Keyspace {
     /// Create a keyspace; succeeds if it already exists
     Create {
-        /// Keyspace name: up to 63 lowercase letters, digits and hyphens, with no hyphen first or
-        /// last
+        /// Keyspace name: up to 63 lowercase letters, digits and hyphens. It must not start or end
+        /// with a hyphen
         name: String,
         /// Storage quota of each replica, such as 500MB or 2GiB; 0 means that only the server's
         /// --quota-backend-bytes applies
@@ -38,12 +38,12 @@ pub enum Keyspace {
         /// 0, you cannot change the replica count later
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
-        /// Enable authentication in the new keyspace, and print its root user's generated
-        /// credentials as environment variables
+        /// Enable authentication in the new keyspace. Creates a root user with a generated
+        /// password, and prints the credentials as environment variables
         #[arg(long = "enable-auth", alias = "owner")]
         owner: bool,
     },
-    /// List the named keyspaces, or one of them, with their health; works without a quorum
+    /// List the named keyspaces and their health; works without a quorum
     List {
         /// Show only this keyspace
         name: Option<String>,
@@ -74,11 +74,12 @@ pub enum Keyspace {
         /// Maximum requests per second on each member. Excess requests are delayed, or rejected if the delay would exceed one second
         #[arg(long, value_parser = count_limit)]
         requests_per_second: Option<u64>,
-        /// Limit on the keyspace's traffic (data written plus responses sent) on each member, in
-        /// bytes per second, such as 20MB
+        /// Maximum bytes per second on each member, such as 20MB. Both written data and responses
+        /// count toward the limit
         #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
-        /// How much key history automatic compaction keeps, such as 1h or 1000revisions. `all` disables automatic compaction, and 0 uses the members' --auto-compaction-retention
+        /// How much key history automatic compaction keeps, such as 1h or 1000revisions. Use `all`
+        /// to keep all history, or 0 to follow the server flag --auto-compaction-retention
         #[arg(long, value_parser = history)]
         history: Option<History>,
     },
@@ -178,7 +179,7 @@ fn history(text: &str) -> Result<History, String> {
     let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     parsed.ok_or_else(|| {
         "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
-         or 0 (use the members' setting)"
+         or 0 (use the server flag --auto-compaction-retention)"
             .to_string()
     })
 }
@@ -238,9 +239,9 @@ impl Keyspace {
             Keyspace::Quota { name, .. } | Keyspace::Limit { name, .. }
                 if name.as_str() == DEFAULT_KEYSPACE =>
             {
-                let why = "the default keyspace has no quota or limits of its own. Its quota is \
-                           the server flag --quota-backend-bytes, which limits all keyspaces on a \
-                           member together";
+                let why = "cannot set a quota or limits on the default keyspace. Use the server \
+                           flag --quota-backend-bytes, which limits the total size of all \
+                           keyspaces on a member";
                 Err(Failure::new(1, why))
             }
             Keyspace::Quota { name, quota } => change(ctl, client, name, Some(*quota), None).await,
@@ -359,8 +360,9 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial: the member could not list its keyspaces, so only the \
-             names and states of unhealthy keyspaces are shown, as read from /metrics"
+            "Warning: the list is partial: it shows only the names and states of unhealthy \
+             keyspaces. They were read from /metrics, because the request to list all keyspaces \
+             failed"
         );
     }
     Err(failure)

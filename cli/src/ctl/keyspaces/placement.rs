@@ -31,7 +31,7 @@ pub enum PlacementCommand {
         #[arg(long = "replicas", alias = "copies", value_name = "N")]
         #[arg(required_unless_present = "on", conflicts_with = "on")]
         copies: Option<u64>,
-        /// Members that must each host one replica of the keyspace, as names or IDs,
+        /// Pin the keyspace to these members, one replica on each. Give member names or IDs,
         /// comma-separated
         #[arg(long = "members", alias = "on", value_delimiter = ',', value_name = "MEMBER,...")]
         on: Vec<String>,
@@ -171,11 +171,10 @@ impl Cluster {
         if self.member_list.moving > 0 {
             *moved = Instant::now();
         }
-        let why = "no replica has moved for 15 seconds. Either no member is available to take the \
-         replicas, or too few of the members that now host them are reachable; run `keyspace \
-         members` to \
-                   check. You do not need to repeat this command: the replicas will move as soon \
-                   as they can";
+        let why = "no replica has moved for 15 seconds. Either no member is available to receive \
+                   the replicas, or too many of their current hosts are unreachable. Run \
+                   `keyspace members` to check. You do not need to repeat this command: the \
+                   replicas will move as soon as they can";
         if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
     }
 

@@ -40,8 +40,8 @@ pub struct NewKeyspace {
     /// Copy the keys as of this revision (default: the latest). Users and leases are always copied in their latest state
     #[arg(long, value_parser = value_parser!(i64).range(1..))]
     rev: Option<i64>,
-    /// Add this number to the new keyspace's revision and compact its history, so that clients that
-    /// cache data, such as Kubernetes, reload their caches
+    /// Add this number to the new keyspace's revision, and compact the keyspace's history. This
+    /// forces clients such as Kubernetes to reload their caches
     #[arg(long, default_value_t = 0, value_parser = value_parser!(i64).range(0..1 << 60))]
     bump_revision: i64,
     /// Storage quota of each replica, such as 500MB or 2GiB; 0 means no quota (default: same as the source keyspace)
@@ -58,15 +58,15 @@ pub struct NewKeyspace {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// Keyspace to read from the backup. Without this flag, keyspace NAME is read from a continuous
-    /// backup, and the default keyspace is read from a file. The flag is required if the file
-    /// contains a keyspace called NAME as well as the default keyspace
+    /// Which keyspace in the backup to restore. For a continuous backup, this defaults to NAME. For
+    /// a snapshot or store file, it defaults to `default`, but must be given if the file also
+    /// contains a keyspace called NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: if the keyspace's backup ends before the requested time, restore
-    /// its last backed-up state instead of failing
+    /// For a continuous backup: if the keyspace was not backed up as far as the requested time,
+    /// restore the keyspace's last backed-up state instead of failing
     #[arg(long)]
     allow_incomplete: bool,
     #[command(flatten)]
@@ -164,9 +164,8 @@ impl NewKeyspace {
             || source.keyspaces()?.iter().skip(1).any(|it| it.info.name == *name);
         if from.is_none() && has_namesake {
             return Err(format!(
-                "{} is a backup of a cluster that has a keyspace {name}, so you must choose which \
-                 keyspace to restore: pass --from={name} for that keyspace, or --from=default to \
-                 restore the backup's default keyspace under the name {name}",
+                "{} contains both the default keyspace and a keyspace named {name}. Choose which \
+                 one to restore: pass --from={name} or --from=default",
                 file.display()
             )
             .into());

@@ -141,8 +141,8 @@ const MEMBER: &[Flag] = &[
     flag("name", "NAME", "default",
         "Name of this member; must match its entry in --initial-cluster"),
     flag("data-dir", "DIR", "",
-        "Data directory (default: NAME.quorate, or NAME.etcd if only NAME.etcd contains member \
-         data)"),
+        "Data directory. The default is NAME.quorate, where NAME is the value of --name. If that \
+         directory has no member data but NAME.etcd does, NAME.etcd is used"),
     flag("wal-dir", "DIR", "",
         "Directory for the write-ahead log (default: member/wal in --data-dir)"),
     flag("config-file", "FILE", "",
@@ -172,8 +172,8 @@ const MEMBER: &[Flag] = &[
         "Reject membership changes that would cause a loss of quorum"),
     flag("feature-gates", "GATES", "",
         "etcd feature gates as NAME=true or NAME=false, comma-separated. Only LeaseCheckpoint and \
-         InitialCorruptCheck can be switched. CompactHashCheck and LeaseCheckpointPersist are \
-         always on, and the other gates have no effect"),
+         InitialCorruptCheck can be turned on or off. CompactHashCheck and LeaseCheckpointPersist \
+         are always on, and the other gates have no effect"),
     flag("client-threads", "N", "0",
         "Number of threads that serve client requests; 0 means one per CPU core. If the value is \
          0 and the process has a cgroup memory limit, the member starts at most one thread per 64 \
@@ -216,8 +216,8 @@ const CLUSTERING: &[Flag] = &[
     flag("discovery-keepalive-timeout", "DURATION", "6s",
         "Timeout for keepalive pings to the discovery service").ignored(),
     switch("discovery-insecure-transport", true,
-        "Connect to the discovery service without TLS. In Quorate, the URL scheme in \
-         --discovery-endpoints decides whether TLS is used")
+        "In etcd, disables TLS for the discovery service. Quorate uses the URL scheme in \
+         --discovery-endpoints instead")
         .ignored(),
     switch("discovery-insecure-skip-tls-verify", false,
         "Skip verification of the discovery service's certificate").ignored(),
@@ -294,17 +294,17 @@ const CLIENTS: &[Flag] = &[
         "Set SO_REUSEPORT on listeners, so that several processes can bind the same port"),
     switch("socket-reuse-address", false, "Set SO_REUSEADDR on listeners; Quorate always sets this socket option").ignored(),
     flag("keyspace-domain", "DOMAIN", "",
-        "Domain for selecting a keyspace by host name: clients that connect to NAME.DOMAIN use \
+        "Let clients select a keyspace by host name: a client that connects to NAME.DOMAIN uses \
          keyspace NAME"),
     flag("keyspace-lost-after", "DURATION", "5m",
-        "How long a member may be unreachable before the keyspace replicas that it hosts are \
-         recreated on other members (minimum: 1s)"),
+        "If a member is unreachable for this long, its keyspace replicas are recreated on other \
+         members (minimum: 1s)"),
     switch("hold-cluster-version", false,
-        "Keep the cluster version unchanged after an upgrade, so that members can be rolled back \
-         to the previous release until you run `quorate ctl upgrade finalize`"),
+        "Do not finalize upgrades automatically. Members can then be rolled back to the previous \
+         release until you run `quorate ctl upgrade finalize`"),
     flag("finalize-upgrade-after", "DURATION", "24h",
-        "How long to wait, once all members run a new release, before finalizing the upgrade \
-         automatically. A finalized upgrade cannot be rolled back"),
+        "Finalize an upgrade automatically once all members have run the new release for this \
+         long. A finalized upgrade cannot be rolled back"),
     flag("listen-keyspace-urls", "NAME=URL,...", "",
         "Additional client URLs that each serve one keyspace, as KEYSPACE=URL, comma-separated"),
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
@@ -312,15 +312,14 @@ const CLIENTS: &[Flag] = &[
         "Serve the web console at /console; requires --enable-grpc-gateway"),
     flag("cors", "ORIGINS", "*", "Origins allowed by CORS, comma-separated; * allows all"),
     flag("host-whitelist", "NAMES", "*",
-        "Host names accepted in the Host header of HTTP requests that do not use TLS, \
-         comma-separated; * allows all"),
+        "Allowed values of the HTTP Host header, comma-separated; * allows all. Only requests \
+         without TLS are checked"),
     flag("watch-progress-notify-interval", "DURATION", "10m",
-        "Interval between progress notifications, which are sent to idle watchers that ask for \
-         them")
+        "Interval between progress notifications on idle watches that requested them")
         .was_experimental(),
     flag("auth-token", "TYPE", "simple",
-        "Type of authentication token: simple, or \
-         jwt,sign-method=METHOD,pub-key=FILE,priv-key=FILE[,ttl=DURATION]"),
+        "Type of authentication token: simple or jwt. Give JWT options after the type, as in \
+         `jwt,sign-method=RS256,pub-key=FILE,priv-key=FILE,ttl=10m`; ttl is optional"),
     flag("auth-token-ttl", "SECONDS", "300",
         "Number of seconds that a simple authentication token stays valid after its last use"),
     flag("bcrypt-cost", "N", "10", "bcrypt cost factor for hashing passwords, from 4 to 31"),
@@ -348,8 +347,8 @@ const LOGS: &[Flag] = &[
     flag("warning-unary-request-duration", "DURATION", "300ms",
         "Log a warning when a unary request takes longer than this").was_experimental(),
     flag("metrics", "DETAIL", "basic",
-        "Level of detail of metrics: basic, or extensive to add a latency histogram for each \
-         RPC"),
+        "Metrics to export: basic or extensive. The extensive set adds a latency histogram for \
+         each RPC"),
     flag("listen-metrics-urls", "URLS", "",
         "Additional URLs that serve only /metrics, /health, /livez and /readyz, comma-separated"),
     switch("enable-pprof", false, "Serve Go profiling data").ignored(),
@@ -363,7 +362,7 @@ const LOGS: &[Flag] = &[
         "Service instance ID reported in traces; use a different ID for each member")
         .was_experimental(),
     flag("distributed-tracing-sampling-rate", "N", "0",
-        "Number of requests traced per million, from 0 to 1000000").was_experimental(),
+        "How many out of every million requests are traced, from 0 to 1000000").was_experimental(),
 ];
 
 #[rustfmt::skip]
@@ -379,11 +378,11 @@ const STORAGE: &[Flag] = &[
          periodic mode, give a duration or a number of hours. In revision mode, give a number of \
          revisions"),
     flag("snapshot-count", "ENTRIES", "10000",
-        "Number of applied Raft entries that triggers a checkpoint. A checkpoint writes the \
-         store to disk, so that the Raft log can be truncated"),
+        "Write the store to disk (a checkpoint) after this many applied Raft entries, so that the \
+         Raft log can be truncated"),
     flag("snapshot-catchup-entries", "ENTRIES", "5000",
-        "Number of applied Raft entries kept so that a slow follower can catch up without a \
-         snapshot").was_experimental(),
+        "Number of applied entries to keep in the Raft log, so that a slow follower can catch up \
+         without a snapshot").was_experimental(),
     flag("cache-bytes", "BYTES", "268435456",
         "Size of the store's page cache, in bytes (minimum: 1048576). Under a cgroup memory \
          limit, the default is capped at a quarter of the limit"),
@@ -418,9 +417,9 @@ const STORAGE: &[Flag] = &[
 #[rustfmt::skip]
 const UNSAFE: &[Flag] = &[
     switch("force-new-cluster", false,
-        "Remove all other members and start a one-member cluster from this data directory. \
-         Writes that this member did not receive are lost, and so are keyspaces that have no \
-         replica on this member. The flag is ignored if another member responds"),
+        "Remove all other members and start a one-member cluster from this data directory. You \
+         lose any writes that this member did not receive, and any keyspaces that have no replica \
+         on this member. The flag is ignored if another member is still reachable"),
     switch("unsafe-no-fsync", false,
         "Disable fsync; a power failure or kernel crash can then lose or corrupt data"),
 ];
@@ -434,8 +433,8 @@ const GATES: &[Flag] = &[
         "Compare the members' data hashes to detect corruption (feature gate CompactHashCheck); \
          always on in Quorate"),
     switch("experimental-enable-lease-checkpoint", false,
-        "Replicate the remaining TTL of long leases every 5 minutes, so that a leader change \
-         does not reset the TTL (feature gate LeaseCheckpoint)"),
+        "Every 5 minutes, record the remaining TTL of long-lived leases in the Raft log, so that \
+         a leader change does not reset their TTL (feature gate LeaseCheckpoint)"),
     switch("experimental-enable-lease-checkpoint-persist", false,
         "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); always on \
          in Quorate"),

@@ -530,10 +530,10 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
-                    "--auto-compaction-retention={text} keeps {count} revisions: with \
-                     --auto-compaction-mode=revision, each nanosecond of a duration counts as one \
-                     revision. To keep history for a duration, set \
-                     --auto-compaction-mode=periodic"
+                    "--auto-compaction-retention={text} is a duration, but \
+                     --auto-compaction-mode=revision expects a number of revisions. The duration \
+                     is converted to nanoseconds, so {count} revisions are kept. To keep history \
+                     for a duration, set --auto-compaction-mode=periodic"
                 ));
                 Some(count)
             });

@@ -166,9 +166,9 @@ impl Builder {
         let exceeded = if self.open.len() + depth > DEPTH_MAX {
             format!("{DEPTH_MAX} levels of nesting")
         } else if self.nodes > NODES_MAX {
-            format!("{NODES_MAX} keys and values, with aliases expanded")
+            format!("{NODES_MAX} keys and values (counted after expanding YAML aliases)")
         } else if self.bytes > TEXT_BYTES_MAX {
-            format!("{TEXT_BYTES_MAX} bytes of text, with aliases expanded")
+            format!("{TEXT_BYTES_MAX} bytes of text (counted after expanding YAML aliases)")
         } else {
             return Ok(());
         };
@@ -188,7 +188,7 @@ impl Builder {
     fn alias(&mut self, anchor: &str) -> Result<(), Error> {
         let unknown = || {
             Error::Content(format!(
-                "the YAML alias *{anchor} must come after the complete definition of its anchor"
+                "the YAML alias *{anchor} is used before the anchor &{anchor} is fully defined"
             ))
         };
         let value = self.anchors.get(anchor).ok_or_else(unknown)?.clone();

@@ -155,7 +155,10 @@ impl Keys {
             return Err(format!("sign-method={name} needs an {wanted} key, not {public}"));
         }
         if private.as_ref().is_some_and(|key| !key.supports(scheme)) {
-            return Err(format!("priv-key ({public}) is too small for sign-method={name}"));
+            return Err(format!(
+                "the key in priv-key ({public}) is too small for sign-method={name}; use a larger \
+                 key"
+            ));
         }
         if let Some(bits @ ..2048) = public.rsa_bits() {
             tracing::warn!(bits, "RSA keys below 2048 bits are weak; replace the JWT key");

@@ -128,10 +128,10 @@ impl Observer {
         }
         if !no_quorum.is_empty() {
             reasons.push(format!(
-                "member {member} holds a replica of {}, and those replicas have no quorum \
-                 because too many of their members are unreachable. Restart those members. If they \
-                 are permanently lost, first save the keyspace from a surviving replica, and then \
-                 delete and restore it. docs/placement.md has the steps",
+                "member {member} cannot be removed: it holds replicas of {}, and those replicas \
+                 have no quorum. Restart the unreachable members that hold replicas. If those \
+                 members are permanently lost, save each keyspace from a surviving replica, \
+                 delete the keyspace, and restore it (see docs/placement.md)",
                 list(&no_quorum)
             ));
         }

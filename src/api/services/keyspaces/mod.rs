@@ -136,8 +136,9 @@ impl Keyspaces for KeyspacesService {
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
             let why = format!(
-                "quorate: keyspace {name:?} would get a host name under --keyspace-domain that a \
-                 member already uses in its client URL {url}; choose another keyspace name"
+                "quorate: choose another keyspace name: the host name of keyspace {name:?} (its \
+                 name followed by --keyspace-domain) is already used by a member, in the client \
+                 URL {url}"
             );
             return Err(Status::invalid_argument(why));
         }
