@@ -7,13 +7,16 @@ use std::process::Command;
 use std::{env, fs};
 
 /// The source files and directories of the binaries, relative to the repository root.
-const SOURCES: [&str; 8] = [
+const SOURCES: [&str; 11] = [
     "Cargo.lock",
     "Cargo.toml",
     "build.rs",
     "cli/Cargo.toml",
     "cli/build.rs",
     "cli/src",
+    "crates/engine",
+    "crates/raft",
+    "crates/storage",
     "proto/generated",
     "src",
 ];

@@ -2464,6 +2464,7 @@ mod wrappers {
         pub fn send(&self, action: Action) {
             self.0.core.send(action.into())
         }
+        #[allow(clippy::result_large_err, reason = "the released signature")]
         pub fn try_send(&self, action: Action, limit: usize) -> Result<(), Action> {
             self.0.core.try_send(action.into(), limit).map_err(Into::into)
         }

@@ -1,5 +1,5 @@
 //! Opens arbitrary bytes as a store file. Opening must succeed or return an error, and never panic.
-//! A file that passes verification must then work as a store. `src/btree/harness.rs` has the
+//! A file that passes verification must then work as a store. `btree/harness.rs` has the
 //! harness and the input format.
 
 #![no_main]

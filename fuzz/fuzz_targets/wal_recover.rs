@@ -1,5 +1,5 @@
 //! Recovers a WAL directory built from arbitrary bytes. Recovery must succeed or return an error,
-//! and never panic. A recovered WAL must satisfy the WAL's invariants. `src/wal/harness.rs` has the
+//! and never panic. A recovered WAL must satisfy the WAL's invariants. `wal/harness.rs` has the
 //! harness and the input format.
 
 #![no_main]

@@ -79,7 +79,7 @@ pub fn insert_mutants(source: &str, mutants: &[(usize, &Mutant)]) -> Result<Stri
     let mut places: Vec<(Range<usize>, String)> = Vec::new();
     for (number, mutant) in mutants {
         let at = place(source, mutant)?;
-        let switch = format!("crate::mutant::on({number})");
+        let switch = format!("quorate_raft::mutant::on({number})");
         places.push((at, mutant.replace.replace("MUTANT", &switch)));
     }
     places.sort_by_key(|(at, _)| at.start);

@@ -17,8 +17,13 @@ const MEMORY_KIB_MAX: u64 = 8 << 20;
 /// The environment variable that names the active mutant. It has no `QUORATE_` prefix, because the
 /// simulator removes such variables from its child processes.
 const SWITCH: &str = "MUTANT";
-/// Name of the generated file in the copy's `src` that holds the switches.
+/// Name of the generated file that holds the switches.
 const SWITCHES: &str = "mutant.rs";
+/// The directory of the copy that gets the switches. Every crate with mutants depends on this one.
+const SWITCH_DIRECTORY: &str = "crates/raft/src";
+/// Appended to that crate's `lib.rs`, so that `quorate_raft::mutant` resolves in every crate.
+const SWITCH_DECLARATION: &str =
+    "extern crate self as quorate_raft;\n#[allow(missing_docs)]\npub mod mutant;\n";
 
 /// The result of testing one mutant.
 #[derive(Clone, Debug, PartialEq)]
@@ -191,10 +196,10 @@ fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
     for (file, of_file) in list::by_file(mutants) {
         mutated.insert(root.join(file), list::insert_mutants(&read(&root.join(file))?, &of_file)?);
     }
-    let library = root.join("src/lib.rs");
-    mutated.insert(library.clone(), format!("{}pub mod mutant;\n", read(&library)?));
+    let library = root.join(SWITCH_DIRECTORY).join("lib.rs");
+    mutated.insert(library.clone(), format!("{}{SWITCH_DECLARATION}", read(&library)?));
     copy(root, &tree, &mutated).map_err(|error| format!("copying the tree: {error}"))?;
-    write(&tree.join("src").join(SWITCHES), list::switch_module(mutants).as_bytes())
+    write(&tree.join(SWITCH_DIRECTORY).join(SWITCHES), list::switch_module(mutants).as_bytes())
         .map_err(|error| format!("the switches: {error}"))?;
     println!("building {} with {} mistakes", tree.display(), mutants.len());
     let out = Command::new(env!("CARGO"))

@@ -21,7 +21,6 @@ use quorate::kv::types::{
     NodeId, StorageError, Term,
 };
 use quorate::kv::{Action, Effect};
-use quorate::member;
 use quorate_engine::core::action::{StopReason, Token};
 use quorate_engine::io::{Disk, OpenMode};
 use quorate_engine::multiraft::NodeMessage;

@@ -130,7 +130,8 @@ impl From<ApiError> for Status {
             ApiError::ClusterVersionTooLow { needed, held_back_by } => {
                 let remedy = match held_back_by.as_str() {
                     "" => "and every member already supports that version. To raise the cluster \
-                        version, run \"quorate ctl upgrade finalize\"".into(),
+                        version, run \"quorate ctl upgrade finalize\""
+                        .into(),
                     members => format!(
                         "but the cluster cannot move to that version because of these members: \
                          {members}. Upgrade, start or remove each of them"

@@ -260,8 +260,11 @@ async fn not_found(
                 "backup history {} has no base snapshot yet, so there is nothing to restore",
                 history.name
             ),
-            false => format!("the backup has no keyspace {name}; the keyspaces in the backup \
-                are: {}", names.join(", ")),
+            false => format!(
+                "the backup has no keyspace {name}; the keyspaces in the backup \
+                are: {}",
+                names.join(", ")
+            ),
         }));
     };
     let newest = last.state.find(name).map_or(0, |(_, keyspace)| keyspace.revision);

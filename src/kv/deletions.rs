@@ -10,8 +10,7 @@
 //! computes it first.
 
 use super::mvcc::{DeleteCost, Deletion};
-use super::types::auth::Caller;
-use super::types::{ApiError, Command, GroupId, StorageError};
+use super::types::{ApiError, GroupId, StorageError};
 use super::{Action, Applier, Core, Effect, KvAction, Request, admission};
 use quorate_engine::core::action::Token;
 use std::collections::BTreeMap;

@@ -11,10 +11,10 @@ use super::watches::WatchStream;
 use super::{GroupSlot, GroupStats, Shared};
 use crate::kv::auth::AuthState;
 use crate::kv::mvcc::watch::HubCounts;
-use crate::kv::mvcc::{DeferredRange, Keyspace, KeyspaceView, ReadError};
+use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::limits::PENDING_PROPOSALS_MAX;
-use crate::kv::types::reply::{ClusterReply, Reply};
+use crate::kv::types::reply::ClusterReply;
 use crate::kv::types::{
     ApiError, ClusterCommand, ClusterId, Command, GroupId, LeaseId, Member, NodeId,
 };

@@ -6,22 +6,15 @@
 //! elsewhere.
 
 use super::handle::RequestLimits;
-use super::{KvFrontend, NodeHandle, Observer, Shared, initial_state};
+use super::{KvFrontend, NodeHandle, Observer, initial_state};
 use crate::kv::BootConfig;
-use crate::kv::types::GroupId;
 use crate::telemetry::logger::{EventLogger, SlowThresholds};
-use quorate_engine::boot::BootError;
-use quorate_engine::io::{BoxFutureRef, Clock, Io, until};
-use quorate_engine::multiraft::output::BOOT_INDEX;
-use quorate_engine::runtime::peers::Streams;
+use quorate_engine::io::{BoxFutureRef, Clock, Io};
 use quorate_engine::runtime::shared::ExitReason;
-use quorate_engine::runtime::{OpenError, PeerConfig, tasks};
-use quorate_engine::transport::{LocalIdentity, StartError};
+use quorate_engine::runtime::{OpenError, PeerConfig};
 use quorate_engine::types::version::QUORATE_VERSION;
 use quorate_engine::{boot, runtime};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
-use std::time::Duration;
 
 /// The settings for starting a member that are not in `BootConfig`.
 #[derive(Clone)]

@@ -27,10 +27,13 @@ const CATCH_UP_RECORDS: usize = 1_000;
 /// Maximum number of watchers closed per acquisition of the lock.
 const CLOSE_WATCHERS: usize = 1_000;
 
+/// Wakes a stream, through the wake queue of its thread if that has one.
+type StreamWaker = (Option<Arc<WakeQueue<Keyspace>>>, Arc<Notify>);
+
 /// A group's watch hub, and the waker of each stream.
 pub struct WatchRegistry {
     hub: Hub,
-    wakers: BTreeMap<StreamId, (Option<Arc<WakeQueue<Keyspace>>>, Arc<Notify>)>,
+    wakers: BTreeMap<StreamId, StreamWaker>,
     catch_up_records: usize,
     /// Streams with one watcher each that does not count against the keyspace's limit.
     exempt: BTreeSet<StreamId>,

@@ -150,8 +150,11 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
             None => Ok(Action::Serve),
             Some(newer) => refuse(
                 RefusalKind::WalElsewhere,
-                format!("found two copies of this member's WAL, and the configured copy in {wal} \
-                    is older than the copy in {}", newer.path.display()),
+                format!(
+                    "found two copies of this member's WAL, and the configured copy in {wal} \
+                    is older than the copy in {}",
+                    newer.path.display()
+                ),
                 format!(
                     "{}. If you deliberately replaced {dir} with an older copy, delete \
                      {dir}/member/wal-dir to skip this check",
@@ -247,8 +250,10 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
              with SIGTERM",
         ),
         Ok(_) => (
-            format!("{dir} is an etcd data directory from a cluster with several members, and \
-                Quorate can take over only a single-member cluster's directory"),
+            format!(
+                "{dir} is an etcd data directory from a cluster with several members, and \
+                Quorate can take over only a single-member cluster's directory"
+            ),
             MIGRATE,
         ),
         Err(why) => (

@@ -164,7 +164,7 @@ fn rpc_section(service: &str, signature: &str, comment: &str) -> String {
     };
     assert!(!comment.is_empty(), "{service}.{name} has no comment");
     let rpc = &RPCS[rpc_table::find(&format!("/quorate.{service}/{name}")).expect("a row of RPCS")];
-    let routes = read("src/api/gateway/paths.rs");
+    let routes = read("src/api/gateway/routes.rs");
     let route = routes.lines().find(|line| line.contains(&format!("\"{}\"", rpc.path)));
     let route = route.and_then(|line| line.split('"').nth(1)).expect("a JSON route");
     let permission = match rpc.access {

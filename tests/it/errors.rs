@@ -105,7 +105,7 @@ fn source_text(dir: &Path) -> String {
 #[test]
 fn documented_messages_exist_in_the_source() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let source = source_text(&root.join("src")) + &source_text(&root.join("cli/src"));
+    let source = ["src", "cli/src", "crates"].map(|dir| source_text(&root.join(dir))).concat();
     let source = source.replace("\\\"", "\"");
     for name in ["errors.md", "log.md"] {
         let page = std::fs::read_to_string(root.join("docs").join(name)).expect("the page exists");

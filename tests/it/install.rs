@@ -108,6 +108,9 @@ fn the_published_packages_hold_what_their_builds_read() {
             "quorate",
             ["src/lib.rs", "proto/generated/descriptors.bin", "src/api/console/index.html"],
         ),
+        ("quorate-raft", ["src/lib.rs", "src/replica.rs", "src/types/mod.rs"]),
+        ("quorate-storage", ["src/lib.rs", "src/btree/mod.rs", "src/wal/mod.rs"]),
+        ("quorate-engine", ["src/lib.rs", "src/machine.rs", "src/core/mod.rs"]),
         ("quorate-cli", ["src/main.rs", "src/bin/quoratectl.rs", "src/bin/quorateutl.rs"]),
     ] {
         let mut cargo = Command::new(env!("CARGO"));

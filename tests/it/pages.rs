@@ -120,7 +120,7 @@ fn links_lead_somewhere() {
     let mut pages: Vec<PathBuf> = ["README.md", "ARCHITECTURE.md", "HACKING.md", "SIMULATION.md"]
         .map(|name| root.join(name))
         .into();
-    for dir in [docs(), docs().join("recovery")] {
+    for dir in [docs(), docs().join("recovery"), docs().join("reference")] {
         let inner =
             std::fs::read_dir(dir).expect("a folder").map(|one| one.expect("an entry").path());
         pages.extend(inner.filter(|path| path.extension().is_some_and(|ending| ending == "md")));

@@ -161,7 +161,8 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
         "The member that answered runs an older release than other members, and needs to be \
-         upgraded.".to_string()
+         upgraded."
+            .to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(
             "The upgrade to cluster version {target} is waiting for these members to be \

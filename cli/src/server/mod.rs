@@ -34,7 +34,7 @@ use quorate::member::{NodeHandle, Running, start};
 use quorate::startup;
 use quorate::startup::{Action, Options, Plan};
 use quorate::telemetry::logger::SlowThresholds;
-use quorate_engine::boot::{Bootstrap, boot};
+use quorate_engine::boot::Bootstrap;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::{Io, TaskKind, UnsyncedDisk, biased_select, descriptors, tokio_backend};
 use quorate_engine::multiraft::host::TrimPolicy;

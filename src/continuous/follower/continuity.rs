@@ -26,7 +26,8 @@ impl Follower<'_> {
             if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
                 return Err(Stop::Failed(
                     "the cluster at the endpoint has a different cluster ID than the cluster \
-                     that was being backed up".to_string(),
+                     that was being backed up"
+                        .to_string(),
                 ));
             }
             let (known, found) = (&journal.state.members, &probe.members);

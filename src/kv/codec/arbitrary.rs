@@ -8,7 +8,7 @@ use crate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::kv::types::keyspace::{Limit, LoadId};
+use crate::kv::types::keyspace::LoadId;
 use crate::kv::types::load::{End, LoadChunk, Version};
 use crate::kv::types::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, KeyRange,

@@ -12,23 +12,18 @@ use super::auth::{decode_auth, encode_auth};
 use super::load::{decode_chunk, encode_chunk};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::command::{
-    AlarmAction, AlarmKind, AlarmRequest, AnyCommand, ClusterCommand, Command, CompactRequest,
-    Compare, CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
+    AlarmAction, AlarmKind, AlarmRequest, AnyCommand, Command, CompactRequest, Compare,
+    CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::kv::types::keyspace::LoadId;
-use crate::kv::types::{
-    GroupId, Incarnation, KeyRange, LeaseId, LogIndex, NodeId, Phase, RequestId, Term, limits,
-};
+use crate::kv::types::{KeyRange, LeaseId, LogIndex, NodeId, RequestId, Term, limits};
 use bytes::{BufMut, Bytes, BytesMut};
-use quorate_engine::codec::placement::{decode_place, encode_place};
 use quorate_engine::codec::proposal::FORMAT;
 use quorate_engine::codec::proposal::{
     decode_cluster_command, encode_cluster_command, encode_header,
 };
 use quorate_engine::codec::reader::{DecodeError, Reader};
-use quorate_engine::codec::varint::{put_bool, put_bytes, put_strings, put_varint, put_zigzag};
-use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
 use quorate_raft::types::variants::{Numbered, numbered};
 
 /// The format in which the caller precedes the command.

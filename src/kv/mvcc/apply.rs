@@ -10,7 +10,7 @@ use super::txn::DeferredRange;
 use crate::kv::types::auth::{Caller, TokenChange};
 use crate::kv::types::command::Command;
 use crate::kv::types::reply::{Event, EventKind, KeyValue, Reply};
-use crate::kv::types::{ApiError, LeaseId, LogIndex, Revision, StorageError, Term};
+use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
 use quorate_engine::ApplyContext;
 
 /// The outcome of one command.

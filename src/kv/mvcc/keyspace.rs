@@ -9,7 +9,7 @@ use super::view::{KeyspaceView, Pins};
 use crate::kv::auth::AuthState;
 use crate::kv::types::{GroupId, LeaseId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
-use quorate_storage::btree::{Buffered, CheckpointDone, Store, Tree, TreeKind, View};
+use quorate_storage::btree::{Buffered, Store, Tree, TreeKind, View};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 

@@ -7,14 +7,12 @@
 
 use super::LeaseId;
 use super::auth::{AuthCommand, Caller};
-use super::keyspace::Phase;
-use super::keyspace::{Limit, LoadId};
 use super::load::LoadChunk;
 use super::range::KeyRange;
 use bytes::Bytes;
 use quorate_engine::types::RequestId;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_raft::types::ids::{GroupId, Incarnation, LogIndex, NodeId, Term};
+use quorate_raft::types::ids::{LogIndex, NodeId, Term};
 
 pub use quorate_engine::types::{AlarmKind, ClusterCommand};
 

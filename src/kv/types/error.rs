@@ -7,8 +7,6 @@
 
 use quorate_engine::Error;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_raft::types::ids::{GroupId, LogIndex};
-use std::path::PathBuf;
 
 /// Why a request was refused or failed. Each variant has one row in the error table
 /// (`api::errors`).

@@ -3,7 +3,7 @@
 use super::LeaseId;
 use super::command::AlarmKind;
 use bytes::Bytes;
-use quorate_raft::types::ids::{GroupId, NodeId};
+use quorate_raft::types::ids::NodeId;
 
 pub use quorate_engine::types::ClusterReply;
 

@@ -5,7 +5,6 @@ use crate::kv::types::NodeId;
 use crate::member::long_reads::LongReadQueue;
 use quorate_engine::runtime::peers::PeerNow;
 use quorate_engine::runtime::shared::lock;
-use quorate_engine::transport::PeerCounters;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 

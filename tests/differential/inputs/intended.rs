@@ -138,7 +138,7 @@ const INTENDED: &[Difference] = &[
         is_accepted: true,
         input: "a flag and its variable together",
         etcd: "refuses",
-        quorate: "the flag counts",
+        quorate: "uses the flag",
     },
     Difference {
         area: "command lines",
@@ -176,7 +176,7 @@ const INTENDED: &[Difference] = &[
         area: "key files",
         forms: &["key RSA-768"],
         is_accepted: false,
-        input: "an own RSA key below 1,024 bits",
+        input: "an RSA server key below 1,024 bits",
         etcd: "3.5 starts",
         quorate: "does not start: too weak",
     },

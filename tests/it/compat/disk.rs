@@ -151,12 +151,25 @@ fn a_cluster_created_at_version_1_writes_nothing_newer() {
     assert!(read(&member.data_dir).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
 }
 
+/// The directories whose code defines the disk format, each after the module name under which
+/// tests/compat/disk/ records its constants.
+const FORMAT_SOURCES: [(&str, &str); 7] = [
+    ("btree", "crates/storage/src/btree"),
+    ("wal", "crates/storage/src/wal"),
+    ("multiraft", "crates/engine/src/apply"),
+    ("multiraft", "crates/engine/src/cluster"),
+    ("multiraft", "crates/engine/src/multiraft"),
+    ("mvcc", "src/kv/mvcc"),
+    ("auth", "src/kv/auth"),
+];
+
 /// `MODULE TYPE = VALUE` for each constant that looks like a tag, a flag, a tree kind, a magic number
 /// or a format number in the modules that write to the data directory.
 fn format_constants() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
-    for module in ["btree", "wal", "mvcc", "multiraft", "auth"] {
-        for line in source(module).lines() {
+    for (module, directory) in FORMAT_SOURCES {
+        let code = source(directory);
+        for line in code.lines() {
             let declaration = line.split_once("const ").and_then(|(_, it)| it.split_once(": "));
             if let Some((name, rest)) = declaration.filter(|(name, _)| !name.contains(' ')) {
                 let is_tag = ["u8 =", "TreeKind =", "&[u8"].iter().any(|it| rest.starts_with(it));
@@ -166,7 +179,7 @@ fn format_constants() -> BTreeSet<String> {
                 }
             }
         }
-        for table in source(module).split("numbered!(").skip(1) {
+        for table in code.split("numbered!(").skip(1) {
             let (name, rows) =
                 table.split(");").next().and_then(|it| it.split_once(" {")).expect("a table");
             let numbers = rows.split(',').filter_map(|row| Some(row.split_once("=>")?.0.trim()));

@@ -69,10 +69,10 @@ fn files(path: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// The library's code in `src/PLACE`, without comments and tests.
+/// The code of a file or directory of the repository, without comments and tests.
 fn source(place: &str) -> String {
     let mut code = String::new();
-    for file in files(&repository().join("src").join(place)) {
+    for file in files(&repository().join(place)) {
         let relative = file.strip_prefix(repository()).expect("in the repository");
         let is_test =
             relative.iter().any(|it| it == "tests" || it == "tests.rs" || it == "harness.rs");

@@ -4,15 +4,15 @@ use super::codec::{Value, complete, computed, decode, encode, hex};
 use super::{assert_none, lines_by_version, source};
 use bytes::Bytes;
 use quorate::kv::types::NodeId;
-use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::transport::frame::Greeting;
 use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
 use quorate_engine::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The types that `Value` wraps. Every type that they contain is also sent to peers or written to
-/// the Raft log.
-const ROOTS: [&str; 8] = [
+/// the Raft log. `LeaseMessage` and `Limit` are listed because the engine carries them as plain
+/// bytes and numbers.
+const ROOTS: [&str; 10] = [
     "Proposal",
     "ConfChange",
     "RootChange",
@@ -21,13 +21,41 @@ const ROOTS: [&str; 8] = [
     "NodeMessage",
     "PeerFrame",
     "Greeting",
+    "LeaseMessage",
+    "Limit",
 ];
-/// The modules below src/ that declare `ROOTS` and the types they contain.
-const SOURCES: [&str; 5] =
-    ["types", "transport", "multiraft/wire.rs", "multiraft/change.rs", "node/membership.rs"];
+/// The modules that declare `ROOTS` and the types they contain. If two declare the same name, the
+/// later one counts: the server's `Proposal` hides the engine's generic one.
+const SOURCES: [&str; 8] = [
+    "crates/raft/src/types",
+    "crates/engine/src/types",
+    "crates/engine/src/transport",
+    "crates/engine/src/multiraft/wire.rs",
+    "crates/engine/src/cluster/change.rs",
+    "crates/engine/src/cluster/membership.rs",
+    "src/kv/types",
+    "src/kv/lease_messages.rs",
+];
+/// Types and variants that were renamed after they were recorded, as (current, recorded).
+const RENAMED: [(&str, &str); 12] = [
+    ("ClusterCommand::CreateGroup", "RootCommand::CreateKeyspace"),
+    ("ClusterCommand::GroupLoaded", "RootCommand::KeyspaceLoaded"),
+    ("ClusterCommand::SetLimits", "RootCommand::LimitKeyspace"),
+    ("ClusterCommand::ChangeGroup", "RootCommand::ChangeKeyspace"),
+    ("ClusterCommand::DestroyGroup", "RootCommand::DestroyKeyspace"),
+    ("ClusterCommand::", "RootCommand::"),
+    ("LeaseMessage::Request", "NodeMessage::LeaseAsk"),
+    ("LeaseMessage::Reply", "NodeMessage::LeaseTold"),
+    ("NodeMessage::MembershipRequest", "NodeMessage::MembershipAsk"),
+    ("NodeMessage::NodeHeartbeat", "NodeMessage::Pulse"),
+    ("DirectoryMark(", "Mark("),
+    ("LoadChunk {", "Piece {"),
+];
 /// An enum that may gain variants: it is sent as a number, and a member reads an unknown number as
 /// `Unhealthy`.
-const OPEN_ENDED: &str = "ApiError";
+const OPEN_ENDED: &str = "Error";
+/// A variant that only carries an encoded `LeaseMessage`, whose own variants are recorded.
+const ENVELOPE: &str = "NodeMessage::Extension";
 /// A variant that has no encoding of its own. It is sent as `Refusal::NotMet`, which a test below
 /// checks.
 const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
@@ -40,6 +68,11 @@ pub fn min_version(value: &Value) -> ClusterVersion {
         Value::Node(message) => message.min_version(),
         _ => ClusterVersion::V1,
     }
+}
+
+/// Replaces the current names in a variant's label or a `Debug` text with the recorded ones.
+fn with_recorded_names(text: &str) -> String {
+    RENAMED.iter().fold(text.to_string(), |text, &(current, old)| text.replace(current, old))
 }
 
 fn unhex(text: &str) -> Bytes {
@@ -74,7 +107,7 @@ fn recorded_bytes_keep_their_meaning_and_their_version() {
             problems.push(format!("{label}: {bytes} no longer decodes"));
             continue;
         };
-        if format!("{value:?}") != debug {
+        if with_recorded_names(&format!("{value:?}")) != debug {
             problems.push(format!("{label}: {bytes} was\n  {debug}\nand is now\n  {value:?}"));
         }
         if hex(&encode(&value)) != bytes {
@@ -142,8 +175,9 @@ fn declared_variants() -> BTreeSet<String> {
 fn every_variant_is_recorded_under_a_cluster_version() {
     let labels = records("sample").into_iter().map(|(_, [label, _, _])| label);
     let mut recorded: BTreeSet<String> = labels.filter(|label| label.contains("::")).collect();
-    recorded.insert(WITHOUT_ENCODING.to_string());
-    let declared = declared_variants();
+    recorded.extend([WITHOUT_ENCODING, ENVELOPE].map(String::from));
+    let declared: BTreeSet<String> =
+        declared_variants().iter().map(|label| with_recorded_names(label)).collect();
     let gone: Vec<String> = recorded.difference(&declared).cloned().collect();
     assert_none(&gone, "These recorded variants were not found in SOURCES:");
     let new: Vec<String> = declared.difference(&recorded).cloned().collect();

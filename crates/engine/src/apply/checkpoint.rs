@@ -14,7 +14,6 @@ use super::meta::GroupMeta;
 use super::{Applier, GroupState, Pressure, adopt_checkpoint, flushed_trees};
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
-use crate::extension::ApplyHooks;
 use crate::types::version::ClusterVersion;
 use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
 use quorate_raft::types::message::SnapshotMeta;

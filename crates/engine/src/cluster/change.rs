@@ -5,7 +5,6 @@
 //! must reach a quorum. Additions and promotions take effect with the first entry. A removed member
 //! stays until the second, because its vote is still needed.
 
-use super::state::ClusterState;
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::codec::varint::{put_bool, put_varint};

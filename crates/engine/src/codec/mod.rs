@@ -15,7 +15,7 @@
 //! This module does no I/O.
 
 #[cfg(test)]
-pub mod arbitrary;
+pub(crate) mod arbitrary;
 pub mod checksum;
 pub mod frame;
 pub mod group;

@@ -73,7 +73,11 @@ pub(super) fn record_name(
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
-    side_file::set(disk, &dir.join(CLUSTER_NAME_FILE), Some(&format!("{cluster} {}", config.cluster_name)))
+    side_file::set(
+        disk,
+        &dir.join(CLUSTER_NAME_FILE),
+        Some(&format!("{cluster} {}", config.cluster_name)),
+    )
 }
 
 /// Returns the version for handshakes and member lists. Its fingerprint stands for the cluster's

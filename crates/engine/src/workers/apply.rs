@@ -16,7 +16,7 @@ use crate::apply::space::{CheckpointAttempt, SpacePolicy, StoreSpace};
 use crate::apply::{AppliedBatch, Applier, Pressure};
 use crate::core::action::Action;
 use crate::core::effect::{Effect, LogEvent, answer};
-use crate::extension::{ApplyHooks, JobOf};
+use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, NodeId, StorageError};

@@ -1,0 +1,342 @@
+//! Enforces the rules about the source code that neither Cargo nor `clippy.toml` can express: which
+//! modules may use async code or name the operating system, that the server has no unused public
+//! functions, and that nothing uses the paths of earlier releases.
+
+use crate::harness::repository;
+use quorate_requires::requires;
+use std::collections::BTreeMap;
+
+/// The source directories of the libraries, relative to the repository root.
+const LIBRARIES: [&str; 4] = ["crates/raft/src", "crates/storage/src", "crates/engine/src", "src"];
+
+/// One source file, with its comments and string literals blanked out.
+struct Source {
+    /// The path relative to the repository root, with forward slashes.
+    path: String,
+    code: String,
+}
+
+impl Source {
+    /// Returns whether the file contains a module's tests.
+    fn is_test(&self) -> bool {
+        self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
+    }
+    /// Returns the numbered lines of non-test code, that is, those before a trailing test module.
+    fn program(&self) -> impl Iterator<Item = (usize, &str)> {
+        let end = self.code.find("#[cfg(test)]\nmod tests {").unwrap_or(self.code.len());
+        self.code[..end].lines().enumerate().map(|(at, line)| (at + 1, line))
+    }
+}
+
+/// Returns the Rust files below `directories`, sorted by path.
+fn sources(directories: &[&str]) -> Vec<Source> {
+    let mut found = Vec::new();
+    let mut pending: Vec<_> = directories.iter().map(|it| repository().join(it)).collect();
+    while let Some(directory) = pending.pop() {
+        for entry in std::fs::read_dir(directory).expect("a readable directory").flatten() {
+            let path = entry.path();
+            if path.is_dir() {
+                pending.push(path);
+            } else if path.extension().is_some_and(|e| e == "rs") {
+                let text = std::fs::read_to_string(&path).expect("a source file is text");
+                let relative = path.strip_prefix(repository()).expect("in the repository");
+                let path = relative.to_string_lossy().replace('\\', "/");
+                found.push(Source { path, code: blank_out(&text) });
+            }
+        }
+    }
+    found.sort_by(|a, b| a.path.cmp(&b.path));
+    assert!(found.len() > 20, "the sources were not found");
+    found
+}
+
+/// Replaces comments and string and character literals with spaces, preserving line numbers.
+fn blank_out(text: &str) -> String {
+    let chars: Vec<char> = text.chars().collect();
+    let mut out = String::with_capacity(text.len());
+    let at = |i: usize| chars.get(i).copied().unwrap_or('\0');
+    let mut i = 0;
+    while i < chars.len() {
+        let c = chars[i];
+        let end = if c == '/' && at(i + 1) == '/' {
+            (i..chars.len()).find(|&j| chars[j] == '\n').unwrap_or(chars.len())
+        } else if c == '/' && at(i + 1) == '*' {
+            let close = |j: &usize| chars[*j] == '*' && at(j + 1) == '/';
+            (i + 2..chars.len()).find(close).map_or(chars.len(), |j| j + 2)
+        } else if c == 'r' && (at(i + 1) == '"' || at(i + 1) == '#' && at(i + 2) == '"') {
+            // A raw string, r"..." or r#"..."#. More than one hash is not supported.
+            let hash = at(i + 1) == '#';
+            let start = if hash { i + 3 } else { i + 2 };
+            let close = |j: &usize| chars[*j] == '"' && (!hash || at(j + 1) == '#');
+            (start..chars.len()).find(close).map_or(chars.len(), |j| j + 1)
+        } else if c == '"' {
+            let mut j = i + 1;
+            while j < chars.len() && chars[j] != '"' {
+                j += if chars[j] == '\\' { 2 } else { 1 };
+            }
+            j + 1
+        } else if c == '\'' && (at(i + 2) == '\'' || at(i + 1) == '\\') {
+            // A character literal, not a lifetime.
+            (i + 2..chars.len()).find(|&j| chars[j] == '\'').map_or(chars.len(), |j| j + 1)
+        } else {
+            out.push(c);
+            i += 1;
+            continue;
+        };
+        let end = end.min(chars.len());
+        out.extend(chars[i..end].iter().map(|&c| if c == '\n' { '\n' } else { ' ' }));
+        i = end;
+    }
+    out
+}
+
+/// Returns whether `line` contains `word` as a whole word: `std::timetable` does not contain
+/// `std::time`.
+fn has_word(line: &str, word: &str) -> bool {
+    let part = |c: char| c.is_alphanumeric() || c == '_';
+    line.match_indices(word).any(|(at, _)| {
+        let before = line[..at].chars().next_back();
+        let after = line[at + word.len()..].chars().next();
+        let open = word.starts_with(|c: char| !part(c)) || !before.is_some_and(part);
+        let close = word.ends_with(|c: char| !part(c)) || !after.is_some_and(part);
+        // `::` is a word boundary, so a path that ends in the word matches too.
+        open && close
+    })
+}
+
+#[track_caller]
+fn assert_none(violations: &[String], rule: &str) {
+    assert!(violations.is_empty(), "{rule}\n  {}", violations.join("\n  "));
+}
+
+/// Words that some files must not contain, with the reason.
+struct Ban {
+    words: &'static [&'static str],
+    reason: &'static str,
+}
+
+const ASYNC: Ban = Ban {
+    words: &["tokio", "async", ".await"],
+    reason: "the simulator calls this module directly, so it must be synchronous",
+};
+const PROTOBUF: Ban =
+    Ban { words: &["tonic", "prost"], reason: "gRPC and protobuf types belong in `api`" };
+/// `clippy.toml` bans single functions and types. These bans cover whole modules, and also apply
+/// where that lint is allowed.
+const NONDETERMINISM: [Ban; 8] = [
+    Ban { words: &["Instant", "SystemTime", "tokio::time"], reason: "use io::Clock" },
+    Ban { words: &["std::fs", "tokio::fs"], reason: "use io::Disk" },
+    Ban { words: &["std::net", "tokio::net"], reason: "use io::Net" },
+    Ban {
+        words: &["std::thread", "tokio::spawn", "tokio::task", "tokio::runtime"],
+        reason: "use io::Tasks",
+    },
+    Ban { words: &["std::process", "std::env"], reason: "only the program may use this" },
+    Ban { words: &["rand::", "madsim::"], reason: "use io::Entropy and types::prng" },
+    Ban {
+        words: &["RandomState", "HashMap", "HashSet", "hashbrown"],
+        reason: "iteration order is nondeterministic; use types::map or a BTreeMap",
+    },
+    Ban {
+        words: &["sync::watch", "select!"],
+        reason: "wakes or polls in a random order; use Notify or biased_select!",
+    },
+];
+
+/// The modules that implement I/O and TLS. No ban applies to them.
+const IO_MODULES: [&str; 2] = ["crates/engine/src/io/", "crates/engine/src/tls/"];
+/// The modules that may use async code. All others are synchronous.
+const ASYNC_MODULES: [&str; 10] = [
+    "crates/engine/src/compat.rs",
+    "crates/engine/src/node/",
+    "crates/engine/src/runtime/",
+    "crates/engine/src/transport/",
+    "src/api/",
+    "src/compat.rs",
+    "src/continuous/",
+    "src/member/",
+    "src/startup/",
+    "src/telemetry/",
+];
+/// The modules that may use protobuf. The rows of snapshot files are protobuf messages.
+const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/"];
+/// The other files that wrap the operating system or a library, each with the banned words that it
+/// may use.
+const EXCEPTIONS: &[(&str, &[&str])] = &[
+    // Starts the runtime and the thread on which an application's node runs.
+    ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
+    ("crates/storage/src/io/os_disk.rs", &["std::fs"]),
+    ("crates/storage/src/types/map.rs", &["hashbrown", "HashMap", "HashSet"]),
+    (
+        "src/api/connection/server.rs",
+        &[
+            "tokio::net",
+            "tokio::task",
+            "tokio::time",
+            "tokio::spawn",
+            "tokio::runtime",
+            "std::net",
+            "std::thread",
+        ],
+    ),
+    // Reads the process's counters from /proc, which a simulated disk cannot provide.
+    ("src/api/monitoring/metrics.rs", &["std::fs"]),
+];
+
+/// Returns each use of a banned word in the libraries' non-test code outside `exempt_modules`.
+fn violations(bans: &[Ban], exempt_modules: &[&str]) -> Vec<String> {
+    let mut found = Vec::new();
+    for source in sources(&LIBRARIES) {
+        let path = source.path.as_str();
+        let is_exempt = IO_MODULES.iter().chain(exempt_modules).any(|it| path.starts_with(*it));
+        if is_exempt || source.is_test() {
+            continue;
+        }
+        let exception = EXCEPTIONS.iter().find(|it| it.0 == path);
+        let allowed = exception.map(|it| it.1).unwrap_or_default();
+        for (line, code) in source.program() {
+            for Ban { words, reason } in bans {
+                for &word in *words {
+                    if has_word(code, word) && !allowed.contains(&word) {
+                        found.push(format!("{path}:{line}: `{word}`: {reason}"));
+                    }
+                }
+            }
+        }
+    }
+    found
+}
+
+#[test]
+fn synchronous_modules_use_no_async_code() {
+    assert_none(&violations(&[ASYNC], &ASYNC_MODULES), "Only ASYNC_MODULES may use async code:");
+}
+
+#[test]
+fn the_operating_system_is_reached_only_through_io() {
+    assert_none(
+        &violations(&NONDETERMINISM, &[]),
+        "A seed must determine the whole run, so only IO_MODULES and EXCEPTIONS may use clocks, \
+         randomness, files, sockets and threads directly:",
+    );
+}
+
+#[test]
+fn protobuf_stays_out_of_the_state_machine_and_the_member() {
+    assert_none(&violations(&[PROTOBUF], &PROTOBUF_MODULES), "Only PROTOBUF_MODULES may use it:");
+}
+
+/// The compiler's dead-code lint treats every public function of a library as used, so this test
+/// checks those of the server and the program. The functions in crates/ are meant for other users.
+#[test]
+fn every_public_function_of_the_server_is_used() {
+    let mut all = sources(&LIBRARIES);
+    all.extend(sources(&["cli/src"]));
+    let is_for_tests =
+        |path: &str| ["mem_disk", "harness", "arbitrary"].iter().any(|it| path.contains(it));
+    all.retain(|source| !source.is_test() && !is_for_tests(&source.path));
+    let is_gap = |c: char| !c.is_alphanumeric() && c != '_';
+    let mut uses = BTreeMap::<&str, usize>::new();
+    for word in all.iter().flat_map(Source::program).flat_map(|(_, code)| code.split(is_gap)) {
+        *uses.entry(word).or_default() += 1;
+    }
+    // A released function stays public even if the program no longer calls it.
+    let released = [
+        include_str!("../compat/interfaces/8451ed1.rs"),
+        include_str!("../compat/interfaces/9d62c21.rs"),
+    ];
+    for word in released.iter().flat_map(|code| code.split(is_gap)) {
+        *uses.entry(word).or_default() += 1;
+    }
+    let mut unused = Vec::new();
+    let is_checked = |path: &str| !path.starts_with("crates/") && !path.ends_with("/compat.rs");
+    for source in all.iter().filter(|source| is_checked(&source.path)) {
+        for ((_, before), (line, code)) in source.program().zip(source.program().skip(1)) {
+            let name =
+                code.trim().strip_prefix("pub fn ").and_then(|rest| rest.split(is_gap).next());
+            if let Some(name) = name.filter(|name| uses[name] == 1 && !before.contains("#[cfg(")) {
+                unused.push(format!("{}:{line}: {name}", source.path));
+            }
+        }
+    }
+    assert_none(&unused, "Remove these unused functions, or put them behind the `inside` feature:");
+}
+
+/// Returns the module paths that `src/compat.rs` adds to the `quorate` crate, such as `mvcc` and
+/// `api::caller`.
+fn released_paths(compat: &str) -> Vec<String> {
+    let (_, body) = compat.split_once("pub mod paths {").expect("the module `paths`");
+    let mut paths = Vec::new();
+    // The current module that re-exports the enclosing `NAME_items` module.
+    let mut parent = None;
+    for line in body.lines().take_while(|line| *line != "}") {
+        let Some((indent, rest)) = line.split_once("pub mod ") else { continue };
+        let name = rest.trim_end_matches([' ', '{']);
+        if indent.len() == 4 {
+            parent = name.strip_suffix("_items");
+            if parent.is_none() {
+                paths.push(name.to_string());
+            }
+        } else if let (8, Some(parent)) = (indent.len(), parent) {
+            paths.push(format!("{parent}::{name}"));
+        }
+    }
+    paths
+}
+
+/// The `deprecated` lint covers the wrappers and renamed methods in the `compat.rs` files, but not
+/// a current item that is reached through a deprecated module.
+#[test]
+fn nothing_uses_the_paths_of_earlier_releases() {
+    let all = sources(&["src", "cli/src", "sim", "benches"]);
+    let compat = all.iter().find(|it| it.path == "src/compat.rs").expect("src/compat.rs");
+    let paths = released_paths(&compat.code);
+    assert!(paths.len() > 10, "the released paths were not found");
+    let mut found = Vec::new();
+    for source in all.iter().filter(|it| !it.path.ends_with("/compat.rs")) {
+        let root = if source.path.starts_with("src/") { "crate::" } else { "quorate::" };
+        for (at, code) in source.code.lines().enumerate() {
+            let is_released = code.contains(root)
+                && paths.iter().any(|path| has_word(code, &format!("{root}{path}")));
+            let is_reexport = code.starts_with("pub use ") && code.ends_with("::*;");
+            if is_released || (has_word(code, "compat::") && !is_reexport) {
+                found.push(format!("{}:{}: {}", source.path, at + 1, code.trim()));
+            }
+        }
+    }
+    assert_none(&found, "These paths exist only for programs written against earlier releases:");
+}
+
+#[test]
+fn words_are_matched_whole_and_only_in_code() {
+    let code = blank_out(
+        "// tokio::spawn\nlet a = \"std::fs\"; let b = 'x'; fn f<'a>() {}\nlet c = r\"Instant\";\n",
+    );
+    for word in ["tokio", "std::fs", "Instant"] {
+        assert!(!has_word(&code, word), "{word} in {code}");
+    }
+    assert_eq!(code.lines().count(), 3);
+    assert!(has_word("use std::time::Duration;", "std::time"));
+    assert!(has_word("x.await?", ".await"));
+    assert!(has_word("let m: HashMap<u8, u8>;", "HashMap"));
+    assert!(!has_word("let my_async = brand::new();", "async"));
+    assert!(!has_word("brand::new()", "rand::"));
+}
+
+/// The simulator works by overriding system calls. The server must not contain these overrides,
+/// even when built with the `sim` feature: the library never refers to madsim, so only the `sim`
+/// target links it.
+#[requires(nm)]
+#[test]
+fn the_server_overrides_no_system_call() {
+    let nm = std::process::Command::new("nm")
+        .args(["-D", "--defined-only", env!("CARGO_BIN_EXE_quorate")])
+        .output();
+    let output = nm.expect("nm starts (Debian package binutils)");
+    let symbols = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success(), "{output:?}");
+    for name in ["clock_gettime", "getrandom", "gettimeofday", "pthread_attr_init"] {
+        let defined = symbols.lines().any(|line| line.ends_with(&format!(" T {name}")));
+        assert!(!defined, "the server defines {name}: madsim is linked into it");
+    }
+}
