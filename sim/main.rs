@@ -10,11 +10,11 @@
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
 mod checkers;
+mod describe;
 mod faults;
 mod plan;
 mod runner;
 mod servers;
-mod trace;
 mod workload;
 mod world;
 

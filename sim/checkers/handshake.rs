@@ -9,10 +9,10 @@ use super::invariants::is_corrupted;
 use crate::world::live_member::Live;
 use bytes::BytesMut;
 use quorate::kv::types::{ClusterId, NodeId};
+use quorate_dst::kit::handshake::round_trip_hello;
 use quorate_engine::codec::Reader;
 use quorate_engine::transport::handshake::{
-    HelloReply, Side, check_reply, decode_hello, decode_hello_reply, encode_hello,
-    encode_hello_reply,
+    HelloReply, Side, check_reply, decode_hello_reply, encode_hello_reply,
 };
 use quorate_engine::transport::{
     DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind, Verdict, check_hello,
@@ -123,16 +123,6 @@ fn mismatch(verdict: &Verdict, local: ClusterId, remote: ClusterId) -> Result<()
             if both { Ok(()) } else { Err(format!("the refusal says only: {text}")) }
         }
         other => Err(format!("{local} meets {remote}: {other:?}")),
-    }
-}
-
-/// Encodes and decodes a hello, and checks that it is unchanged.
-pub fn round_trip_hello(hello: &Hello) -> Result<Hello, String> {
-    let mut bytes = BytesMut::new();
-    encode_hello(hello, &mut bytes);
-    match decode_hello(&mut Reader::new(&bytes.freeze())) {
-        Ok(there) if there == *hello => Ok(there),
-        other => Err(format!("{hello:?} arrives as {other:?}")),
     }
 }
 

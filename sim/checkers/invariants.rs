@@ -1,6 +1,6 @@
 //! The list of all invariants, and the support for their self-tests.
 //!
-//! Invariant IDs are defined only here. `ensure!` and `broken!` do not compile with any other ID,
+//! The list includes the Raft invariants of `quorate_dst`. `ensure!` and `broken!` do not compile with any other ID,
 //! and `cargo test --features sim --test sim -- tables` prints the list. The self-tests fail if any
 //! invariant was never seen to be violated.
 //!
@@ -8,7 +8,8 @@
 //! report it, must accept the uncorrupted observation, and must stay silent when the invariant is
 //! disabled. An invariant that only a whole run can violate names a canary run instead.
 
-use super::raft::{Checked, Violation};
+use quorate_dst::kit::invariants::Violation;
+pub use quorate_dst::kit::invariants::{control, is_rule_disabled, with_rule_disabled};
 use std::cell::Cell;
 
 /// How an invariant's checker is tested.
@@ -270,23 +271,7 @@ pub fn report<T: Default>(
 }
 
 thread_local! {
-    static DISABLED_RULE: Cell<&'static str> = const { Cell::new("") };
     static CORRUPTED_RULE: Cell<&'static str> = const { Cell::new("") };
-}
-
-/// Returns whether the invariant is disabled on this thread. It is called only when a violation is
-/// about to be reported.
-pub fn is_rule_disabled(rule: &'static str) -> bool {
-    DISABLED_RULE.get() == rule
-}
-
-/// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
-/// invariant, which proves that this invariant had detected it.
-pub fn with_rule_disabled<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
-    let before = DISABLED_RULE.replace(rule);
-    let result = run();
-    DISABLED_RULE.set(before);
-    result
 }
 
 /// Returns whether a self-test on this thread wants this invariant's observation corrupted. It is
@@ -303,44 +288,12 @@ pub fn corrupt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     result
 }
 
-pub mod control {
-    //! Helpers for the checkers' self-tests.
-
-    use super::*;
-    use crate::runner::lock;
-    use std::collections::BTreeSet;
-    use std::sync::Mutex;
-
-    static VIOLATED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
-
-    /// Tests one checker. `feed(false)` must pass, and `feed(true)`, which corrupts the
-    /// observation, must violate `rule` first. With `rule` disabled, `feed(true)` must not report
-    /// it.
-    pub fn control(rule: &'static str, feed: impl Fn(bool) -> Checked) {
-        if let Err(other) = feed(false) {
-            panic!("[{rule}] a good observation is taken for bad: {other:?}");
-        }
-        assert_detected(rule, || feed(true));
+/// Returns the invariants that no self-test has violated. Panics if a self-test has violated an
+/// invariant that is not listed, which the macros cannot prevent for the checkers in `quorate_dst`.
+pub fn never_violated() -> Vec<&'static str> {
+    let violated = control::violated();
+    for rule in &violated {
+        assert!(is_listed(rule), "[{rule}] is not in the list of invariants");
     }
-
-    /// Runs the negative half of a self-test: `feed` must violate `rule`, except when `rule` is
-    /// disabled.
-    pub fn assert_detected(rule: &'static str, feed: impl Fn() -> Checked) {
-        match feed() {
-            Ok(()) => panic!("[{rule}] is broken and nobody notices"),
-            Err(found) => assert_eq!(found.rule, rule, "another rule spoke: {found:?}"),
-        }
-        if let Err(found) = with_rule_disabled(rule, feed) {
-            assert_ne!(found.rule, rule, "switched off, and it speaks: {found:?}");
-        }
-        assert!(is_listed(rule), "[{rule}] is in no list");
-        lock(&VIOLATED).insert(rule);
-    }
-
-    /// Returns the invariants that no self-test has violated.
-    pub fn never_violated() -> Vec<&'static str> {
-        let noticed = lock(&VIOLATED);
-        let asleep = |rule: &&Rule| !noticed.contains(rule.id);
-        ALL.iter().filter(asleep).map(|rule| rule.id).collect()
-    }
+    ALL.iter().map(|rule| rule.id).filter(|id| !violated.contains(id)).collect()
 }

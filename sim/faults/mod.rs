@@ -8,30 +8,12 @@ pub mod crash_points;
 pub mod inject;
 pub mod side_cluster;
 
-use crate::plan::debug_parser::{Field, field, field_of, parts};
-use crate::plan::seed;
 use crate::plan::{MS, Plan, SECOND};
+use quorate_dst::kit::debug_parser::{Field, field, parts};
+use quorate_dst::kit::seed;
 use quorate_raft::types::prng::Prng;
-use std::collections::BTreeMap;
 
-macro_rules! faults {
-    ($($variant:ident $name:literal: $about:literal,)*) => {
-        #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-        pub enum Fault { $($variant,)* }
-        impl Fault {
-            pub const ALL: &'static [Fault] = &[$(Fault::$variant,)*];
-            pub fn name(self) -> &'static str {
-                match self { $(Fault::$variant => $name,)* }
-            }
-            /// Returns a one-line description of the fault.
-            pub fn about(self) -> &'static str {
-                match self { $(Fault::$variant => $about,)* }
-            }
-        }
-    };
-}
-
-faults! {
+quorate_dst::faults! {
     // Links.
     Partition "partition": "every link between two sides is cut, both ways",
     OneWay "one-way": "one link is cut in one direction",
@@ -198,37 +180,10 @@ impl Fault {
     }
 }
 
-field_of!(Fault, Fault::ALL);
+/// How often each fault fired and mattered.
+pub type Counters = quorate_dst::kit::faults::Counters<Fault>;
 
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Count {
-    pub fired: u64,
-    pub mattered: u64,
-}
-
-#[derive(Clone, Debug, Default)]
-pub struct Counters(pub BTreeMap<Fault, Count>);
-
-impl Counters {
-    pub fn fired(&mut self, fault: Fault) {
-        self.0.entry(fault).or_default().fired += 1;
-    }
-    pub fn mattered(&mut self, fault: Fault) {
-        self.0.entry(fault).or_default().mattered += 1;
-    }
-    pub fn merge(&mut self, other: &Counters) {
-        for (fault, count) in &other.0 {
-            let sum = self.0.entry(*fault).or_default();
-            sum.fired += count.fired;
-            sum.mattered += count.mattered;
-        }
-    }
-    pub fn total(&self) -> u64 {
-        self.0.values().map(|c| c.fired).sum()
-    }
-}
-
-/// Defines `Act` and its parser for tapes. Each field must implement `text::Field`.
+/// Defines `Act` and its parser for tapes. Each field must implement `Field`.
 macro_rules! acts {
     ($(#[$meta:meta])* pub enum Act {
         $($(#[$about:meta])* $variant:ident $({ $($field:ident: $type:ty),* $(,)? })?,)*

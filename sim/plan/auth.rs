@@ -5,10 +5,10 @@
 //! operator may disable auth for a while. Every other client acts either as root or as a user with
 //! few permissions.
 
-use super::debug_parser::fields_of;
-use super::seed::Seed;
+use super::Seed;
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::auth::{Caller, Permission, PermissionKind};
+use quorate_dst::kit::debug_parser::fields_of;
 use quorate_raft::types::prng::Prng;
 
 /// One seed in this many enables auth.

@@ -7,28 +7,30 @@
 //! removing one decision does not shift the others.
 
 pub mod auth;
-pub mod debug_parser;
 pub mod scenario;
-pub mod seed;
+mod self_test;
 pub mod swarm;
-pub mod tape;
 
 use crate::checkers::watch::WatchPlan;
 use crate::faults::Fault;
+pub use self_test::self_check;
+
 use auth::AuthPlan;
 use bytes::Bytes;
-use debug_parser::{Field, field_of, fields_of, listed};
 use quorate::kv::types::KeyRange;
 use quorate::kv::types::command::RangeRequest;
+use quorate_dst::kit::debug_parser::{field_of, listed};
+use quorate_dst::kit::net::Delay;
+use quorate_dst::kit::tape::Tape;
 use quorate_engine::workers::apply::StateBounds;
 use quorate_raft::types::prng::Prng;
-pub use seed::Seed;
 use std::collections::BTreeMap;
 use swarm::Swarm;
-use tape::Decision;
 
-pub const MS: u64 = 1_000;
-pub const SECOND: u64 = 1_000_000;
+pub use quorate_dst::kit::{MS, SECOND};
+
+/// A seed, which may name a crash point.
+pub type Seed = quorate_dst::kit::seed::Seed<crate::world::Point>;
 
 listed! {
 /// Kinds of client operations, each with its own weight.
@@ -72,41 +74,7 @@ const LEASE_OPS: [(OpKind, u64); 6] = [
 
 field_of!(OpKind, OpKind::ALL);
 
-/// Delays of one link, in microseconds.
-#[derive(Clone, Copy, Debug)]
-pub struct Delay {
-    pub min_us: u64,
-    pub mean_us: u64,
-    /// One message in this many is delayed by up to `tail_us` more. 0 means never.
-    pub tail_one_in: u64,
-    pub tail_us: u64,
-}
-
-/// Defines `Plan` with access to its fields by name, so that a tape can set each field.
-macro_rules! plan {
-    ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* }) => {
-        $(#[$meta])*
-        pub struct Plan { $($(#[$about])* pub $field: $type,)* }
-        impl Plan {
-            /// Returns every field as a decision for a tape.
-            pub fn decisions(&self) -> Vec<Decision> {
-                vec![$(Decision::Plan {
-                    field: stringify!($field).to_owned(),
-                    value: format!("{:?}", self.$field),
-                },)*]
-            }
-            fn set(&mut self, field: &str, value: &str) -> Option<()> {
-                match field {
-                    $(stringify!($field) => self.$field = Field::read(value)?,)*
-                    _ => return None,
-                }
-                Some(())
-            }
-        }
-    };
-}
-
-plan! {
+quorate_dst::plan! {
 #[derive(Clone, Debug)]
 pub struct Plan {
     /// The seed's number.
@@ -168,8 +136,6 @@ pub struct Plan {
     pub fault_gap_us: u64,
 }
 }
-
-fields_of!(Delay: min_us mean_us tail_one_in tail_us);
 
 fn pick<T: Copy>(rng: &mut Prng, from: &[T]) -> T {
     from[rng.below(from.len() as u64) as usize]
@@ -294,17 +260,8 @@ impl Plan {
 
     /// Builds the plan of a tape. Fields that the tape lacks, because they are newer than it, are
     /// drawn from the seed.
-    pub fn from_fields<'t>(
-        fields: impl Iterator<Item = (&'t str, &'t str)> + Clone,
-    ) -> Result<Plan, String> {
-        let name = fields.clone().find(|f| f.0 == "name").ok_or("a tape states its seed's name")?;
-        let mut plan = Plan::of(&name.1.parse()?);
-        for (field, value) in fields {
-            if plan.set(field, value).is_none() {
-                return Err(format!("a plan has no field {field} that could be {value}"));
-            }
-        }
-        Ok(plan)
+    pub fn of_tape(tape: &Tape) -> Result<Plan, String> {
+        Plan::of(&tape.seed()?).with_fields_of(tape)
     }
 
     /// Returns the hot or cold key with this number.

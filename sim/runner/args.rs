@@ -2,7 +2,7 @@
 
 use super::{Job, TIERS, Tier};
 use crate::plan::Seed;
-use crate::plan::tape::Tape;
+use quorate_dst::kit::tape::Tape;
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,7 +112,7 @@ impl Args {
         if let Some(path) = var("QUORATE_TAPE") {
             let text = std::fs::read_to_string(&path).map_err(|e| format!("{path}: {e}"))?;
             let tape = Tape::parse(&text).map_err(|e| format!("{path}: {e}"))?;
-            let plan = tape.plan().map_err(|e| format!("{path}: {e}"))?;
+            let plan = crate::plan::Plan::of_tape(&tape).map_err(|e| format!("{path}: {e}"))?;
             args.seeds = Seeds::List(vec![plan.name]);
             args.tape = Some(Arc::new(tape));
             args.verbose = true;

@@ -171,7 +171,7 @@ impl Coverage {
         words.sort_unstable();
         let mut hash = faults;
         for word in words {
-            hash = crate::plan::seed::at(hash, word);
+            hash = quorate_dst::kit::seed::at(hash, word);
         }
         self.states.insert(hash);
     }

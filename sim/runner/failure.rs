@@ -3,7 +3,7 @@
 use super::{Job, Outcome, TIERS, Tier, trace_output};
 use crate::checkers::raft::Violation;
 use crate::plan::Seed;
-use crate::trace::hash_bytes;
+use quorate_dst::kit::trace::hash_bytes;
 use std::fmt;
 use std::path::Path;
 use std::process::Command;

@@ -32,12 +32,12 @@ use crate::checkers::raft::Violation;
 use crate::checkers::watch::WatchCounts;
 use crate::faults::crash_points::{Pair, PairCount, Place};
 use crate::faults::{Counters, Fault};
-use crate::plan::tape::Tape;
 use crate::plan::{Plan, Seed};
 use crate::servers;
-use crate::trace::Renderings;
 use crate::world::{self, Sampled};
 use args::{Args, Mode};
+use quorate_dst::kit::tape::Tape;
+use quorate_dst::kit::trace::Renderings;
 use quorate_storage::types::map::Set;
 use scheduler::Board;
 use std::collections::BTreeMap;
@@ -88,7 +88,7 @@ const MEMBERS: Tier = Tier {
         // accidental use of the clock or of randomness still depends only on the seed.
         simulated(job.seed.number, async {
             let plan = match &job.tape {
-                Some(tape) => tape.plan().expect("a tape that was read has a plan"),
+                Some(tape) => Plan::of_tape(tape).expect("a tape that was read has a plan"),
                 None => Plan::of(&job.seed),
             };
             world::play(plan, job)

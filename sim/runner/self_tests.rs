@@ -3,13 +3,12 @@
 use super::run_seed::{on_fresh_thread, simulated};
 use super::{Job, Outcome, ledger, scheduler, world};
 use crate::checkers::invariants::Control;
-use crate::checkers::invariants::control::{assert_detected, never_violated};
+use crate::checkers::invariants::control::assert_detected;
 use crate::checkers::raft::{committed_log, votes};
 use crate::checkers::{auto_compaction, history, invariants, linearizability, model, raft, watch};
-use crate::plan::tape;
 use crate::plan::{Plan, Seed};
-use crate::trace::html;
 use crate::{servers, workload};
+use quorate_dst::kit::trace::html;
 
 /// A seed of the `servers` tier that finishes quickly.
 const SERVERS_SEED: u64 = 3;
@@ -19,7 +18,7 @@ const MANUAL_BYTES: usize = 10_000;
 const SELF_TESTS: &[(&str, fn())] = &[
     ("model", model::self_check),
     ("history", history::self_check),
-    ("tape", tape::self_check),
+    ("tape", crate::plan::self_check),
     ("watch", watch::self_check),
     ("black box", linearizability::self_check),
     ("programs", workload::self_check),
@@ -85,7 +84,7 @@ fn every_invariant_has_a_self_test() {
         }
         assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
     }
-    let untested = never_violated();
+    let untested = invariants::never_violated();
     assert!(untested.is_empty(), "invariants without a self-test: {}", untested.join(" "));
 }
 

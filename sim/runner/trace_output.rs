@@ -3,7 +3,7 @@
 use super::failure::replay_command;
 use super::{Job, Outcome, Tier};
 use crate::checkers::raft::Violation;
-use crate::trace::{html, text};
+use quorate_dst::kit::trace::{html, text};
 
 /// Writes the event log to `path`, as a timeline if the name ends in `.html` and as text otherwise.
 pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: Option<&Violation>) {
@@ -24,27 +24,16 @@ pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: O
 
 /// Prints the last key events. If the violation names a group, events of other groups are omitted.
 pub fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
-    let group: String = match violation.detail.split_once("group ") {
-        Some((_, rest)) => rest.chars().take_while(char::is_ascii_digit).collect(),
-        None => String::new(),
-    };
-    let about = |line: &&String| {
-        let named = line.split_whitespace().skip(1).take(3).find_map(|w| w.strip_prefix('g'));
-        match named.filter(|g| !g.is_empty() && g.bytes().all(|b| b.is_ascii_digit())) {
-            Some(named) => group.is_empty() || named == group,
-            None => true,
-        }
-    };
     let key_lines = if outcome.renderings.key_lines.is_empty() {
         &outcome.lines
     } else {
         &outcome.renderings.key_lines
     };
-    let newest: Vec<&String> = key_lines.iter().rev().filter(about).take(lines_max).collect();
+    let newest = text::tail(key_lines, &violation.detail, lines_max);
     if !newest.is_empty() {
         println!("    {}", text::HEAD);
     }
-    for line in newest.into_iter().rev() {
+    for line in newest {
         println!("    {}", line.chars().take(200).collect::<String>());
     }
 }

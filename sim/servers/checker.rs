@@ -8,13 +8,13 @@
 use crate::checkers::history::{Answer, Call, CallId, History};
 use crate::checkers::model::Outcome;
 use crate::checkers::raft::{Checked, ensure};
-use crate::trace::hash_bytes;
 use quorate::api::convert;
 use quorate::api::errors;
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
 use quorate::kv::types::{ApiError, Entry, EntryKind, GroupId, LogIndex, Term};
+use quorate_dst::kit::trace::hash_bytes;
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use std::collections::BTreeMap;
 use tonic::Status;

@@ -4,7 +4,7 @@
 use super::clock::Wheel;
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::{Counters, Fault};
-use crate::trace::{EMPTY_HASH, fold, hash_bytes};
+use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 

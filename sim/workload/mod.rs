@@ -13,7 +13,6 @@ mod requests;
 pub use programs::{ProgramChecker, self_check};
 
 use crate::checkers::history::{Answer, Call, CallId};
-use crate::plan::seed;
 use crate::plan::{OpKind, Plan};
 use auth_clients::{AuthState, Identity};
 use bytes::Bytes;
@@ -26,6 +25,7 @@ use quorate::kv::types::command::{
 };
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{Command, GroupId, KeyRange, LeaseId, NodeId};
+use quorate_dst::kit::seed;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 use std::sync::Arc;

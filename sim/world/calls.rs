@@ -6,6 +6,7 @@ use super::event::Event;
 use super::slot::{Condition, Held, Step};
 use crate::checkers::history::{Answer, Call, CallId, is_refusal};
 use crate::checkers::raft::{Checked, ensure};
+use crate::describe;
 use crate::plan::auth::Credential;
 use crate::workload::Open;
 use bytes::Bytes;
@@ -90,7 +91,7 @@ impl World {
                 self.service.asked_write.insert(group);
             }
         }
-        self.report.trace.call(self.now_us, c, m, group, id, &what);
+        self.report.trace.call(self.now_us, c, m, group, id, || describe::request(&what));
         if by != Credential::Nobody {
             self.report.trace.note(self.now_us, || format!("call {id} is made by {by:?}"));
         }
@@ -197,7 +198,7 @@ impl World {
         let Some(open) = self.clients[c].open.remove(&call) else { return Ok(()) };
         let group = open.group;
         self.report.trace.word(call);
-        self.report.trace.call_ends(self.now_us, call, &answer);
+        self.report.trace.call_ends(self.now_us, call, || describe::result(&answer));
         ensure!(
             !self.service.closed.remove(&call) || matches!(answer, Answer::Failed { .. }),
             "suspended-served",

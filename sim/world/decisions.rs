@@ -5,9 +5,9 @@ use super::{Point, World};
 use crate::checkers::history::Call;
 use crate::faults::Act;
 use crate::plan::MS;
-use crate::plan::seed;
-use crate::plan::tape::{CallDecision, Decision, Script, Tape};
 use quorate::kv::types::GroupId;
+use quorate_dst::kit::seed;
+use quorate_dst::kit::tape::{CallDecision, Decision, Script, Tape};
 use quorate_raft::types::prng::Prng;
 
 /// Maximum number of characters of a call's description on a tape.
@@ -15,7 +15,7 @@ const DESCRIPTION_CHARS_MAX: usize = 160;
 
 pub struct Decisions {
     /// The tape being replayed, if any.
-    pub(super) script: Option<Script>,
+    pub(super) script: Option<Script<Act>>,
     /// The decisions made so far, if the run is being recorded.
     pub(super) kept: Option<Vec<Decision>>,
     /// The run's crash point, until it is reached.

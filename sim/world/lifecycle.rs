@@ -7,11 +7,11 @@ use super::{World, clock};
 use crate::checkers::auto_compaction;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
+use crate::describe::DESCRIBER;
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
 use crate::plan::MS;
 use crate::runner::coverage::CoverageSample;
-use crate::trace::describe;
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::compactor::Progress;
 use quorate::kv::types::reply::Reply;
@@ -431,7 +431,8 @@ impl World {
             let done = self.checkers.history.commit(self.now_us, job.group, entry, proposal);
             let at = (entry.index, entry.term);
             self.report.trace.commit(self.now_us, m, job.group, at, || {
-                (describe::entry(entry), self.checkers.history.model(job.group).revision())
+                let revision = self.checkers.history.model(job.group).revision();
+                (format!("{} (rev {revision})", DESCRIBER.entry(entry)), revision)
             });
             done?;
             let revision = self.checkers.history.model(job.group).revision();

@@ -1,7 +1,6 @@
 //! One running member: its core, its workers, and stand-ins for the state that the transport and
 //! API keep in production.
 
-use crate::checkers::handshake::round_trip_hello;
 use crate::checkers::history::{Answer, LeaseRow};
 use crate::checkers::model::UserRows;
 use crate::checkers::raft::{LogShape, RaftState};
@@ -9,7 +8,6 @@ use crate::checkers::storage;
 use crate::checkers::watch::WatchPlan;
 use crate::plan::Plan;
 use crate::runner::coverage::{CoverageSample, conf_kind, peer_phase, role};
-use crate::trace::hash_bytes;
 use quorate::kv::Applier;
 use quorate::kv::auth::AuthState;
 use quorate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
@@ -23,6 +21,9 @@ use quorate::kv::types::{
 use quorate::kv::{Action, BootConfig, Effect, Engine, Events};
 use quorate::member::WatchRegistry;
 use quorate::member::tokens::Tokens;
+use quorate_dst::kit::disk::is_checkpointed;
+use quorate_dst::kit::handshake::{self, Endpoint};
+use quorate_dst::kit::trace::hash_bytes;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::boot;
@@ -33,14 +34,11 @@ use quorate_engine::core::quiescence::QuiescenceConfig;
 use quorate_engine::core::upgrade::UpgradeConfig;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::multiraft::TrimPolicy;
-use quorate_engine::transport::handshake::Side;
-use quorate_engine::transport::{
-    DirectoryMark, Hello, LocalIdentity, PeerBook, Refusal, StreamKind, Verdict, check_hello,
-};
+use quorate_engine::transport::{LocalIdentity, PeerBook, Refusal};
 use quorate_engine::types::version::ClusterVersion;
-use quorate_raft::{PeerState, PeerStatus, Role};
+use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
-use quorate_storage::wal::{GroupLog, Wal, WalOptions};
+use quorate_storage::wal::{Wal, WalOptions};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -118,8 +116,7 @@ impl Work {
 /// The in-memory state of a member's running process.
 pub struct Live {
     pub member: Engine,
-    identity: LocalIdentity,
-    book: PeerBook,
+    endpoint: Endpoint,
     /// The latest term of each group that was written to the WAL.
     pub terms: BTreeMap<GroupId, Term>,
     /// The index of the latest Raft snapshot that the member offered for each group.
@@ -193,7 +190,7 @@ impl Live {
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
         let older = storage::without_newest_meta(&disk.fork(), store_options, Some(&logs));
-        let logs = logs.iter().map(|(group, log)| (*group, shape(log))).collect();
+        let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
         let found = Found { logs, checkpoint, older };
         let identity = LocalIdentity {
             cluster: setup.cluster,
@@ -205,8 +202,7 @@ impl Live {
         let mut live = Live {
             has_prepared_at_boot: member.state.applier.store().is_raising_format(),
             member,
-            identity,
-            book: PeerBook::new(),
+            endpoint: Endpoint::new(identity, setup.binary.supported),
             terms: BTreeMap::new(),
             pinned: BTreeMap::new(),
             busy: [false; 3],
@@ -301,38 +297,24 @@ impl Live {
 
     /// Updates the peer book from the membership in `root`.
     pub fn follow_root(&mut self, root: &ClusterState) {
-        self.book.set_cluster_version(root.version);
-        for (id, member) in &root.members {
-            self.book.add(*id, member.incarnation);
-        }
-        for id in &root.removed {
-            self.book.remove(*id);
-        }
-        let own = root.members.get(&self.identity.node);
-        if own.is_some_and(|member| member.incarnation.is_some()) {
-            self.book.retain(|id| root.members.contains_key(&id));
-        }
+        self.endpoint.follow_root(root);
     }
 
     /// Returns whether, as far as this member knows, the Raft log has bound it to its data
     /// directory.
     pub fn is_bound(&self) -> bool {
-        self.bound(self.identity.node) == Some(self.identity.incarnation)
+        self.bound(self.endpoint.identity.node) == Some(self.endpoint.identity.incarnation)
     }
 
     /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
     pub fn heard_of(&mut self, root: &ClusterState) {
-        for id in root.members.keys() {
-            if !self.book.is_known(*id) && !self.book.is_removed(*id) {
-                self.book.add(*id, None);
-            }
-        }
+        self.endpoint.heard_of(root);
     }
 
     /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers
     /// has done so.
     pub fn is_refused_by(&mut self, peer: NodeId) -> bool {
-        self.book.refused_by(self.identity.node, peer)
+        self.endpoint.book.refused_by(self.endpoint.identity.node, peer)
     }
 
     pub fn root(&self) -> Arc<ClusterState> {
@@ -341,7 +323,7 @@ impl Live {
     /// Returns whether the peer book has recorded the removal of `node`. The frames of the
     /// iteration that applies a removal are sent before the book is updated.
     pub fn has_removed(&self, node: NodeId) -> bool {
-        self.book.is_removed(node)
+        self.endpoint.book.is_removed(node)
     }
     pub fn group_ids(&self) -> Vec<GroupId> {
         self.member.core.group_ids().collect()
@@ -430,16 +412,7 @@ impl Live {
             phases,
             conf: conf_kind(&status.conf),
         };
-        let raft_state = RaftState {
-            term: status.term,
-            vote: status.vote,
-            is_leader: status.role == Role::Leader,
-            commit: status.commit,
-            applied: status.applied,
-            last: status.last,
-            conf: status.conf,
-        };
-        Some((raft_state, sample))
+        Some((status.into(), sample))
     }
 
     pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
@@ -470,11 +443,7 @@ impl Live {
 
     /// Returns whether both checkpoints that a restart could use include the entry at `index`.
     pub fn is_checkpointed(&self, group: GroupId, index: LogIndex) -> bool {
-        let store = self.applier().store();
-        [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
-            let meta = metas.get(&group).map(|bytes| GroupMeta::decode(bytes, Path::new(STORE)));
-            matches!(meta, Some(Ok(meta)) if meta.applied >= index)
-        })
+        is_checkpointed(self.applier().store(), group, index)
     }
 
     /// Reads every lease with its keys from the latest applied state.
@@ -560,14 +529,14 @@ impl Live {
     }
 
     pub fn identity(&self) -> &LocalIdentity {
-        &self.identity
+        &self.endpoint.identity
     }
     pub fn book(&self) -> &PeerBook {
-        &self.book
+        &self.endpoint.book
     }
     /// Returns the other members that this member knows.
     pub fn peers(&self) -> impl Iterator<Item = NodeId> + '_ {
-        let own = self.identity.node;
+        let own = self.endpoint.identity.node;
         self.member.core.root().members.keys().copied().filter(move |id| *id != own)
     }
     pub fn frames_refused(&self) -> u64 {
@@ -616,36 +585,9 @@ pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
     boot
 }
 
-/// Returns the second hello that `from` sends to `to`, with its proof for the nonce `drawn` that
-/// `to` chose.
-fn proven_hello(from: &Live, to: &Live, nonce: u64, drawn: u64) -> Hello {
-    let hello = from.identity.hello(to.identity.node, StreamKind::Messages, nonce);
-    let hello = Hello { protocol_version: from.supported().0, ..hello };
-    let hello = from.identity.with_proofs(&from.book, Side::Dialer, drawn, hello);
-    round_trip_hello(&hello).expect("a hello arrives as it was sent")
-}
-
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refusal>) {
-    // Each member finds the other at the expected address, whether or not it then accepts it.
-    a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
-    b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
-    let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);
-    let refusal = |verdict| match verdict {
-        Verdict::Accept => None,
-        Verdict::Refuse(refusal) => Some(refusal),
-    };
-    let by_a =
-        refusal(check_hello(&a.identity, &a.book, &proven_hello(b, a, nonce_b, nonce_a), nonce_a));
-    let by_b =
-        refusal(check_hello(&b.identity, &b.book, &proven_hello(a, b, nonce_a, nonce_b), nonce_b));
-    if by_b.is_none() {
-        a.book.accepted_by(b.identity.node);
-    }
-    if by_a.is_none() {
-        b.book.accepted_by(a.identity.node);
-    }
-    (by_a, by_b)
+    handshake::shake_hands(&mut a.endpoint, &mut b.endpoint)
 }
 
 /// Whether the error of a proposal promises that the command was not and will not be applied.
@@ -661,16 +603,4 @@ fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64
     } else {
         Err(format!("checkpoint {}: {:?}", store.checkpoint(), report.problems))
     }
-}
-
-fn shape(log: &GroupLog) -> LogShape {
-    let mut shape = LogShape { hard: log.hard, start: log.start, ..LogShape::default() };
-    let mut runs = log.terms.iter().peekable();
-    while let Some((first, term)) = runs.next() {
-        let end = runs.peek().map_or(log.last.next(), |(next, _)| *next);
-        for index in first.0..end.0 {
-            shape.terms.insert(LogIndex(index), *term);
-        }
-    }
-    shape
 }

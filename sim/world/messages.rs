@@ -1,15 +1,16 @@
 //! Sends messages between members and delivers them to the receiver's core.
 
+use super::SLOTS_MAX;
 use super::World;
 use super::event::{Event, Process, Way};
-use super::slot::SLOTS_MAX;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::Fault;
-use crate::trace::Fate;
-use bytes::BytesMut;
+use bytes::{Bytes, BytesMut};
 use quorate::kv::Action;
+use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::types::{GroupId, Message, MessageBody, NodeId};
+use quorate_dst::kit::trace::Fate;
 use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
 
@@ -79,12 +80,13 @@ impl World {
         }
         if flights.iter().all(|flight| flight.copy.is_some()) {
             let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
-            self.trace_lost(from, to, &what, Fate::Lost(fault));
+            self.trace_lost(from, to, &what, Fate::Lost(fault.name()));
         }
         for flight in flights {
             let what = what.clone();
             let (copy, stream, at) = (flight.copy, flight.stream, flight.arrives_us);
-            let trace_id = self.report.trace.sent(self.now_us, (from, to), &what, copy, at);
+            let trace_id =
+                self.report.trace.sent(self.now_us, (from, to), &what, copy.map(Fault::name), at);
             let way = Way { from, to, receiver, copy, trace_id, stream, sender, sent_by: p };
             if copy == Some(Fault::TurnReplay) {
                 self.keep(Kept { way, what, after_us: at - self.now_us });
@@ -106,7 +108,7 @@ impl World {
         self.report.trace.record_fate(
             gone.way.trace_id,
             self.now_us,
-            Fate::Lost(Fault::TurnReplay),
+            Fate::Lost(Fault::TurnReplay.name()),
         );
     }
 
@@ -166,7 +168,7 @@ impl World {
             && (!is_late || !self.net.open(from, to))
         {
             self.report.faults.mattered(why);
-            self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why));
+            self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why.name()));
             return Ok(());
         }
         // A late copy may reach a new process, but not a wiped member, with which no peer would
@@ -210,22 +212,12 @@ impl World {
 }
 
 impl World {
-    /// Records the vote requests in a frame with the end of the voter's log. That end is unknown if
-    /// an earlier message in the frame may change it.
+    /// Records the vote requests in a frame with the end of the voter's log.
     fn record_vote_requests(&mut self, to: usize, messages: &[Message]) {
         let slot = &self.slots[to];
         let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };
-        for (at, message) in messages.iter().enumerate() {
-            let is_vote_request =
-                matches!(message.body, MessageBody::Vote { .. } | MessageBody::PreVote { .. });
-            if !is_vote_request || message.to != slot.node {
-                continue;
-            }
-            let changed = messages[..at].iter().any(|before| before.group == message.group);
-            let status = live.status(message.group).filter(|_| !changed);
-            let own = status.map(|status| (status.last_term, status.last));
-            self.checkers.safety.votes.on_vote_request(own, message);
-        }
+        let log_end = |group| live.status(group).map(|status| (status.last_term, status.last));
+        self.checkers.safety.votes.on_frame(slot.node, messages, log_end);
     }
 }
 
@@ -238,5 +230,12 @@ fn without(whole: NodeMessage, kept: Option<&NodeMessage>) -> Option<NodeMessage
         }
         (whole, None) => Some(whole),
         _ => None,
+    }
+}
+
+/// Returns the group that a message about leases concerns.
+pub fn group_of_lease_message(bytes: &Bytes) -> Option<GroupId> {
+    match LeaseMessage::decode(bytes).ok()? {
+        LeaseMessage::Request { group, .. } | LeaseMessage::Reply { group, .. } => Some(group),
     }
 }

@@ -11,12 +11,10 @@ pub mod clock;
 mod crash_points;
 mod decisions;
 mod event;
-mod event_queue;
 mod idle_checks;
 mod lifecycle;
 pub mod live_member;
 mod messages;
-pub mod net;
 mod reads;
 mod sampled_checks;
 mod self_test;
@@ -29,9 +27,10 @@ pub use crash_points::Point;
 pub use event::{Event, Process};
 pub use lifecycle::UPKEEP_US;
 pub use messages::Kept;
+pub use quorate_dst::kit::net::SLOTS_MAX;
 pub use sampled_checks::Sampled;
 pub use self_test::self_check;
-pub use slot::{Condition, Gone, SLOTS_MAX, Slot};
+pub use slot::{Condition, Gone, Slot};
 
 use crate::checkers::auto_compaction::Ages;
 use crate::checkers::history::History;
@@ -41,20 +40,20 @@ use crate::faults::crash_points::Effects;
 use crate::faults::inject::{Chaos, Service};
 use crate::faults::{Counters, Fault};
 use crate::plan::Plan;
-use crate::plan::seed;
-use crate::plan::tape::Script;
 use crate::runner;
 use crate::runner::coverage::Coverage;
 use crate::runner::{Job, Outcome};
-use crate::trace::Trace;
 use crate::workload::{Client, ProgramChecker};
 use calls::Calls;
 use decisions::Decisions;
-use event_queue::EventQueue;
 use live_member::Work;
-use net::Net;
 use quorate::kv::Action;
 use quorate::kv::types::NodeId;
+use quorate_dst::kit::event_queue::EventQueue;
+use quorate_dst::kit::net::Net;
+use quorate_dst::kit::seed;
+use quorate_dst::kit::tape::{Fates, Script};
+use quorate_dst::kit::trace::Trace;
 use quorate_engine::core::action::StopReason;
 use quorate_raft::types::prng::Prng;
 use sampled_checks::HashKvs;
@@ -71,10 +70,10 @@ const BLACK_BOX_ONE_IN: u64 = 4;
 pub struct World {
     pub plan: Rc<Plan>,
     pub now_us: u64,
-    queue: EventQueue,
+    queue: EventQueue<Event>,
     pub slots: Vec<Slot>,
     pub processes: Process,
-    pub net: Net,
+    pub net: Net<Fault>,
     pub clients: Vec<Client>,
     pub calls: Calls,
     pub watching: Watchers,
@@ -131,7 +130,8 @@ fn run_world(mut world: World) -> Outcome {
     };
     // After a panic, reading the final state may panic again.
     let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();
-    let (lines, renderings) = world.report.trace.take_event_log(world.now_us, last);
+    let (lines, renderings) =
+        world.report.trace.take_event_log(world.now_us, last, crate::describe::DESCRIBER);
     let tape = world.take_tape();
     Outcome {
         tape,
@@ -177,7 +177,13 @@ impl World {
             queue: EventQueue::default(),
             slots,
             processes: 0,
-            net: Net::new(&plan, script.as_ref(), job.record),
+            net: Net::new(
+                &plan.name,
+                plan.delay,
+                |fault| plan.on(fault),
+                Fates::new(script.as_ref(), job.record),
+                messages::group_of_lease_message,
+            ),
             clients,
             calls: Calls::default(),
             watching: Watchers::new(&plan),
@@ -216,7 +222,7 @@ impl World {
         {
             self.report.trace.work_begins(self.now_us, *m, work.name());
         }
-        self.queue.push(at_us.max(self.now_us), event);
+        self.queue.push(at_us.max(self.now_us), event.rank(), event);
     }
     pub fn after(&mut self, delay_us: u64, event: Event) {
         self.at(self.now_us + delay_us, event);

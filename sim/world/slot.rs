@@ -15,9 +15,6 @@ use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Maximum number of members in a run, including removed ones. The network has links for this many.
-pub const SLOTS_MAX: usize = 12;
-
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Condition {
     Up,

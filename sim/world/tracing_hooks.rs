@@ -6,11 +6,12 @@ use super::World;
 use super::clock;
 use super::live_member::Work;
 use super::slot::{Condition, Gone};
+use crate::describe::DESCRIBER;
 use crate::faults::Fault;
 use crate::faults::inject::Phase;
-use crate::trace::{ActiveFault, FinalState, Row, describe};
 use quorate::kv::Engine;
 use quorate::kv::types::GroupId;
+use quorate_dst::kit::trace::{ActiveFault, FinalState, Row};
 use quorate_engine::workers::apply::{StateJob, StateStep};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::WalJob;
@@ -80,19 +81,7 @@ impl World {
     }
 
     fn row(&self, m: usize, group: GroupId) -> Option<Row> {
-        let raft_state = self.slots[m].live.as_ref()?.status(group)?;
-        Some(Row {
-            role: raft_state.role,
-            term: raft_state.term,
-            vote: raft_state.vote,
-            leader: raft_state.leader,
-            start: raft_state.start,
-            last: raft_state.last,
-            persisted: raft_state.persisted,
-            commit: raft_state.commit,
-            applied: raft_state.applied,
-            conf: raft_state.conf,
-        })
+        self.slots[m].live.as_ref()?.status(group).map(Row::from)
     }
 
     pub(super) fn trace_state(&mut self, m: usize) {
@@ -112,7 +101,7 @@ impl World {
         let Engine { log, state, store, .. } = &live.member;
         match work {
             Work::Log => match log.next() {
-                Some(WalJob::Write(batch)) => describe::records(&batch.batch.records),
+                Some(WalJob::Write(batch)) => DESCRIBER.records(&batch.batch.records),
                 Some(WalJob::Sync(id)) => format!("sync batch {}", id.0),
                 Some(WalJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
                 Some(WalJob::Measure { .. }) => "measure free space".to_owned(),
@@ -124,7 +113,7 @@ impl World {
                         .entries
                         .iter()
                         .take(4)
-                        .map(|e| format!("{}@{} {}", e.index, e.term, describe::entry(e)))
+                        .map(|e| format!("{}@{} {}", e.index, e.term, DESCRIBER.entry(e)))
                         .collect();
                     format!("apply g{} {} ({})", job.group, each.join("; "), job.entries.len())
                 }
@@ -171,7 +160,7 @@ impl World {
                     (Condition::Gone(Gone::Removed), _) => "removed",
                     (Condition::Gone(Gone::Damaged), _) => "damaged",
                 };
-                last.replicas.push(crate::trace::FinalReplica {
+                last.replicas.push(quorate_dst::kit::trace::FinalReplica {
                     m,
                     group,
                     condition,

@@ -8,8 +8,13 @@ mod harness;
 mod machine;
 mod membership;
 mod processes;
+mod simulation;
 mod tls;
 
 #[expect(dead_code, reason = "the tests use only the example's state machine")]
 #[path = "../../src/bin/sharded_kv.rs"]
 mod sharded_kv;
+
+#[expect(dead_code, reason = "the tests use only the example's state machine")]
+#[path = "../../src/bin/bank.rs"]
+mod bank;

@@ -10,11 +10,11 @@
 //! A key whose search takes too many steps is counted as undecided. Keys attached to leases are
 //! skipped, because no client observes when they are deleted.
 //!
-//! `project` extracts the calls of each key, `search` orders them, and `control` has the
-//! self-tests.
+//! `per_key` extracts the calls of each key, and `register` models a key for the search in
+//! `quorate_dst`.
 
 mod per_key;
-mod search;
+mod register;
 mod self_test;
 
 pub use self_test::self_check;
@@ -25,6 +25,7 @@ use bytes::Bytes;
 use quorate::kv::types::command::Compare;
 use quorate::kv::types::reply::{KeyValue, Reply};
 use quorate::kv::types::{ApiError, GroupId};
+use quorate_dst::kit::linearizability::{SearchResult, search};
 use std::collections::BTreeMap;
 
 /// Maximum number of search steps for one key.
@@ -123,10 +124,10 @@ impl Record {
         for ((group, key), ops) in per_key::keys(&self.calls) {
             verdict.keys += 1;
             verdict.calls += ops.len() as u64;
-            match search::search(&ops, STEPS_MAX) {
-                search::SearchResult::Order => {}
-                search::SearchResult::Undecided => verdict.undecided += 1,
-                search::SearchResult::None { longest, stuck } => {
+            match search(&ops, State::default(), STEPS_MAX) {
+                SearchResult::Order => {}
+                SearchResult::Undecided => verdict.undecided += 1,
+                SearchResult::None { longest, stuck } => {
                     return broken!(
                         "black-box",
                         format!(

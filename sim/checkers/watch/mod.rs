@@ -16,8 +16,8 @@ pub use expected_events::check_committed;
 pub use self_test::self_check;
 pub use watcher::{Asked, Next, WatchCounts, WatchRequest, Watcher};
 
-use crate::plan::debug_parser::fields_of;
-use crate::plan::seed::Seed;
+use crate::plan::Seed;
+use quorate_dst::kit::debug_parser::fields_of;
 
 /// The watch parameters that a seed chooses.
 #[derive(Clone, Debug)]

@@ -5,9 +5,9 @@
 //! outbox is full (`Net::sift`), and is closed after the ping timeout.
 
 use crate::faults::{Act, Fault};
-use crate::world::net::SILENCE_US;
 use crate::world::{Event, World};
 use quorate::kv::Action;
+use quorate_dst::kit::net::SILENCE_US;
 use quorate_raft::types::prng::Prng;
 
 impl World {

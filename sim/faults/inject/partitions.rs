@@ -2,10 +2,11 @@
 
 use crate::faults::Fault;
 use crate::world::World;
+use quorate_dst::kit::net::partitions;
 
 impl World {
     pub(super) fn partition(&mut self, side: u64) {
-        self.cut_where(Fault::Partition, |a, b| (side >> a & 1) != (side >> b & 1));
+        self.cut_where(Fault::Partition, partitions::sides(side));
     }
 
     pub(super) fn cut_one_way(&mut self, from: usize, to: usize) {
@@ -48,24 +49,13 @@ impl World {
         self.cut_where(Fault::Minority, |a, b| inside(a) != inside(b));
     }
 
-    /// Splits the cluster into two halves that are connected only through the member `middle`.
     pub(super) fn bridge(&mut self, middle: usize, side: u64) {
-        let n = self.slots.len();
-        let half = |m: usize| (m + n - middle) % n > n / 2;
-        let mirrored = side.is_multiple_of(2);
-        self.cut_where(Fault::Bridge, |a, b| {
-            a != middle && b != middle && (half(a) != half(b)) && (mirrored || a < b || n > 3)
-        });
+        let is_cut = partitions::bridge(self.slots.len(), middle, side.is_multiple_of(2));
+        self.cut_where(Fault::Bridge, is_cut);
     }
 
-    /// Leaves each member connected only to its neighbors, so that each sees a different majority.
-    /// With three members all would be neighbors, so each then receives only from its predecessor.
     pub(super) fn ring(&mut self) {
-        let n = self.slots.len();
-        self.cut_where(Fault::Ring, |a, b| {
-            let ahead = (b + n - a) % n;
-            ahead != 1 && (n <= 3 || ahead != n - 1)
-        });
+        self.cut_where(Fault::Ring, partitions::ring(self.slots.len()));
     }
 
     /// Partitions one group's messages between two sides, while those of other groups still pass.

@@ -7,10 +7,10 @@
 
 use super::Phase;
 use crate::faults::{Fault, log_uniform};
-use crate::plan::seed;
 use crate::plan::{MS, SECOND};
-use crate::world::net::SILENCE_US;
 use crate::world::{Event, World};
+use quorate_dst::kit::net::SILENCE_US;
+use quorate_dst::kit::seed;
 use quorate_raft::types::prng::Prng;
 
 impl World {

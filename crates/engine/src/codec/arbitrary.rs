@@ -1,8 +1,8 @@
 //! Strategies for property tests of the encodings.
 
 use crate::types::{
-    ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, Incarnation, LogIndex,
-    Member, Message, MessageBody, NodeId, Term,
+    ConfState, Entry, EntryKind, GroupId, Incarnation, LogIndex, Member, Message, MessageBody,
+    NodeId, Term,
 };
 use bytes::Bytes;
 use proptest::collection::vec;
@@ -45,13 +45,6 @@ pub fn conf_state() -> impl Strategy<Value = ConfState> {
             learners_next,
             auto_leave,
         },
-    )
-}
-
-pub fn conf_change() -> impl Strategy<Value = ConfChange> {
-    let kind = select(ConfChangeKind::ALL);
-    (vec((kind, node()), 0..4), any::<bool>(), any::<bool>(), bytes()).prop_map(
-        |(changes, joint, auto_leave, context)| ConfChange { changes, joint, auto_leave, context },
     )
 }
 

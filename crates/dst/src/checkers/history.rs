@@ -1,0 +1,118 @@
+//! The calls that clients made, and the search for their linearization in the user's model.
+//!
+//! The search uses two facts from the committed log, which keep it small. A command that was never
+//! committed had no effect. An unanswered command had its effect, if any, by its last commit.
+
+use crate::Machine;
+use crate::kit::linearizability::{Operation, SearchResult, search};
+use crate::value::{Value, brief};
+use quorate_engine::GroupId;
+use quorate_engine::types::LogIndex;
+use std::hash::Hash;
+use std::rc::Rc;
+
+/// Maximum number of search steps for one group.
+const STEPS_MAX: u64 = 200_000;
+
+/// What a client asks for.
+pub enum Request<M: Machine> {
+    Command(Rc<M::Command>),
+    Read(Value),
+}
+
+/// One request of a client, including its retries. Times are positions in the sequence of all
+/// beginnings, commits and ends.
+pub struct Call<M: Machine> {
+    pub client: usize,
+    pub group: GroupId,
+    pub request: Request<M>,
+    pub began: u64,
+    /// When the client got its response, and the response.
+    pub end: Option<(u64, Value)>,
+    /// The time and log index of the command's latest commit.
+    pub committed: Option<(u64, LogIndex)>,
+    /// The index at which the command changed the state or gave the client its reply.
+    pub took_effect: Option<LogIndex>,
+    /// The group's newest acknowledged command when this call began: its index and its call.
+    pub floor: Option<(LogIndex, usize)>,
+}
+
+impl<M: Machine> Call<M> {
+    pub fn describe(&self) -> String {
+        match &self.request {
+            Request::Command(command) => brief(command),
+            Request::Read(query) => format!("read {}", brief(query)),
+        }
+    }
+}
+
+type Apply<'a, T, C> = &'a dyn Fn(&mut T, &C) -> Value;
+type Read<'a, T> = &'a dyn Fn(&T, &Value) -> Value;
+
+/// A call with its meaning in a model whose state is `T`.
+struct Modeled<'a, M: Machine, T> {
+    call: &'a Call<M>,
+    ended: u64,
+    apply: Apply<'a, T, M::Command>,
+    read: Read<'a, T>,
+}
+
+impl<M: Machine, T: Clone> Modeled<'_, M, T> {
+    fn step(&self, state: &T) -> (T, Value) {
+        let mut state = state.clone();
+        let response = match &self.call.request {
+            Request::Command(command) => (self.apply)(&mut state, command),
+            Request::Read(query) => (self.read)(&state, query),
+        };
+        (state, response)
+    }
+}
+
+impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
+    type State = T;
+
+    fn interval(&self) -> (u64, Option<u64>) {
+        (self.call.began, Some(self.ended))
+    }
+
+    /// An unanswered command may also have been ignored, as older than its client's next one.
+    fn ways(&self) -> usize {
+        if self.call.end.is_some() { 1 } else { 2 }
+    }
+
+    fn run(&self, way: usize, state: &T) -> Option<T> {
+        if way == 1 {
+            return Some(state.clone());
+        }
+        let (state, response) = self.step(state);
+        self.call.end.as_ref().is_none_or(|(_, seen)| *seen == response).then_some(state)
+    }
+
+    fn describe(&self, state: &T) -> String {
+        let call = format!("\n    client {}: {}", self.call.client, self.call.describe());
+        match &self.call.end {
+            Some((_, seen)) => {
+                let (seen, expected) = (brief(seen), brief(&self.step(state).1));
+                format!("{call} returned {seen}, and the model returns {expected}")
+            }
+            None => format!("{call} got no response"),
+        }
+    }
+}
+
+/// Searches for an order of one group's calls that the model explains.
+pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
+    calls: &[&Call<M>],
+    initial: T,
+    apply: Apply<'_, T, M::Command>,
+    read: Read<'_, T>,
+) -> SearchResult {
+    let operations: Vec<Modeled<'_, M, T>> = calls
+        .iter()
+        .filter_map(|call| {
+            let ended = call.end.as_ref().map(|end| end.0).or(call.committed.map(|at| at.0))?;
+            Some(Modeled { call, ended, apply, read })
+        })
+        .collect();
+    search(&operations, initial, STEPS_MAX)
+}

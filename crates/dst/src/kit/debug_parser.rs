@@ -1,0 +1,134 @@
+//! Parses values from their `Debug` text, so that a tape can be read, edited and compared.
+//!
+//! `Field::read` is the inverse of `Debug`. `field_of!` implements it for enums without data, and
+//! `fields_of!` for structs. Acts are parsed with `parts` and `field`.
+
+use std::collections::BTreeMap;
+
+/// A value that can be read from its `Debug` text.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be read from a tape: implement `Field` for it \
+               (`field_of!` does it for an enum without data)"
+)]
+pub trait Field: Sized {
+    /// Parses the value, or returns `None` if `text` is not its `Debug` text.
+    fn read(text: &str) -> Option<Self>;
+}
+
+macro_rules! numbers {
+    ($($type:ty),*) => {
+        $(impl Field for $type {
+            fn read(text: &str) -> Option<Self> {
+                text.parse().ok()
+            }
+        })*
+    };
+}
+numbers!(u8, u16, u32, u64, usize, i32, i64, bool, f64);
+
+/// Implements `Field` for an enum without data, given the list of its variants.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! field_of {
+    ($type:ty, $all:expr) => {
+        impl $crate::kit::debug_parser::Field for $type {
+            fn read(text: &str) -> Option<Self> {
+                $all.iter().copied().find(|v| format!("{v:?}") == text)
+            }
+        }
+    };
+}
+pub use field_of;
+
+/// Implements `Field` for a struct, given the names of its fields.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! fields_of {
+    ($type:ident: $($field:ident)*) => {
+        impl $crate::kit::debug_parser::Field for $type {
+            fn read(text: &str) -> Option<Self> {
+                let (_, fields) = $crate::kit::debug_parser::parts(text)?;
+                Some($type { $($field: $crate::kit::debug_parser::field(&fields, stringify!($field))?,)* })
+            }
+        }
+    };
+}
+pub use fields_of;
+
+/// Defines an enum without data, with a constant `ALL` that lists its variants.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! listed {
+    ($(#[$meta:meta])* pub enum $name:ident { $($(#[$about:meta])* $variant:ident,)* }) => {
+        $(#[$meta])*
+        pub enum $name { $($(#[$about])* $variant,)* }
+        impl $name {
+            /// All variants.
+            pub const ALL: &'static [$name] = &[$($name::$variant,)*];
+        }
+    };
+}
+pub use listed;
+
+impl<T: Field> Field for Option<T> {
+    fn read(text: &str) -> Option<Self> {
+        if text == "None" {
+            return Some(None);
+        }
+        T::read(text.strip_prefix("Some(")?.strip_suffix(')')?).map(Some)
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn read(text: &str) -> Option<Self> {
+        let inside = text.strip_prefix('[')?.strip_suffix(']')?;
+        split(inside).into_iter().map(T::read).collect()
+    }
+}
+
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+    fn read(text: &str) -> Option<Self> {
+        let inside = text.strip_prefix('{')?.strip_suffix('}')?;
+        let pair = |item: &str| {
+            let (key, value) = item.split_once(": ")?;
+            Some((K::read(key)?, V::read(value)?))
+        };
+        split(inside).into_iter().map(pair).collect()
+    }
+}
+
+/// Splits `Name { a: 1, b: 2 }` into its name and its fields.
+pub fn parts(text: &str) -> Option<(&str, Vec<(&str, &str)>)> {
+    let text = text.trim();
+    let Some((name, rest)) = text.split_once(" { ") else { return Some((text, Vec::new())) };
+    let inside = rest.strip_suffix(" }")?;
+    let fields = split(inside).into_iter().map(|f| f.split_once(": "));
+    Some((name, fields.collect::<Option<_>>()?))
+}
+
+/// Parses the field `name` from the output of `parts`.
+pub fn field<T: Field>(fields: &[(&str, &str)], name: &str) -> Option<T> {
+    let (_, text) = fields.iter().find(|f| f.0 == name)?;
+    T::read(text)
+}
+
+/// Splits `text` at the commas that are outside all brackets.
+fn split(text: &str) -> Vec<&str> {
+    let (mut out, mut depth, mut from) = (Vec::new(), 0_i32, 0);
+    for (at, byte) in text.bytes().enumerate() {
+        match byte {
+            b'{' | b'[' | b'(' => depth += 1,
+            b'}' | b']' | b')' => depth -= 1,
+            b',' if depth == 0 => {
+                out.push(text[from..at].trim());
+                from = at + 1;
+            }
+            _ => {}
+        }
+    }
+    let last = text[from..].trim();
+    if !last.is_empty() {
+        out.push(last);
+    }
+    out
+}

@@ -1,0 +1,13 @@
+//! Inspects what a member has made durable.
+
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::types::{GroupId, LogIndex};
+use quorate_storage::btree::Store;
+
+/// Returns whether both checkpoints that a restart could use include the entry at `index`.
+pub fn is_checkpointed(store: &Store, group: GroupId, index: LogIndex) -> bool {
+    [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
+        let meta = metas.get(&group).map(|bytes| GroupMeta::decode(bytes, store.path()));
+        matches!(meta, Some(Ok(meta)) if meta.applied >= index)
+    })
+}

@@ -1,0 +1,47 @@
+//! The event queue. Its order is deterministic: by time, then by rank, then by insertion.
+
+use std::cmp::Reverse;
+use std::collections::BinaryHeap;
+
+/// The pending events of a run.
+pub struct EventQueue<E> {
+    planned: u64,
+    /// Each event's time, rank and sequence number packed into one key, with its position in
+    /// `events`. Events are too large to move within the heap.
+    order: BinaryHeap<Reverse<(u128, usize)>>,
+    events: Vec<Option<E>>,
+    free: Vec<usize>,
+}
+
+impl<E> Default for EventQueue<E> {
+    fn default() -> EventQueue<E> {
+        EventQueue { planned: 0, order: BinaryHeap::new(), events: Vec::new(), free: Vec::new() }
+    }
+}
+
+impl<E> EventQueue<E> {
+    /// Schedules an event. `rank` is 0 or 1, and rank 0 comes first among events of the same time.
+    pub fn push(&mut self, at_us: u64, rank: u8, event: E) {
+        self.planned += 1;
+        let turn = u64::from(rank) << 63 | self.planned;
+        let place = self.free.pop().unwrap_or_else(|| {
+            self.events.push(None);
+            self.events.len() - 1
+        });
+        self.events[place] = Some(event);
+        self.order.push(Reverse((u128::from(at_us) << 64 | u128::from(turn), place)));
+    }
+
+    /// Returns the time of the next event.
+    pub fn next_us(&self) -> Option<u64> {
+        self.order.peek().map(|Reverse((when, _))| (when >> 64) as u64)
+    }
+
+    /// Removes the next event, and returns it with its time.
+    pub fn pop(&mut self) -> Option<(u64, E)> {
+        let at_us = self.next_us()?;
+        let Reverse((_, place)) = self.order.pop()?;
+        self.free.push(place);
+        Some((at_us, self.events[place].take().expect("a queued event is stored")))
+    }
+}

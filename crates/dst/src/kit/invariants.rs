@@ -1,0 +1,87 @@
+//! Violations of invariants, and the support for the checkers' self-tests.
+//!
+//! A self-test (`control::control`) feeds a checker a corrupted observation. The checker must
+//! report it, must accept the uncorrupted observation, and must stay silent when the invariant is
+//! disabled.
+
+use std::cell::Cell;
+
+/// A violated invariant, with a description of what happened.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Violation {
+    /// The invariant's name.
+    pub rule: &'static str,
+    /// What was observed.
+    pub detail: String,
+}
+
+/// The result of a check.
+pub type Checked = Result<(), Violation>;
+
+/// Returns a violation from the enclosing function, unless the condition holds or the invariant is
+/// disabled.
+macro_rules! ensure {
+    ($cond:expr, $rule:literal, $($arg:tt)+) => {
+        if !$cond && !$crate::kit::invariants::is_rule_disabled($rule) {
+            return Err($crate::kit::invariants::Violation { rule: $rule, detail: format!($($arg)+) });
+        }
+    };
+}
+pub(crate) use ensure;
+
+thread_local! {
+    static DISABLED_RULE: Cell<&'static str> = const { Cell::new("") };
+}
+
+/// Returns whether the invariant is disabled on this thread. It is called only when a violation is
+/// about to be reported.
+pub fn is_rule_disabled(rule: &'static str) -> bool {
+    DISABLED_RULE.get() == rule
+}
+
+/// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
+/// invariant, which proves that this invariant had detected it.
+pub fn with_rule_disabled<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
+    let before = DISABLED_RULE.replace(rule);
+    let result = run();
+    DISABLED_RULE.set(before);
+    result
+}
+
+pub mod control {
+    //! Helpers for the checkers' self-tests.
+
+    use super::{Checked, with_rule_disabled};
+    use std::collections::BTreeSet;
+    use std::sync::{Mutex, PoisonError};
+
+    static VIOLATED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
+
+    /// Tests one checker. `feed(false)` must pass, and `feed(true)`, which corrupts the
+    /// observation, must violate `rule` first. With `rule` disabled, `feed(true)` must not report
+    /// it.
+    pub fn control(rule: &'static str, feed: impl Fn(bool) -> Checked) {
+        if let Err(other) = feed(false) {
+            panic!("[{rule}] a valid observation was rejected: {other:?}");
+        }
+        assert_detected(rule, || feed(true));
+    }
+
+    /// Runs the negative half of a self-test: `feed` must violate `rule`, except when `rule` is
+    /// disabled.
+    pub fn assert_detected(rule: &'static str, feed: impl Fn() -> Checked) {
+        match feed() {
+            Ok(()) => panic!("[{rule}] the violation was not detected"),
+            Err(found) => assert_eq!(found.rule, rule, "another invariant failed: {found:?}"),
+        }
+        if let Err(found) = with_rule_disabled(rule, feed) {
+            assert_ne!(found.rule, rule, "a disabled invariant was reported: {found:?}");
+        }
+        VIOLATED.lock().unwrap_or_else(PoisonError::into_inner).insert(rule);
+    }
+
+    /// Returns the invariants that this process's self-tests have violated.
+    pub fn violated() -> BTreeSet<&'static str> {
+        VIOLATED.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}

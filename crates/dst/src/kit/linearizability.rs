@@ -1,0 +1,186 @@
+//! The backtracking search for a linearization: an order of concurrent calls that respects real
+//! time and explains every response. It is the algorithm of Wing and Gong, with Lowe's memoization
+//! of (set of linearized calls, state).
+
+use quorate_storage::types::map::Set;
+use std::hash::Hash;
+
+/// One call of a history, together with its meaning in a sequential model.
+pub trait Operation {
+    /// The state of the model.
+    type State: Clone + Eq + Hash;
+
+    /// Returns the times at which the call began and ended. A call without an end may take effect
+    /// at any later time, or never.
+    fn interval(&self) -> (u64, Option<u64>);
+    /// Returns the number of ways in which the call may have taken effect.
+    fn ways(&self) -> usize;
+    /// Returns the state after the call took effect in way `way`, or `None` if that contradicts
+    /// what the client saw.
+    fn run(&self, way: usize, state: &Self::State) -> Option<Self::State>;
+    /// Describes the call as a candidate for the next step in `state`, for a failure report.
+    fn describe(&self, state: &Self::State) -> String;
+}
+
+/// The result of `search`.
+#[derive(Debug, PartialEq, Eq)]
+pub enum SearchResult {
+    /// A linearization exists.
+    Order,
+    /// The search reached its step limit.
+    Undecided,
+    /// No order exists. `longest` is the length of the longest valid prefix, and `stuck` describes
+    /// the answered calls that could not follow it.
+    None {
+        /// The length of the longest valid prefix.
+        longest: usize,
+        /// The calls that could not follow that prefix.
+        stuck: String,
+    },
+}
+
+/// A node of the doubly linked list of events: the begin or the end of a call.
+#[derive(Clone, Copy, Debug)]
+struct Entry {
+    op: usize,
+    begins: bool,
+    next: usize,
+    prev: usize,
+}
+
+const HEAD: usize = 0;
+const NONE: usize = usize::MAX;
+
+struct List {
+    entries: Vec<Entry>,
+    /// The position in `entries` of each call's end, or `NONE` for an unanswered call.
+    ends: Vec<usize>,
+}
+
+impl List {
+    fn new(ops: &[impl Operation]) -> List {
+        let mut times: Vec<(u64, usize, bool)> = Vec::new();
+        for (at, op) in ops.iter().enumerate() {
+            let (began, ended) = op.interval();
+            times.push((began, at, true));
+            if let Some(ended) = ended {
+                times.push((ended, at, false));
+            }
+        }
+        times.sort_unstable_by_key(|time| time.0);
+        let mut entries = vec![Entry { op: NONE, begins: false, next: NONE, prev: NONE }];
+        let mut ends = vec![NONE; ops.len()];
+        for (_, op, begins) in times {
+            let at = entries.len();
+            entries.push(Entry { op, begins, next: NONE, prev: at - 1 });
+            entries[at - 1].next = at;
+            if !begins {
+                ends[op] = at;
+            }
+        }
+        List { entries, ends }
+    }
+    fn take(&mut self, at: usize) {
+        let Entry { next, prev, .. } = self.entries[at];
+        self.entries[prev].next = next;
+        if next != NONE {
+            self.entries[next].prev = prev;
+        }
+    }
+    fn put_back(&mut self, at: usize) {
+        let Entry { next, prev, .. } = self.entries[at];
+        self.entries[prev].next = at;
+        if next != NONE {
+            self.entries[next].prev = at;
+        }
+    }
+    fn lift(&mut self, begin: usize) {
+        self.take(begin);
+        let end = self.ends[self.entries[begin].op];
+        if end != NONE {
+            self.take(end);
+        }
+    }
+    fn unlift(&mut self, begin: usize) {
+        let end = self.ends[self.entries[begin].op];
+        if end != NONE {
+            self.put_back(end);
+        }
+        self.put_back(begin);
+    }
+}
+
+/// Searches for a linearization of `ops`, starting from `state`.
+pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> SearchResult {
+    let mut list = List::new(ops);
+    let mut open = ops.iter().filter(|op| op.interval().1.is_some()).count();
+    let mut done = vec![0_u64; ops.len().div_ceil(64)];
+    let mut known: Set<(Box<[u64]>, O::State)> = Set::default();
+    let mut stack: Vec<(usize, usize, O::State)> = Vec::new();
+    let (mut longest, mut stuck) = (0, String::new());
+    let mut steps = 0;
+    let (mut at, mut way) = (list.entries[HEAD].next, 0);
+    while open > 0 {
+        steps += 1;
+        if steps > steps_max {
+            return SearchResult::Undecided;
+        }
+        assert!(at != NONE, "an answered call is left, so its end is in the list");
+        let entry = list.entries[at];
+        if entry.begins {
+            let op = &ops[entry.op];
+            let mut advanced = false;
+            while way < op.ways() && !advanced {
+                if let Some(next) = op.run(way, &state) {
+                    done[entry.op / 64] |= 1 << (entry.op % 64);
+                    if known.insert((done.clone().into_boxed_slice(), next.clone())) {
+                        stack.push((at, way, std::mem::replace(&mut state, next)));
+                        advanced = true;
+                    } else {
+                        done[entry.op / 64] &= !(1 << (entry.op % 64));
+                    }
+                }
+                way += 1;
+            }
+            way = 0;
+            if advanced {
+                list.lift(at);
+                open -= usize::from(op.interval().1.is_some());
+                at = list.entries[HEAD].next;
+            } else {
+                at = entry.next;
+            }
+            continue;
+        }
+        // This is the end of a call that could not be linearized, so backtrack.
+        if stack.len() >= longest {
+            longest = stack.len();
+            stuck = candidates(ops, &list, at, &state);
+        }
+        let Some((begin, tried, before)) = stack.pop() else {
+            return SearchResult::None { longest, stuck };
+        };
+        let op = list.entries[begin].op;
+        list.unlift(begin);
+        open += usize::from(ops[op].interval().1.is_some());
+        done[op / 64] &= !(1 << (op % 64));
+        state = before;
+        (at, way) = (begin, tried + 1);
+    }
+    SearchResult::Order
+}
+
+/// Describes the answered calls that begin before the list entry `end`. One of them had to come
+/// next.
+fn candidates<O: Operation>(ops: &[O], list: &List, end: usize, state: &O::State) -> String {
+    let mut names = Vec::new();
+    let mut at = list.entries[HEAD].next;
+    while at != end && at != NONE && names.len() < 4 {
+        let op = &ops[list.entries[at].op];
+        if op.interval().1.is_some() {
+            names.push(op.describe(state));
+        }
+        at = list.entries[at].next;
+    }
+    names.join(" or ")
+}

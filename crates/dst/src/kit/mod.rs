@@ -1,0 +1,23 @@
+//! The parts that every simulator of the engine needs, whatever its application.
+//!
+//! [`crate::Simulation`] is built from them, and so is the simulator of the etcd server. They are
+//! not a stable interface.
+
+pub mod debug_parser;
+pub mod disk;
+pub mod event_queue;
+pub mod faults;
+pub mod handshake;
+pub mod invariants;
+pub mod linearizability;
+pub mod net;
+pub mod raft;
+pub mod seed;
+pub mod shrink;
+pub mod tape;
+pub mod trace;
+
+/// A millisecond of virtual time, which is counted in microseconds.
+pub const MS: u64 = 1_000;
+/// A second of virtual time.
+pub const SECOND: u64 = 1_000_000;

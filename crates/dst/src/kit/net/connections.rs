@@ -1,0 +1,108 @@
+//! Connection state: which processes have completed a handshake, which streams are half-open, and
+//! which members have stopped reading.
+
+use super::{Net, SLOTS_MAX};
+use crate::kit::SECOND;
+use crate::kit::faults::LinkFault;
+use std::collections::BTreeMap;
+
+/// The transport closes a stream after this long without hearing from the peer.
+pub const SILENCE_US: u64 = 5 * SECOND;
+
+#[derive(Default)]
+pub struct Sessions {
+    /// The two processes that completed a handshake on each link. A cut does not close the
+    /// connection, because neither side notices it.
+    handshakes: BTreeMap<(usize, usize), (u64, u64)>,
+    dialled_us: BTreeMap<(usize, usize), u64>,
+    /// Members whose machine died silently, and until when their peers consider the connection
+    /// open.
+    vanished: BTreeMap<usize, u64>,
+    /// Members that do not read from their sockets, each with its process and the time when it
+    /// resumes.
+    deaf: BTreeMap<usize, (u64, u64)>,
+}
+
+impl<F: LinkFault> Net<F> {
+    /// Returns whether these two processes have an open connection.
+    pub fn connected(&self, from: usize, to: usize, processes: (u64, u64)) -> bool {
+        self.sessions.handshakes.get(&(from, to)) == Some(&processes)
+    }
+    /// Closes the connection between `a` and `b` in both directions.
+    pub fn disconnect(&mut self, a: usize, b: usize) {
+        self.sessions.handshakes.remove(&(a, b));
+        self.sessions.handshakes.remove(&(b, a));
+    }
+    /// Records that these two processes have completed a handshake.
+    pub fn connect(&mut self, from: usize, to: usize, processes: (u64, u64)) {
+        for (a, b, pair) in [(from, to, processes), (to, from, (processes.1, processes.0))] {
+            if self.sessions.handshakes.insert((a, b), pair) != Some(pair) {
+                // A new connection has an empty queue and does not wait for the old connection's
+                // messages. Otherwise it could be delayed for 25 s behind a former peer (seed
+                // 1000068).
+                let link = self.link(a, b);
+                if link.clogged.take().is_some() {
+                    link.busy_until_us = 0;
+                }
+            }
+        }
+    }
+    /// Delays redialing until after `at_us`, when the member notices the broken connection, so that
+    /// it sees the two events in order.
+    pub fn notices_break(&mut self, a: usize, b: usize, at_us: u64) {
+        for pair in [(a, b), (b, a)] {
+            let last = self.sessions.dialled_us.entry(pair).or_insert(0);
+            *last = at_us.max(*last);
+        }
+    }
+    /// Returns whether `from` may dial `to` now. Attempts are at least `pause_us` apart, so that a
+    /// dead or refusing address is not dialed constantly.
+    pub fn may_dial(&mut self, now_us: u64, from: usize, to: usize, pause_us: u64) -> bool {
+        let last = self.sessions.dialled_us.entry((from, to)).or_insert(0);
+        let may = *last == 0 || now_us >= *last + pause_us;
+        if may {
+            *last = now_us.max(1);
+        }
+        may
+    }
+
+    /// Resets the stream from `from` to `to`, losing its messages in flight. Returns whether it was
+    /// open.
+    pub fn reset(&mut self, from: usize, to: usize, why: F) -> bool {
+        self.link(from, to).reset(why);
+        self.sessions.handshakes.remove(&(from, to)).is_some()
+    }
+
+    /// Records that a member's machine died without its peers noticing, until `until_us`.
+    pub fn vanish(&mut self, member: usize, until_us: u64) {
+        self.sessions.vanished.insert(member, until_us);
+    }
+    /// Returns whether the member has died and its peers have not noticed yet.
+    pub fn vanished(&self, now_us: u64, member: usize) -> bool {
+        self.sessions.vanished.get(&member).is_some_and(|until| now_us < *until)
+    }
+    /// Whether `from` writes into a stream whose other end is dead.
+    pub fn half_open(&self, now_us: u64, from: usize, to: usize, sender: u64) -> bool {
+        let handshakes = self.sessions.handshakes.get(&(from, to));
+        self.vanished(now_us, to) && handshakes.is_some_and(|(process, _)| *process == sender)
+    }
+
+    /// Stops the process from reading incoming messages until `until_us`.
+    pub fn deafen(&mut self, now_us: u64, member: usize, process: u64, until_us: u64, why: F) {
+        self.sessions.deaf.insert(member, (process, until_us));
+        for other in (0..SLOTS_MAX).filter(|o| *o != member) {
+            self.link(other, member).clog(now_us, until_us, why);
+        }
+    }
+    /// Returns whether the member's process is not reading incoming messages.
+    pub fn is_deaf(&self, now_us: u64, member: usize, process: u64) -> bool {
+        let deaf = self.sessions.deaf.get(&member);
+        deaf.is_some_and(|(whose, until)| *whose == process && now_us < *until)
+    }
+
+    /// Clears the member's half-open and deaf states, when it restarts or the network heals.
+    pub fn clear_connection_faults(&mut self, member: usize) {
+        self.sessions.vanished.remove(&member);
+        self.sessions.deaf.remove(&member);
+    }
+}

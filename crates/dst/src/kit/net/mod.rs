@@ -1,0 +1,498 @@
+//! The network between members: directed links, each with its own state, delays and faults.
+//!
+//! An open link delivers each message after a random delay, and in order unless the plan enables
+//! reordering. A link that is cut when a message is due loses it. A clogged link holds messages
+//! back, up to the limits of the sender's outbox, and a reset loses the messages in flight.
+//!
+//! Sessions model connections. Two processes perform a handshake before any delivery, and repeat it
+//! after either process restarts or the link is reset. The product decides whether to accept a
+//! peer, and this module only records the result.
+
+mod connections;
+mod frame_filter;
+pub mod partitions;
+
+pub use connections::SILENCE_US;
+
+use super::faults::{Counters, LinkFault};
+use super::seed::{self, Seed};
+use super::tape::{Decision, Fate, Fates, SendTime};
+use super::{MS, SECOND};
+use bytes::Bytes;
+use connections::Sessions;
+use frame_filter::{Class, OutboxBounds, Waiting};
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::types::{GroupId, MessageBody};
+use quorate_raft::types::prng::Prng;
+
+/// Maximum number of members in a run, including removed ones. The network has links for this many.
+pub const SLOTS_MAX: usize = 12;
+/// Maximum delay that the `heavy-tail` fault gives a message.
+const HEAVY_US_MAX: u64 = 2 * SECOND;
+/// Maximum time from a member's election until a copy that was held for it arrives.
+const TURN_US_MAX: u64 = 400 * MS;
+
+/// Delays of one link, in microseconds.
+#[derive(Clone, Copy, Debug)]
+pub struct Delay {
+    /// The delay that every message has.
+    pub min_us: u64,
+    /// The mean of the random delay on top of that.
+    pub mean_us: u64,
+    /// One message in this many is delayed by up to `tail_us` more. 0 means never.
+    pub tail_one_in: u64,
+    /// The longest extra delay.
+    pub tail_us: u64,
+}
+
+crate::fields_of!(Delay: min_us mean_us tail_one_in tail_us);
+
+/// Returns the group that a message of the state machine's extension concerns, if any.
+pub type ExtensionGroup = fn(&Bytes) -> Option<GroupId>;
+
+/// A blockage of a link. Messages wait until `until_us`, as long as the outbox has space.
+#[derive(Clone, Copy, Debug)]
+struct Clog<F> {
+    until_us: u64,
+    why: F,
+    waiting: Waiting,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Link<F> {
+    /// The fault that cut the link, if any.
+    cut: Option<F>,
+    /// Bitmask of the groups whose messages the link drops.
+    groups_cut: u64,
+    slow: bool,
+    clogged: Option<Clog<F>>,
+    /// Latest arrival time of any message sent so far. On an ordered link, no later message arrives
+    /// earlier.
+    busy_until_us: u64,
+    /// Send time of the latest message, and its sequence number among the messages sent at that
+    /// time.
+    newest: SendTime,
+    /// Number of the current connection. A reset increments it, and messages sent on an earlier
+    /// connection are lost.
+    stream: u64,
+    /// The fault that caused the latest reset.
+    reset_by: Option<F>,
+}
+
+impl<F: LinkFault> Link<F> {
+    const OPEN: Link<F> = Link {
+        cut: None,
+        groups_cut: 0,
+        slow: false,
+        clogged: None,
+        busy_until_us: 0,
+        newest: (0, 0),
+        stream: 0,
+        reset_by: None,
+    };
+
+    /// Returns the fault that currently affects the link, if any.
+    fn active_fault(&self) -> Option<F> {
+        self.cut
+            .or(self.clogged.map(|clog| clog.why))
+            .or((self.groups_cut != 0).then_some(F::GROUP_PARTITION))
+            .or(self.slow.then_some(F::SLOW_LINK))
+    }
+
+    fn reset(&mut self, why: F) {
+        self.stream += 1;
+        self.reset_by = Some(why);
+        self.clogged = None;
+        self.busy_until_us = 0;
+    }
+
+    fn clog(&mut self, now_us: u64, until_us: u64, why: F) {
+        let later = self.clogged.is_some_and(|c| c.until_us >= until_us);
+        if until_us > now_us && !later {
+            let waiting = self.clogged.map_or(Waiting::default(), |c| c.waiting);
+            self.clogged = Some(Clog { until_us, why, waiting });
+        }
+    }
+}
+
+/// All links of a run. `F` is the simulator's list of faults.
+pub struct Net<F> {
+    links: Vec<Link<F>>,
+    sessions: Sessions,
+    delay: Delay,
+    heavy_tail: bool,
+    ordered: bool,
+    drop_one_in: u64,
+    duplicate_one_in: u64,
+    replay_one_in: u64,
+    turn_one_in: u64,
+    delays_key: u64,
+    faults_key: u64,
+    classes_key: u64,
+    fates: Fates,
+    extension_group: ExtensionGroup,
+    /// A message class and `n`, where one in `n` messages of the class is dropped.
+    drop_class: Option<(Class, u64)>,
+    outbox: OutboxBounds,
+    /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
+    calm: bool,
+}
+
+/// One copy of a message in flight.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Flight<F> {
+    /// The arrival time. For a `turn-replay` copy, the offset from now is the delay after its
+    /// receiver becomes leader.
+    pub arrives_us: u64,
+    /// The fault that created this copy, or `None` for the original. A late copy is delivered even
+    /// after its connection has closed.
+    pub copy: Option<F>,
+    /// The connection that carries the message, which `Net::arrives` checks.
+    pub stream: u64,
+}
+
+impl<F: LinkFault> Net<F> {
+    /// Creates a network with the faults for which `is_on` is true, at rates drawn from `seed`.
+    pub fn new<P>(
+        seed: &Seed<P>,
+        delay: Delay,
+        is_on: impl Fn(F) -> bool,
+        fates: Fates,
+        extension_group: ExtensionGroup,
+    ) -> Net<F> {
+        let mut shape = seed.stream("net-shape");
+        let mut more = seed.stream("net-more");
+        let class = Class::ALL[more.below(Class::ALL.len() as u64) as usize];
+        let class_one_in = [1, 2, 5][more.below(3) as usize];
+        let outbox = OutboxBounds {
+            messages: [8, 100, 16_384][more.below(3) as usize],
+            bytes: [1 << 10, 64 << 10, 32 << 20][more.below(3) as usize],
+        };
+        let turn_one_in = match seed.stream("net-turns").below(3) {
+            _ if !is_on(F::TURN_REPLAY) => 0,
+            0 => 3,
+            1 => 20,
+            _ => 100,
+        };
+        let mut rate = |fault: F, from: &[u64]| {
+            let drawn = from[shape.below(from.len() as u64) as usize];
+            if is_on(fault) { drawn } else { 0 }
+        };
+        Net {
+            links: vec![Link::OPEN; SLOTS_MAX * SLOTS_MAX],
+            sessions: Sessions::default(),
+            delay,
+            heavy_tail: is_on(F::HEAVY_TAIL),
+            ordered: !is_on(F::REORDER),
+            drop_one_in: rate(F::DROP, &[5, 20, 100]),
+            duplicate_one_in: rate(F::DUPLICATE, &[3, 20, 100]),
+            replay_one_in: rate(F::LATE_REPLAY, &[8, 50, 200, 1_000]),
+            turn_one_in,
+            delays_key: seed.key("net-delays"),
+            faults_key: seed.key("net-faults"),
+            classes_key: seed.key("net-classes"),
+            fates,
+            extension_group,
+            drop_class: is_on(F::DROP_CLASS).then_some((class, class_one_in)),
+            outbox,
+            calm: false,
+        }
+    }
+
+    fn at(&self, from: usize, to: usize) -> usize {
+        debug_assert!(from < SLOTS_MAX && to < SLOTS_MAX, "a slot without links");
+        from * SLOTS_MAX + to
+    }
+
+    fn link(&mut self, from: usize, to: usize) -> &mut Link<F> {
+        let at = self.at(from, to);
+        &mut self.links[at]
+    }
+
+    /// Cuts a directed link because of the fault `why`.
+    pub fn cut(&mut self, from: usize, to: usize, why: F) {
+        self.link(from, to).cut = Some(why);
+    }
+    /// Restores a link, if the fault `why` cut it.
+    pub fn mend(&mut self, from: usize, to: usize, why: F) {
+        let link = self.link(from, to);
+        if link.cut == Some(why) {
+            link.cut = None;
+        }
+    }
+    /// Makes a directed link drop the messages of `group`.
+    pub fn cut_group(&mut self, from: usize, to: usize, group: GroupId) {
+        self.link(from, to).groups_cut |= 1 << (group.0 % 64);
+    }
+    /// Holds back messages on the link until `until_us`.
+    pub fn clog(&mut self, now_us: u64, from: usize, to: usize, until_us: u64, why: F) {
+        self.link(from, to).clog(now_us, until_us, why);
+    }
+    /// Makes a directed link slow until the network heals.
+    pub fn slow(&mut self, from: usize, to: usize) {
+        self.link(from, to).slow = true;
+    }
+    /// Restores every link. The plan's random loss and reordering continue.
+    pub fn heal(&mut self) {
+        for at in 0..self.links.len() {
+            let link = &mut self.links[at];
+            link.cut = None;
+            link.groups_cut = 0;
+            link.slow = false;
+            // Drop held-back messages with their connection, because waiting for them would delay
+            // later ones.
+            if let Some(clog) = link.clogged {
+                let (from, to) = (at / SLOTS_MAX, at % SLOTS_MAX);
+                self.reset(from, to, clog.why);
+            }
+        }
+        for member in 0..SLOTS_MAX {
+            self.clear_connection_faults(member);
+        }
+    }
+    /// Returns whether a fault-free phase is in progress.
+    pub fn is_calm(&self) -> bool {
+        self.calm
+    }
+    /// Starts or ends a fault-free phase, without loss, duplication or reordering. Starting one
+    /// heals all links.
+    pub fn set_calm(&mut self, calm: bool) {
+        self.calm = calm;
+        if calm {
+            self.heal();
+        }
+    }
+    /// Returns whether a directed link is not cut.
+    pub fn open(&self, from: usize, to: usize) -> bool {
+        self.links[self.at(from, to)].cut.is_none()
+    }
+    /// Returns the fault that currently affects the link, if any.
+    pub fn active_fault(&self, from: usize, to: usize) -> Option<F> {
+        self.links[self.at(from, to)].active_fault()
+    }
+    /// Returns each link that a fault affects, as sender, receiver and fault.
+    pub fn active_faults(&self) -> impl Iterator<Item = (usize, usize, F)> + '_ {
+        // This runs after every step, so it makes a single pass over the links.
+        let troubled = |(at, link): (usize, &Link<F>)| {
+            link.active_fault().map(|fault| (at / SLOTS_MAX, at % SLOTS_MAX, fault))
+        };
+        self.links.iter().enumerate().filter_map(troubled)
+    }
+    /// Draws a message's normal delay. On a slow link, every message is slow.
+    fn usual_us(&self, noise: &mut Prng, slow: bool) -> u64 {
+        let delay = self.delay;
+        // Two uniform draws multiplied: a cheap skewed distribution with the wanted mean.
+        let skewed = noise.below(2 * delay.mean_us + 1) * (1 + noise.below(3)) / 2;
+        let base = delay.min_us + skewed;
+        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
+        // healing.
+        let heavy = if self.heavy_tail && !self.calm {
+            // Half of the messages keep their delay, a quarter take twice as long, an eighth four
+            // times, and so on.
+            (base << noise.next_u64().leading_zeros().min(9)).min(HEAVY_US_MAX)
+        } else {
+            0
+        };
+        if slow { base * 20 + 50 * MS } else { base }.max(heavy)
+    }
+
+    /// Returns the faults that affect one message. They come from the tape, or are drawn from the
+    /// message's link and send time.
+    fn fates_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
+        if self.calm {
+            return Vec::new();
+        }
+        if let Some(scripted) = self.fates.scripted((from, to), at) {
+            return scripted;
+        }
+        let mut rng = Prng::new(place(self.faults_key, from, to, at));
+        let mut roll = |one_in: u64| {
+            // Always draw, so that disabling one fault does not shift the others.
+            let draw = rng.next_u64();
+            (one_in > 0 && draw.is_multiple_of(one_in)).then_some(draw / one_in.max(1))
+        };
+        let mut fates = Vec::new();
+        fates.extend(roll(self.drop_one_in).map(|_| Fate::Drop));
+        fates.extend(roll(self.duplicate_one_in).map(|_| Fate::Duplicate));
+        let replay = roll(self.replay_one_in);
+        fates.extend(replay.map(|draw| Fate::Replay(10 * MS + draw % (8 * SECOND))));
+        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
+        // healing.
+        let tail = roll(self.delay.tail_one_in);
+        fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
+        let turn = roll(self.turn_one_in);
+        fates.extend(turn.map(|draw| Fate::Turn(draw % TURN_US_MAX)));
+        for fate in &fates {
+            self.fates.keep((from, to), at, *fate);
+        }
+        fates
+    }
+
+    /// Takes the recorded decisions about messages, in order.
+    pub fn take_fates(&mut self) -> Vec<Decision> {
+        match &mut self.fates {
+            Fates::Drawn(Some(kept)) => std::mem::take(kept),
+            _ => Vec::new(),
+        }
+    }
+
+    /// Filters a frame before it is sent. Drops the messages of a partitioned group, those of a
+    /// dropped class, and those that overflow the outbox of a clogged link. Returns the rest, and
+    /// whether the outbox was full.
+    pub fn sift(
+        &mut self,
+        now_us: u64,
+        from: usize,
+        to: usize,
+        message: NodeMessage,
+        counters: &mut Counters<F>,
+    ) -> (Option<NodeMessage>, bool) {
+        let at = self.at(from, to);
+        let mut link = self.links[at];
+        if link.clogged.is_some_and(|clog| clog.until_us <= now_us) {
+            link.clogged = None;
+        }
+        let class = self.drop_class.filter(|_| !self.calm);
+        let mut full = false;
+        let kept = if link.groups_cut == 0 && link.clogged.is_none() && class.is_none() {
+            Some(message)
+        } else {
+            let moment = (now_us, link.newest.1 + 1);
+            let mut draws = Prng::new(place(self.classes_key, from, to, moment));
+            let bounds = self.outbox;
+            frame_filter::sift(message, self.extension_group, |part| {
+                if part.group.is_some_and(|g| link.groups_cut >> (g.0 % 64) & 1 == 1) {
+                    counters.mattered(F::GROUP_PARTITION);
+                    return false;
+                }
+                if let Some((class, one_in)) = class
+                    && part.class == Some(class)
+                    && draws.chance(1, one_in)
+                {
+                    counters.fired(F::DROP_CLASS);
+                    counters.mattered(F::DROP_CLASS);
+                    return false;
+                }
+                let Some(clog) = &mut link.clogged else { return true };
+                counters.mattered(clog.why);
+                let fits = clog.waiting.take(bounds, part.urgent, part.cost);
+                full |= !fits;
+                fits
+            })
+        };
+        self.links[at] = link;
+        (kept, full)
+    }
+
+    /// Sends a message, and returns the copies that are now in flight.
+    pub fn send(
+        &mut self,
+        now_us: u64,
+        from: usize,
+        to: usize,
+        message: &NodeMessage,
+        counters: &mut Counters<F>,
+    ) -> Vec<Flight<F>> {
+        let at = self.at(from, to);
+        if let Some(why) = self.links[at].cut {
+            counters.mattered(why);
+            return Vec::new();
+        }
+        let link = &mut self.links[at];
+        let nth = if link.newest.0 == now_us { link.newest.1 + 1 } else { 0 };
+        link.newest = (now_us, nth);
+        let moment = link.newest;
+        let fates = self.fates_of(from, to, moment);
+        let mut noise = Prng::new(place(self.delays_key, from, to, moment));
+        let stream = self.links[at].stream;
+        let repeatable = is_repeatable(message);
+        let mut out = Vec::new();
+        if fates.contains(&Fate::Drop) {
+            counters.fired(F::DROP);
+            counters.mattered(F::DROP);
+        } else {
+            let slow = self.links[at].slow;
+            if slow {
+                counters.mattered(F::SLOW_LINK);
+            }
+            let late_us: u64 =
+                fates.iter().map(|f| if let Fate::Late(us) = f { *us } else { 0 }).sum();
+            let mut arrives_us = now_us + self.usual_us(&mut noise, slow) + late_us;
+            if self.ordered || self.calm {
+                arrives_us = arrives_us.max(self.links[at].busy_until_us);
+            } else if arrives_us < self.links[at].busy_until_us {
+                counters.fired(F::REORDER);
+                counters.mattered(F::REORDER);
+            }
+            if let Some(clog) = self.links[at].clogged {
+                arrives_us = arrives_us.max(clog.until_us);
+            }
+            self.links[at].busy_until_us = self.links[at].busy_until_us.max(arrives_us);
+            out.push(Flight { arrives_us, copy: None, stream });
+        }
+        for fate in fates.into_iter().filter(|_| repeatable) {
+            let (after_us, copy) = match fate {
+                Fate::Duplicate => (self.usual_us(&mut noise, false), F::DUPLICATE),
+                Fate::Replay(after_us) => (after_us, F::LATE_REPLAY),
+                Fate::Turn(_) if !is_for_leaders(message) => continue,
+                Fate::Turn(after_us) => (after_us, F::TURN_REPLAY),
+                Fate::Drop | Fate::Late(_) => continue,
+            };
+            counters.fired(copy);
+            out.push(Flight { arrives_us: now_us + after_us, copy: Some(copy), stream });
+        }
+        out
+    }
+
+    /// Returns bit flags for whether any link among the first `members` members is cut or slow.
+    pub fn fault_bits(&self, members: usize) -> u64 {
+        let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
+        links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
+    }
+
+    /// Checks whether a message sent on `stream` can be delivered now. The error is the fault that
+    /// loses it.
+    pub fn arrives(&self, from: usize, to: usize, stream: u64) -> Result<(), F> {
+        let link = &self.links[self.at(from, to)];
+        if let Some(why) = link.reset_by
+            && link.stream != stream
+        {
+            return Err(why);
+        }
+        link.cut.map_or(Ok(()), Err)
+    }
+}
+
+/// Returns whether the message may be duplicated. A proposal may not, since the copy would be a
+/// second command, and neither a stream nor the sender ever repeats one. Everything else must be
+/// idempotent.
+fn is_repeatable(message: &NodeMessage) -> bool {
+    match message {
+        NodeMessage::Raft(messages) => {
+            !messages.iter().any(|m| matches!(m.body, MessageBody::Propose { .. }))
+        }
+        NodeMessage::MembershipRequest { .. } => false,
+        _ => true,
+    }
+}
+
+/// Returns whether the frame has a message that only a leader or candidate acts on.
+fn is_for_leaders(message: &NodeMessage) -> bool {
+    let NodeMessage::Raft(messages) = message else { return false };
+    messages.iter().any(|message| {
+        matches!(
+            message.body,
+            MessageBody::AppendReply { .. }
+                | MessageBody::HeartbeatReply { .. }
+                | MessageBody::VoteReply { .. }
+                | MessageBody::PreVoteReply { .. }
+                | MessageBody::SnapshotRefused { .. }
+        )
+    })
+}
+
+/// Returns the seed for the random decisions about one message.
+fn place(key: u64, from: usize, to: usize, (at_us, nth): SendTime) -> u64 {
+    let link = (from * 64 + to) as u64;
+    seed::at(seed::at(key, at_us), link << 32 | u64::from(nth))
+}

@@ -1,0 +1,23 @@
+//! The shapes of network partitions. Each returns whether the link from member `a` to member `b`
+//! is cut, in a cluster of `n` members.
+
+/// Separates the members whose bits are set in `side` from the others.
+pub fn sides(side: u64) -> impl Fn(usize, usize) -> bool {
+    move |a, b| (side >> a & 1) != (side >> b & 1)
+}
+
+/// Splits the cluster into two halves that are connected only through the member `middle`. Unless
+/// `mirrored` is set, three members lose only one direction of the link between the halves.
+pub fn bridge(n: usize, middle: usize, mirrored: bool) -> impl Fn(usize, usize) -> bool {
+    let half = move |m: usize| (m + n - middle) % n > n / 2;
+    move |a, b| a != middle && b != middle && (half(a) != half(b)) && (mirrored || a < b || n > 3)
+}
+
+/// Leaves each member connected only to its neighbors, so that each sees a different majority.
+/// With three members all would be neighbors, so each then receives only from its predecessor.
+pub fn ring(n: usize) -> impl Fn(usize, usize) -> bool {
+    move |a, b| {
+        let ahead = (b + n - a) % n;
+        ahead != 1 && (n <= 3 || ahead != n - 1)
+    }
+}

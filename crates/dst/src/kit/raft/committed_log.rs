@@ -1,0 +1,132 @@
+//! The committed log: the entries that some member has applied. No member may apply a different
+//! entry at one of these indexes.
+//!
+//! An entry's own term says little about when it was committed. An entry of term 7 may be committed
+//! by the leader of term 10. The leader of term 9, which lacks the entry, may overwrite it, at
+//! least on its own disk, until it hears of term 10. Each entry therefore also records an upper
+//! bound on the term that committed it: the term of the member that first applied it.
+
+use super::{Checked, Violation, entry_hash};
+use crate::kit::invariants::ensure;
+use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use quorate_engine::types::{Entry, GroupId, LogIndex, NodeId, Term};
+
+#[derive(Clone, Debug)]
+struct Committed {
+    term: Term,
+    hash: u64,
+    /// The entry was committed in this term or an earlier one.
+    by: Term,
+}
+
+/// The committed entries of one group.
+#[derive(Clone, Debug, Default)]
+pub struct CommittedLog {
+    entries: Vec<Committed>,
+}
+
+impl CommittedLog {
+    /// Returns the log of a new group, which ends at `BOOT_INDEX`. No member applies that entry.
+    pub fn born() -> CommittedLog {
+        let born = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
+        CommittedLog { entries: vec![born; BOOT_INDEX.0 as usize] }
+    }
+
+    /// Returns the index of the last committed entry.
+    pub fn last(&self) -> LogIndex {
+        LogIndex(self.entries.len() as u64)
+    }
+    /// Returns the index and term of each committed entry.
+    pub fn terms(&self) -> impl Iterator<Item = (LogIndex, Term)> + '_ {
+        (1..).map(LogIndex).zip(self.entries.iter().map(|entry| entry.term))
+    }
+    /// Returns the last index committed before `term`. A leader of `term` must have all entries up
+    /// to it.
+    pub fn last_before(&self, term: Term) -> LogIndex {
+        LogIndex(self.entries.partition_point(|entry| entry.by < term) as u64)
+    }
+
+    /// Checks that a member may append `entries`. A committed entry may be overwritten only by an
+    /// entry from a term before the one that committed it.
+    pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
+        for entry in entries {
+            let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
+            ensure!(
+                there.term == entry.term || entry.term < there.by,
+                "committed-immutable",
+                "group {group} index {}: {node} appends term {} over term {}, committed by term {}",
+                entry.index,
+                entry.term,
+                there.term,
+                there.by
+            );
+        }
+        Ok(())
+    }
+
+    /// Records that a member in `term` applies `entry`. Returns true if no member had applied it
+    /// before.
+    pub fn on_apply(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        entry: &Entry,
+        term: Term,
+    ) -> Result<bool, Violation> {
+        let at = entry.index.0 as usize;
+        let hash = entry_hash(entry);
+        if let Some(there) = self.entries.get(at - 1) {
+            ensure!(
+                there.term == entry.term && there.hash == hash,
+                "state-machine-safety",
+                "group {group} index {}: {node} applies term {} where term {} was applied",
+                entry.index,
+                entry.term,
+                there.term
+            );
+            return Ok(false);
+        }
+        ensure!(
+            at == self.entries.len() + 1,
+            "commit-gap",
+            "group {group}: {node} applies {} but nobody has applied {}",
+            entry.index,
+            self.entries.len() + 1
+        );
+        // Committing an entry also commits all entries before it.
+        for before in self.entries.iter_mut().rev().take_while(|before| before.by > term) {
+            before.by = term;
+        }
+        self.entries.push(Committed { term: entry.term, hash, by: term });
+        Ok(true)
+    }
+}
+
+/// Runs the self-tests of the committed-log checks.
+pub fn self_check() {
+    let entry = |index, term| Entry {
+        term: Term(term),
+        index: LogIndex(index),
+        kind: quorate_engine::types::EntryKind::Empty,
+        data: bytes::Bytes::new(),
+    };
+    let (node, group) = (NodeId(1), GroupId(1));
+    let mut log = CommittedLog::born();
+    let first = BOOT_INDEX.0 + 1;
+    // Term 5 commits an entry of term 2, but the first member to apply it is already in term 7.
+    for (index, term, by) in [(first, 2, 7), (first + 1, 5, 5)] {
+        log.on_apply(node, group, &entry(index, term), Term(by)).expect("the first to apply it");
+    }
+    assert_eq!(log.last_before(Term(5)), BOOT_INDEX, "nothing was committed before term 5");
+    assert_eq!(log.last_before(Term(6)), LogIndex(first + 1), "a leader of term 6 has both");
+    log.check_append(node, group, &[entry(first, 4)])
+        .expect("the leader of term 4 knows of neither");
+    for term in [5, 6] {
+        let over = log.check_append(node, group, &[entry(first, term)]);
+        assert_eq!(over.expect_err("over a committed one").rule, "committed-immutable");
+    }
+    let other = log.on_apply(node, group, &entry(first, 3), Term(7));
+    assert_eq!(other.expect_err("another entry").rule, "state-machine-safety");
+    let gap = log.on_apply(node, group, &entry(first + 3, 7), Term(7));
+    assert_eq!(gap.expect_err("nobody has applied the one before").rule, "commit-gap");
+}

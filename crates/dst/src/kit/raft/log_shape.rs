@@ -1,0 +1,87 @@
+//! Models what a member's WAL holds, from the records that the member writes.
+
+use quorate_engine::types::{GroupId, HardState, LogIndex, Term};
+use quorate_storage::wal::{GroupLog, Record};
+use std::collections::BTreeMap;
+
+/// The hard state and entry terms of one group's Raft log on one member's disk.
+#[derive(Clone, Debug, Default)]
+pub struct LogShape {
+    /// The term, vote and commit index.
+    pub hard: HardState,
+    /// The index and term before the first entry.
+    pub start: (LogIndex, Term),
+    /// Term of each entry after the start.
+    pub terms: BTreeMap<LogIndex, Term>,
+}
+
+impl LogShape {
+    /// Returns the shape of a log that was read from the WAL.
+    pub fn of(log: &GroupLog) -> LogShape {
+        let mut shape = LogShape { hard: log.hard, start: log.start, ..LogShape::default() };
+        let mut runs = log.terms.iter().peekable();
+        while let Some((first, term)) = runs.next() {
+            let end = runs.peek().map_or(log.last.next(), |(next, _)| *next);
+            for index in first.0..end.0 {
+                shape.terms.insert(LogIndex(index), *term);
+            }
+        }
+        shape
+    }
+
+    /// Returns the index of the last entry.
+    pub fn last(&self) -> LogIndex {
+        self.terms.keys().next_back().copied().unwrap_or(self.start.0)
+    }
+    /// Returns the term at `index`, if the log has it.
+    pub fn term_at(&self, index: LogIndex) -> Option<Term> {
+        if index == self.start.0 { Some(self.start.1) } else { self.terms.get(&index).copied() }
+    }
+    /// Returns whether the log contains the entry, or has already been trimmed past its index.
+    pub(super) fn holds(&self, index: LogIndex, term: Term) -> bool {
+        index <= self.start.0 || self.terms.get(&index) == Some(&term)
+    }
+    /// Appends entries, which replace any from the first one's index on.
+    pub fn append(&mut self, entries: impl Iterator<Item = (LogIndex, Term)>) {
+        let mut first = true;
+        for (index, term) in entries {
+            if first {
+                self.terms.split_off(&index);
+                first = false;
+            }
+            self.terms.insert(index, term);
+        }
+    }
+    /// Discards all entries, and restarts the log after `index`.
+    pub fn log_start(&mut self, index: LogIndex, term: Term) {
+        self.start = (index, term);
+        self.terms.clear();
+    }
+    /// Discards the entries up to `index`.
+    pub fn trim(&mut self, index: LogIndex, term: Term) {
+        if index > self.start.0 {
+            self.terms = self.terms.split_off(&index.next());
+            self.start = (index, term);
+        }
+    }
+}
+
+/// Applies one WAL record to a member's logs.
+pub(super) fn replay(disk: &mut BTreeMap<GroupId, LogShape>, record: &Record) {
+    match record {
+        Record::HardState { group, hard } => disk.entry(*group).or_default().hard = *hard,
+        Record::Append { group, entries } => {
+            let entries = entries.iter().map(|e| (e.index, e.term));
+            disk.entry(*group).or_default().append(entries);
+        }
+        Record::LogStart { group, index, term } => {
+            disk.entry(*group).or_default().log_start(*index, *term);
+        }
+        Record::Trim { group, index, term } => {
+            disk.entry(*group).or_default().trim(*index, *term);
+        }
+        Record::DropGroup { group } => {
+            disk.remove(group);
+        }
+    }
+}

@@ -1,0 +1,491 @@
+//! Checks Raft's safety properties from outside, at every step.
+//!
+//! These are election safety, log matching, state machine safety, leader completeness, committed
+//! entries on a quorum of disks, monotonic terms and commit indexes, equal states at equal indexes,
+//! and that no vote or acknowledgement is sent before it is synced. The checks use only what
+//! members write, send, apply and report, and never trust a member's own checks.
+
+pub mod committed_log;
+pub mod configurations;
+mod log_shape;
+pub mod pending_changes;
+mod self_test;
+pub mod votes;
+
+pub use log_shape::LogShape;
+pub use self_test::self_check;
+
+use crate::kit::trace::{LogTerms, hash_bytes};
+use committed_log::CommittedLog;
+use configurations::{Confs, is_quorum};
+use log_shape::replay;
+use pending_changes::Changes;
+use quorate_engine::codec::raft::decode_conf_change;
+use quorate_engine::multiraft::output::BOOT_INDEX;
+use quorate_engine::types::{
+    ConfState, Entry, EntryKind, GroupId, LogIndex, Message, MessageBody, NodeId, Term,
+};
+use quorate_storage::types::map::Map;
+use quorate_storage::wal::Record;
+use std::collections::{BTreeMap, BTreeSet};
+use votes::Votes;
+
+use super::invariants::ensure;
+pub use super::invariants::{Checked, Violation};
+
+/// Returns a hash of an entry's term, kind and data.
+pub fn entry_hash(entry: &Entry) -> u64 {
+    let kind = match entry.kind {
+        EntryKind::Empty => 1,
+        EntryKind::Command => 2,
+        EntryKind::ConfChange => 3,
+    };
+    hash_bytes(&entry.data).rotate_left(7) ^ entry.term.0.wrapping_mul(0x9e37_79b9) ^ kind
+}
+
+#[derive(Clone, Debug, Default)]
+struct Seen {
+    process: u64,
+    term: Term,
+    commit: LogIndex,
+    applied: LogIndex,
+    leads: bool,
+    conf: ConfState,
+}
+
+/// The Raft status that a replica reports.
+#[derive(Clone, Debug, Default)]
+pub struct RaftState {
+    /// The current term.
+    pub term: Term,
+    /// The candidate that the replica voted for in this term.
+    pub vote: NodeId,
+    /// Whether the replica is the leader.
+    pub is_leader: bool,
+    /// The commit index.
+    pub commit: LogIndex,
+    /// The applied index.
+    pub applied: LogIndex,
+    /// The index of the log's last entry.
+    pub last: LogIndex,
+    /// The current configuration.
+    pub conf: ConfState,
+}
+
+impl From<quorate_raft::Status> for RaftState {
+    fn from(status: quorate_raft::Status) -> RaftState {
+        RaftState {
+            term: status.term,
+            vote: status.vote,
+            is_leader: status.role == quorate_raft::Role::Leader,
+            commit: status.commit,
+            applied: status.applied,
+            last: status.last,
+            conf: status.conf,
+        }
+    }
+}
+
+/// The safety checker for all groups of one cluster.
+#[derive(Default)]
+pub struct Safety {
+    /// The configuration history of each group.
+    pub confs: Confs,
+    leaders: BTreeMap<(GroupId, Term), NodeId>,
+    committed: BTreeMap<GroupId, CommittedLog>,
+    entries: BTreeMap<GroupId, BTreeMap<(LogIndex, Term), u64>>,
+    states: BTreeMap<GroupId, BTreeMap<LogIndex, (u64, NodeId)>>,
+    seen: Map<(NodeId, GroupId), Seen>,
+    /// The logs that each member has synced.
+    durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
+    /// Destroyed groups. Members that know of the destruction have dropped their logs, while the
+    /// others may still rely on what those logs held.
+    destroyed: BTreeSet<GroupId>,
+    /// The records that each member has written since its last sync.
+    unsynced: BTreeMap<NodeId, Vec<Record>>,
+    /// The configuration changes in each member's log.
+    pub changes: Changes,
+    /// The vote requests that each member has received.
+    pub votes: Votes,
+    /// The number of leaders elected so far.
+    pub elections: u64,
+}
+
+impl Safety {
+    /// Creates a checker for groups 1 to `groups`, whose initial voters are `founders`.
+    pub fn new(groups: u64, founders: &[NodeId]) -> Safety {
+        let committed = (1..=groups).map(|g| (GroupId(g), CommittedLog::born())).collect();
+        Safety { confs: Confs::new(groups, founders), committed, ..Safety::default() }
+    }
+
+    /// Registers a new group with these voters.
+    pub fn found(&mut self, group: GroupId, voters: Vec<NodeId>) {
+        self.confs.begin(group, BOOT_INDEX, voters);
+        self.committed.insert(group, CommittedLog::born());
+    }
+
+    /// Records that a group was destroyed.
+    pub fn on_destroyed(&mut self, group: GroupId) {
+        self.destroyed.insert(group);
+    }
+
+    /// Returns the last index of the group that any member has applied.
+    pub fn committed_index(&self, group: GroupId) -> LogIndex {
+        self.committed.get(&group).map_or(LogIndex::ZERO, CommittedLog::last)
+    }
+
+    /// Returns the terms of a member's synced log of a group, for the timeline.
+    pub fn log_on_disk(&self, node: NodeId, group: GroupId) -> LogTerms {
+        self.durable.get(&node).and_then(|m| m.get(&group)).map_or_else(LogTerms::default, |log| {
+            LogTerms::of(log.start.0, log.terms.iter().map(|(i, t)| (*i, *t)))
+        })
+    }
+    /// Returns the terms of a group's committed log, for the timeline.
+    pub fn log_committed(&self, group: GroupId) -> LogTerms {
+        let log = self.committed.get(&group);
+        LogTerms::of(LogIndex::ZERO, log.into_iter().flat_map(CommittedLog::terms))
+    }
+
+    /// Checks a replica's status after each step of its member.
+    pub fn on_status(
+        &mut self,
+        process: u64,
+        node: NodeId,
+        group: GroupId,
+        raft_state: &RaftState,
+    ) -> Checked {
+        let committed = self.committed.get(&group);
+        let seen = self.seen.entry((node, group)).or_default();
+        if seen.process == process {
+            ensure!(
+                raft_state.term >= seen.term,
+                "monotone-term",
+                "{node} group {group}: term {} after {}",
+                raft_state.term,
+                seen.term
+            );
+            ensure!(
+                raft_state.commit >= seen.commit && raft_state.applied >= seen.applied,
+                "monotone-commit",
+                "{node} group {group}: commit {} applied {} after {} {}",
+                raft_state.commit,
+                raft_state.applied,
+                seen.commit,
+                seen.applied
+            );
+        }
+        // A replica that has not received its first snapshot has no configuration.
+        let expected =
+            self.confs.at(group, raft_state.applied).filter(|_| !raft_state.conf.voters.is_empty());
+        ensure!(
+            expected.is_none_or(|expected| *expected == raft_state.conf),
+            "configuration",
+            "{node} group {group}: after {} it acts on {:?}, by the committed changes it is {:?}",
+            raft_state.applied,
+            raft_state.conf,
+            expected
+        );
+        // A leader commits an entry by counting replicas in its current configuration.
+        let reigned = seen.process == process && seen.leads && seen.term == raft_state.term;
+        let lives = !self.destroyed.contains(&group);
+        if raft_state.is_leader
+            && reigned
+            && raft_state.commit > seen.commit
+            && raft_state.conf == seen.conf
+            && lives
+        {
+            let durable = &self.durable;
+            let has = |id: NodeId| {
+                let log = durable.get(&id).and_then(|m| m.get(&group));
+                log.is_some_and(|l| l.holds(raft_state.commit, raft_state.term))
+            };
+            ensure!(
+                is_quorum(&raft_state.conf, has),
+                "committed-by-quorum",
+                "group {group}: {node} commits {} in term {}, which no quorum of {:?} has synced",
+                raft_state.commit,
+                raft_state.term,
+                raft_state.conf
+            );
+        }
+        seen.process = process;
+        seen.term = raft_state.term;
+        seen.commit = raft_state.commit;
+        seen.applied = raft_state.applied;
+        seen.leads = raft_state.is_leader;
+        if seen.conf != raft_state.conf {
+            seen.conf.clone_from(&raft_state.conf);
+        }
+        if raft_state.is_leader {
+            let known = self.leaders.get(&(group, raft_state.term)).copied();
+            ensure!(
+                known.is_none_or(|k| k == node),
+                "election-safety",
+                "group {group} term {}: leaders {} and {node}",
+                raft_state.term,
+                known.unwrap_or_default()
+            );
+            if known.is_none() {
+                self.leaders.insert((group, raft_state.term), node);
+                self.elections += 1;
+                // The leader was elected either in its current configuration, or in the previous
+                // one if it has learned of a change since.
+                let durable = &self.durable;
+                let voted = |id: NodeId| {
+                    let log = durable.get(&id).and_then(|m| m.get(&group));
+                    log.is_some_and(|log| {
+                        log.hard.term > raft_state.term
+                            || log.hard.term == raft_state.term && log.hard.vote == node
+                    })
+                };
+                let elects = |conf: &ConfState| {
+                    let votes = conf.voters.contains(&node) || conf.voters_outgoing.contains(&node);
+                    votes && is_quorum(conf, voted)
+                };
+                ensure!(
+                    !lives
+                        || elects(&raft_state.conf)
+                        || self.confs.before(group, &raft_state.conf).is_some_and(elects),
+                    "election-quorum",
+                    "group {group}: {node} leads term {} without the votes of a quorum of {:?}",
+                    raft_state.term,
+                    raft_state.conf
+                );
+                let before =
+                    committed.map_or(LogIndex::ZERO, |log| log.last_before(raft_state.term));
+                ensure!(
+                    raft_state.last >= before,
+                    "leader-completeness",
+                    "group {group}: {node} leads term {} with a log to {}, committed before is {}",
+                    raft_state.term,
+                    raft_state.last,
+                    before
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks entries that a member is about to write to its WAL.
+    pub fn on_append(&mut self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
+        let committed = self.committed_index(group);
+        let known = self.entries.entry(group).or_default();
+        for entry in entries {
+            if entry.kind == EntryKind::ConfChange
+                && entry.index > committed
+                && let Ok(change) = decode_conf_change(&entry.data)
+            {
+                self.confs.on_append(group, entry.index, change);
+            }
+            let hash = entry_hash(entry);
+            let old = *known.entry((entry.index, entry.term)).or_insert(hash);
+            ensure!(
+                old == hash,
+                "log-matching",
+                "group {group} index {} term {}: {node} appends other data",
+                entry.index,
+                entry.term
+            );
+        }
+        let applied = self.seen.get(&(node, group)).map_or(LogIndex::ZERO, |s| s.applied);
+        let leaders = &self.leaders;
+        let leads = |term| leaders.get(&(group, term)) == Some(&node);
+        self.changes.on_append(node, group, entries, applied, leads)?;
+        if let Some(log) = self.committed.get(&group) {
+            log.check_append(node, group, entries)?;
+        }
+        Ok(())
+    }
+
+    /// Checks entries that a member in `term` passes to its state machine. Returns the entries that
+    /// no member had applied before.
+    pub fn on_apply<'e>(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        term: Term,
+        entries: &'e [Entry],
+    ) -> Result<Vec<&'e Entry>, Violation> {
+        let mut fresh = Vec::new();
+        let own = self.durable.get(&node).and_then(|m| m.get(&group));
+        for entry in entries {
+            // A checkpoint may include the entry from now on, and must never be ahead of the
+            // member's own WAL.
+            ensure!(
+                own.is_some_and(|l| l.holds(entry.index, entry.term)),
+                "applied-is-durable-here",
+                "group {group} index {}: {node} applies what its own log could still lose",
+                entry.index
+            );
+            let log = self.committed.entry(group).or_default();
+            if !log.on_apply(node, group, entry, term)? {
+                continue;
+            }
+            let durable = &self.durable;
+            let has = |id: NodeId| {
+                let log = durable.get(&id).and_then(|m| m.get(&group));
+                log.is_some_and(|l| l.holds(entry.index, entry.term))
+            };
+            ensure!(
+                self.destroyed.contains(&group)
+                    || self.confs.deciding(group, entry.index).any(|conf| is_quorum(conf, has)),
+                "committed-is-durable",
+                "group {group} index {} term {}: applied by {node}, synced on no quorum of {:?}",
+                entry.index,
+                entry.term,
+                self.confs.deciding(group, entry.index).collect::<Vec<_>>()
+            );
+            self.confs.on_commit(group, entry.index);
+            fresh.push(entry);
+        }
+        Ok(fresh)
+    }
+
+    /// Checks that all replicas have the same state hash after applying `index`.
+    pub fn on_state(
+        &mut self,
+        node: NodeId,
+        group: GroupId,
+        index: LogIndex,
+        hash: u64,
+    ) -> Checked {
+        let (old, who) =
+            *self.states.entry(group).or_default().entry(index).or_insert((hash, node));
+        ensure!(
+            old == hash,
+            "state-equality",
+            "group {group} applied {index}: {node} has {hash:016x}, {who} has {old:016x}"
+        );
+        Ok(())
+    }
+
+    /// Records a batch that is about to be written. From now on, a crash may preserve any part of
+    /// it.
+    pub fn on_write(&mut self, node: NodeId, records: &[Record]) {
+        self.unsynced.entry(node).or_default().extend_from_slice(records);
+        for record in records {
+            // If the group returns to this member, it is a new replica.
+            if let Record::DropGroup { group } = record {
+                self.seen.remove(&(node, *group));
+            }
+        }
+    }
+
+    /// Returns whether the member has synced a log of the group.
+    pub fn has_log(&self, node: NodeId, group: GroupId) -> bool {
+        self.durable.get(&node).is_some_and(|logs| logs.contains_key(&group))
+    }
+
+    /// Records a completed sync, which makes all of the member's earlier writes durable.
+    pub fn on_synced(&mut self, node: NodeId) {
+        let disk = self.durable.entry(node).or_default();
+        for record in self.unsynced.remove(&node).into_iter().flatten() {
+            replay(disk, &record);
+        }
+    }
+
+    /// Records that a member's disk was wiped. Its synced logs stay on record, because they counted
+    /// toward commits. No peer accepts the member again.
+    pub fn on_wiped(&mut self, node: NodeId) {
+        self.unsynced.remove(&node);
+    }
+
+    /// Checks that the logs recovered at a restart contain everything that had been synced.
+    pub fn on_recovered(&mut self, node: NodeId, found: BTreeMap<GroupId, LogShape>) -> Checked {
+        let mut intended = self.durable.get(&node).cloned().unwrap_or_default();
+        for record in self.unsynced.remove(&node).into_iter().flatten() {
+            replay(&mut intended, &record);
+        }
+        for (group, had) in self.durable.get(&node).into_iter().flatten() {
+            let Some(has) = found.get(group) else {
+                ensure!(
+                    // A dropped log may disappear even if the drop was not synced.
+                    !intended.contains_key(group)
+                        || had.hard.term == Term::ZERO && had.last() == LogIndex::ZERO,
+                    "durable-after-restart",
+                    "{node} lost group {group}"
+                );
+                continue;
+            };
+            ensure!(
+                has.hard.term > had.hard.term
+                    || has.hard.term == had.hard.term
+                        && (has.hard.vote == had.hard.vote || had.hard.vote.is_none()),
+                "durable-hard-state",
+                "{node} group {group}: synced term {} vote {}, found term {} vote {}",
+                had.hard.term,
+                had.hard.vote,
+                has.hard.term,
+                has.hard.vote
+            );
+            // Unsynced writes may have survived, including a suffix that replaces synced entries.
+            let intended = intended.get(group);
+            // A fetched snapshot can be durable before its WAL record is. If it conflicts with the
+            // log at its last index, the later entries belong to an uncommitted history and may be
+            // gone.
+            let parted = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
+            for (index, term) in &had.terms {
+                let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
+                ensure!(
+                    *index <= has.start.0
+                        || parted
+                        || has.terms.get(index) == Some(term)
+                        || replaced
+                            && (!has.terms.contains_key(index)
+                                || has.terms.get(index)
+                                    == intended.and_then(|w| w.terms.get(index))),
+                    "durable-log",
+                    "{node} group {group}: synced entry {index} term {term} is gone: log {:?}..{} term there {:?}",
+                    has.start,
+                    has.last(),
+                    has.terms.get(index)
+                );
+            }
+        }
+        self.changes.on_recovered(node, &found);
+        self.durable.insert(node, found);
+        Ok(())
+    }
+
+    /// Checks an outgoing message. The vote or entries that it acknowledges must be on the sender's
+    /// disk.
+    pub fn on_send(&self, node: NodeId, message: &Message) -> Checked {
+        self.votes.on_vote_reply(message)?;
+        let none = LogShape::default();
+        let disk = self.durable.get(&node).and_then(|m| m.get(&message.group)).unwrap_or(&none);
+        match &message.body {
+            MessageBody::VoteReply { granted: true } => {
+                ensure!(
+                    disk.hard.term > message.term
+                        || disk.hard.term == message.term && disk.hard.vote == message.to,
+                    "message-after-durable",
+                    "{node} group {}: vote for {} in term {} leaves, the disk has term {} vote {}",
+                    message.group,
+                    message.to,
+                    message.term,
+                    disk.hard.term,
+                    disk.hard.vote
+                );
+            }
+            // Index 0 acknowledges nothing: it only tells a stale leader of a newer term.
+            MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
+                // A member may handle many messages before one write, so a newer leader may already
+                // have replaced the entries that this reply acknowledges to the older one. Those
+                // entries never reached the disk on their own, but the result is indistinguishable
+                // from their having been synced and the reply delayed.
+                let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
+                ensure!(
+                    disk.hard.term >= message.term && (disk.last() >= *index || replaced),
+                    "message-after-durable",
+                    "{node} group {}: acknowledges {index} in term {}, the disk has log {} term {}",
+                    message.group,
+                    message.term,
+                    disk.last(),
+                    disk.hard.term
+                );
+            }
+            _ => {}
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,117 @@
+//! Checks each granted vote against the request and against the voter's log at that time.
+//!
+//! A vote or pre-vote may go only to a candidate whose log is at least as up to date as the voter's
+//! (Raft paper, 5.4.1). A wrong vote eventually loses committed entries. A wrong pre-vote only
+//! disrupts the cluster, which no invariant about logs would detect. Both are therefore checked
+//! against the request as it arrived. The ends of both logs are as the members report them, and
+//! `safety` checks the logs' contents.
+
+use super::{Checked, ensure};
+use crate::kit::invariants::control::control;
+use quorate_engine::types::{GroupId, LogIndex, Message, MessageBody, NodeId, Term};
+use std::collections::BTreeMap;
+
+/// The last term and index of a log, in the order in which Raft compares them.
+pub type LogEnd = (Term, LogIndex);
+
+/// The group, voter, candidate and term of a vote, and whether it is a pre-vote.
+type Ballot = (GroupId, NodeId, NodeId, Term, bool);
+
+/// The vote requests that a voter received for one ballot.
+#[derive(Clone, Copy, Debug)]
+struct Asked {
+    /// Whether any request came from a log at least as up to date as the voter's.
+    fair: bool,
+    announced: LogEnd,
+    own: LogEnd,
+}
+
+/// The vote requests that members have received.
+#[derive(Debug, Default)]
+pub struct Votes {
+    asked: BTreeMap<Ballot, Asked>,
+}
+
+impl Votes {
+    /// Records the vote requests in a frame for `voter`. `log_end` returns the end of the voter's
+    /// log, which is not used if an earlier message in the frame may change it.
+    pub fn on_frame(
+        &mut self,
+        voter: NodeId,
+        messages: &[Message],
+        log_end: impl Fn(GroupId) -> Option<LogEnd>,
+    ) {
+        for (at, message) in messages.iter().enumerate() {
+            let is_vote_request =
+                matches!(message.body, MessageBody::Vote { .. } | MessageBody::PreVote { .. });
+            if is_vote_request && message.to == voter {
+                let changed = messages[..at].iter().any(|before| before.group == message.group);
+                self.on_vote_request(log_end(message.group).filter(|_| !changed), message);
+            }
+        }
+    }
+
+    /// Records a vote request to a voter whose log ends at `own`, which is `None` if not known
+    /// exactly.
+    pub fn on_vote_request(&mut self, own: Option<LogEnd>, message: &Message) {
+        let (announced, pre) = match &message.body {
+            MessageBody::Vote { last_index, last_term, .. } => ((*last_term, *last_index), false),
+            MessageBody::PreVote { last_index, last_term } => ((*last_term, *last_index), true),
+            _ => return,
+        };
+        let ballot = (message.group, message.to, message.from, message.term, pre);
+        let fair = own.is_none_or(|own| own <= announced);
+        let own = own.unwrap_or_default();
+        let asked = self.asked.entry(ballot).or_insert(Asked { fair, announced, own });
+        asked.fair |= fair;
+    }
+
+    /// Checks that a granted vote or pre-vote went to a candidate with an up-to-date log.
+    pub fn on_vote_reply(&self, message: &Message) -> Checked {
+        let pre = match &message.body {
+            MessageBody::VoteReply { granted: true } => false,
+            MessageBody::PreVoteReply { granted: true } => true,
+            _ => return Ok(()),
+        };
+        let ballot = (message.group, message.from, message.to, message.term, pre);
+        let Some(asked) = self.asked.get(&ballot) else { return Ok(()) };
+        ensure!(
+            asked.fair,
+            "vote-for-an-older-log",
+            "group {}: {} says yes to {} for term {} (pre-vote: {pre}), whose log ends at (term, \
+             index) {:?}; its own ended at {:?}",
+            message.group,
+            message.from,
+            message.to,
+            message.term,
+            asked.announced,
+            asked.own
+        );
+        Ok(())
+    }
+}
+
+/// Runs the self-test of the vote checker.
+pub fn self_check() {
+    let message = |from, to, body| Message {
+        group: GroupId(1),
+        from: NodeId(from),
+        to: NodeId(to),
+        term: Term(5),
+        body,
+    };
+    let asks = |last| {
+        message(1, 2, MessageBody::PreVote { last_index: LogIndex(last), last_term: Term(3) })
+    };
+    let yes = message(2, 1, MessageBody::PreVoteReply { granted: true });
+    let own = Some((Term(3), LogIndex(10)));
+    control("vote-for-an-older-log", |corrupt| {
+        let mut votes = Votes::default();
+        votes.on_vote_request(own, &asks(9));
+        // The candidate asks again, with a longer log.
+        if !corrupt {
+            votes.on_vote_request(own, &asks(10));
+        }
+        votes.on_vote_reply(&yes)
+    });
+}

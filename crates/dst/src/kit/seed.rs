@@ -1,0 +1,108 @@
+//! Seeds: a number, plus optional reseeded streams and a crash point.
+//!
+//! `123` is seed 123. `123/nemesis:7` is the same seed, except that every stream whose purpose
+//! begins with `nemesis` uses its seventh variant. This gives a replayable variation of an
+//! interesting run. `123@1.4711.0.4.23.Random` is seed 123 with a crash between two given effects,
+//! and a mode for which unsynced writes survive.
+
+use super::debug_parser::Field;
+use quorate_raft::types::prng::Prng;
+use std::fmt;
+use std::str::FromStr;
+
+/// Derives the seed for one position, such as a time or a round, from a purpose's `key`. Decisions
+/// seeded this way are independent, so adding or removing one shifts no other.
+pub fn at(key: u64, place: u64) -> u64 {
+    let mixed =
+        (key ^ place.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xd6e8_feb8_6659_fd93);
+    mixed ^ (mixed >> 32)
+}
+
+/// A seed. `P` is the simulator's type for a crash point, which by default stays unparsed.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Seed<P = String> {
+    /// The number from which all streams are derived.
+    pub number: u64,
+    /// The reseeded streams, as a prefix of the purpose and a variant number.
+    pub reseeded: Vec<(String, u64)>,
+    /// An additional crash to inject.
+    pub point: Option<P>,
+}
+
+impl<P> Default for Seed<P> {
+    fn default() -> Seed<P> {
+        Seed::new(0)
+    }
+}
+
+impl<P> Seed<P> {
+    /// Creates a seed without reseeded streams or a crash point.
+    pub fn new(number: u64) -> Seed<P> {
+        Seed { number, reseeded: Vec::new(), point: None }
+    }
+    /// Returns whether the seed is only a number.
+    pub fn is_plain(&self) -> bool {
+        self.reseeded.is_empty() && self.point.is_none()
+    }
+
+    /// Returns the number that seeds the stream for `purpose`.
+    pub fn word(&self, purpose: &str) -> u64 {
+        self.reseeded.iter().filter(|(part, _)| purpose.starts_with(part.as_str())).fold(
+            self.number,
+            |word, (_, variant)| {
+                (word ^ variant.wrapping_mul(0xd6e8_feb8_6659_fd93))
+                    .rotate_left(31)
+                    .wrapping_mul(0x9e37_79b9_7f4a_7c15)
+            },
+        )
+    }
+    /// Returns the independent random stream for `purpose`.
+    pub fn stream(&self, purpose: &str) -> Prng {
+        Prng::stream(self.word(purpose), purpose)
+    }
+    /// Returns the key of `purpose`, which `at` mixes with a time or position.
+    pub fn key(&self, purpose: &str) -> u64 {
+        self.stream(purpose).next_u64()
+    }
+}
+
+impl<P: fmt::Display> fmt::Display for Seed<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.number)?;
+        self.reseeded.iter().try_for_each(|(part, variant)| write!(f, "/{part}:{variant}"))?;
+        self.point.iter().try_for_each(|point| write!(f, "@{point}"))
+    }
+}
+
+impl<P: fmt::Display> fmt::Debug for Seed<P> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl<P: FromStr> Field for Seed<P> {
+    fn read(text: &str) -> Option<Seed<P>> {
+        text.parse().ok()
+    }
+}
+
+impl<P: FromStr> FromStr for Seed<P> {
+    type Err = String;
+    fn from_str(text: &str) -> Result<Seed<P>, String> {
+        let wrong = || format!("{text:?} is not a seed: give a number, or 123/stream:7");
+        let (text, point) = text.trim().split_once('@').unwrap_or((text.trim(), ""));
+        let point = match point {
+            "" => None,
+            point => Some(point.parse().map_err(|_| wrong())?),
+        };
+        let mut parts = text.split('/');
+        let number = parts.next().and_then(|n| n.parse().ok()).ok_or_else(wrong)?;
+        let reseeded = parts
+            .map(|part| {
+                let (name, variant) = part.split_once(':').ok_or_else(wrong)?;
+                Ok((name.to_owned(), variant.parse().map_err(|_| wrong())?))
+            })
+            .collect::<Result<_, String>>()?;
+        Ok(Seed { number, reseeded, point })
+    }
+}

@@ -1,0 +1,328 @@
+//! Tapes: all decisions of a run, one per line, which can be read, edited, shrunk and replayed.
+//!
+//! A tape lists the decisions that a seed would draw: the plan's fields, the nemesis' acts, the
+//! clients' calls, and the faults of single messages. Each decision has its own time, location and
+//! seed for its details, so removing one shifts no other. A missing act or call does not happen,
+//! and a message without a line arrives after its normal delay.
+//!
+//! Everything else, such as normal delays and disk latencies, is *noise*. Noise is derived from the
+//! seed, time and location, so it stays the same wherever nothing else has changed. A complete tape
+//! reproduces its run bit for bit.
+//!
+//! ```text
+//! plan members 3
+//! act at 1250000 word 77 Partition { side: 5 }
+//! call at 2010000 client 2 nth 4 to 1 group 1 word 12 | Deposit(5)
+//! message at 2011340.0 link 0>2 drop
+//! ```
+
+use super::debug_parser::Field;
+use super::seed::Seed;
+use std::collections::{BTreeMap, VecDeque};
+use std::fmt;
+use std::str::FromStr;
+
+/// A fault that affects a single message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// The message is lost.
+    Drop,
+    /// The message arrives twice.
+    Duplicate,
+    /// A copy arrives this many microseconds later.
+    Replay(u64),
+    /// A copy arrives this many microseconds after its receiver next becomes leader.
+    Turn(u64),
+    /// The message is delayed by this many more microseconds.
+    Late(u64),
+}
+
+impl fmt::Display for Fate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Fate::Drop => write!(f, "drop"),
+            Fate::Duplicate => write!(f, "duplicate"),
+            Fate::Replay(us) => write!(f, "replay {us}"),
+            Fate::Turn(us) => write!(f, "turn {us}"),
+            Fate::Late(us) => write!(f, "late {us}"),
+        }
+    }
+}
+
+/// A directed link.
+pub type Link = (usize, usize);
+/// A message's send time, and its sequence number among the messages sent on its link at that time.
+pub type SendTime = (u64, u32);
+
+/// One line of a tape.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Decision {
+    /// A field of the plan has this value.
+    Plan {
+        /// The field's name.
+        field: String,
+        /// The value's `Debug` text.
+        value: String,
+    },
+    /// The nemesis injects a fault.
+    Act {
+        /// When the fault is injected.
+        at_us: u64,
+        /// The seed from which its details are drawn.
+        word: u64,
+        /// The act's `Debug` text.
+        text: String,
+    },
+    /// A client begins a call.
+    Call(CallDecision),
+    /// A fault affects one message.
+    Message {
+        /// When the message is sent.
+        at: SendTime,
+        /// The link on which it is sent.
+        link: Link,
+        /// What happens to it.
+        fate: Fate,
+    },
+}
+
+/// The decision that a client begins a call.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CallDecision {
+    /// When the call begins.
+    pub at_us: u64,
+    /// The client's number.
+    pub client: usize,
+    /// The member that receives the call.
+    pub to: usize,
+    /// The group that the call addresses.
+    pub group: u64,
+    /// The call's sequence number within its client.
+    pub nth: u64,
+    /// The seed from which the call's content is drawn.
+    pub word: u64,
+    /// The call as text, for human readers only.
+    pub said: String,
+}
+
+/// The decisions of one run.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Tape(pub Vec<Decision>);
+
+impl Tape {
+    /// Returns the number of acts, calls and message faults, which is what a reader has to follow.
+    pub fn events(&self) -> usize {
+        self.0.iter().filter(|d| !matches!(d, Decision::Plan { .. })).count()
+    }
+
+    /// Returns the names and values of the plan's fields.
+    pub fn plan_fields(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
+        self.0.iter().filter_map(|d| match d {
+            Decision::Plan { field, value } => Some((field.as_str(), value.as_str())),
+            _ => None,
+        })
+    }
+
+    /// Returns the seed from which the tape was recorded, which is the plan's field `name`.
+    pub fn seed<P: FromStr>(&self) -> Result<Seed<P>, String> {
+        let name = self.plan_fields().find(|(field, _)| *field == "name");
+        name.ok_or("the tape has no line `plan name SEED`")?.1.parse()
+    }
+
+    /// Parses a tape's text. Empty lines and lines that begin with `#` are skipped.
+    pub fn parse(text: &str) -> Result<Tape, String> {
+        text.lines()
+            .map(|line| line.trim_end())
+            .filter(|line| !line.is_empty() && !line.starts_with('#'))
+            .map(|line| Decision::parse(line).ok_or_else(|| format!("not a decision: {line}")))
+            .collect::<Result<_, _>>()
+            .map(Tape)
+    }
+}
+
+impl fmt::Display for Tape {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|decision| writeln!(f, "{decision}"))
+    }
+}
+
+impl fmt::Display for Decision {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Decision::Plan { field, value } => write!(f, "plan {field} {value}"),
+            Decision::Act { at_us, word, text } => write!(f, "act at {at_us} word {word} {text}"),
+            Decision::Call(c) => write!(
+                f,
+                "call at {} client {} nth {} to {} group {} word {} | {}",
+                c.at_us, c.client, c.nth, c.to, c.group, c.word, c.said
+            ),
+            Decision::Message { at: (at, nth), link: (from, to), fate } => {
+                write!(f, "message at {at}.{nth} link {from}>{to} {fate}")
+            }
+        }
+    }
+}
+
+impl Decision {
+    fn parse(line: &str) -> Option<Decision> {
+        let (kind, rest) = line.split_once(' ')?;
+        match kind {
+            "plan" => {
+                let (field, value) = rest.split_once(' ')?;
+                Some(Decision::Plan { field: field.to_owned(), value: value.to_owned() })
+            }
+            "act" => {
+                let mut words = rest.splitn(5, ' ');
+                let (at_us, word) = (named(&mut words, "at")?, named(&mut words, "word")?);
+                Some(Decision::Act { at_us, word, text: words.next()?.to_owned() })
+            }
+            "call" => {
+                let (head, said) = rest.split_once(" | ").unwrap_or((rest, ""));
+                let mut words = head.split(' ');
+                Some(Decision::Call(CallDecision {
+                    at_us: named(&mut words, "at")?,
+                    client: named(&mut words, "client")? as usize,
+                    nth: named(&mut words, "nth")?,
+                    to: named(&mut words, "to")? as usize,
+                    group: named(&mut words, "group")?,
+                    word: named(&mut words, "word")?,
+                    said: said.to_owned(),
+                }))
+            }
+            "message" => {
+                let words: Vec<&str> = rest.split(' ').collect();
+                let ["at", at, "link", link, fate, ref more @ ..] = words[..] else { return None };
+                let (at, nth) = at.split_once('.')?;
+                let (from, to) = link.split_once('>')?;
+                let us = more.first().and_then(|us| us.parse().ok());
+                let fate = match fate {
+                    "drop" => Fate::Drop,
+                    "duplicate" => Fate::Duplicate,
+                    "replay" => Fate::Replay(us?),
+                    "turn" => Fate::Turn(us?),
+                    "late" => Fate::Late(us?),
+                    _ => return None,
+                };
+                let at = (at.parse().ok()?, nth.parse().ok()?);
+                let link = (from.parse().ok()?, to.parse().ok()?);
+                Some(Decision::Message { at, link, fate })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Parses the next two words as `name` followed by a number.
+fn named<'w>(words: &mut impl Iterator<Item = &'w str>, name: &str) -> Option<u64> {
+    (words.next()? == name).then_some(())?;
+    words.next()?.parse().ok()
+}
+
+/// A tape prepared for replay, with one queue for the nemesis and one for each client and link.
+#[derive(Clone, Debug)]
+pub struct Script<A> {
+    /// Each act with its time and the seed for its details.
+    pub acts: VecDeque<(u64, u64, A)>,
+    /// The calls of each client.
+    pub calls: BTreeMap<usize, VecDeque<CallDecision>>,
+    /// The message faults of each link.
+    pub fates: BTreeMap<Link, VecDeque<(SendTime, Fate)>>,
+}
+
+impl<A: Field> Script<A> {
+    /// Builds the queues. Unknown acts are skipped, so that a tape survives changes to the code.
+    pub fn new(tape: &Tape) -> Script<A> {
+        let mut script =
+            Script { acts: VecDeque::new(), calls: BTreeMap::new(), fates: BTreeMap::new() };
+        for decision in &tape.0 {
+            match decision {
+                Decision::Plan { .. } => {}
+                Decision::Act { at_us, word, text } => {
+                    if let Some(act) = A::read(text) {
+                        script.acts.push_back((*at_us, *word, act));
+                    }
+                }
+                Decision::Call(call) => {
+                    script.calls.entry(call.client).or_default().push_back(call.clone());
+                }
+                Decision::Message { at, link, fate } => {
+                    script.fates.entry(*link).or_default().push_back((*at, *fate));
+                }
+            }
+        }
+        script
+    }
+}
+
+/// The source of message faults: drawn and optionally recorded, or replayed from a tape.
+#[derive(Debug)]
+pub enum Fates {
+    /// Faults are drawn from the seed, and recorded if there is a list.
+    Drawn(Option<Vec<Decision>>),
+    /// Faults come from a tape.
+    Scripted(BTreeMap<Link, VecDeque<(SendTime, Fate)>>),
+}
+
+impl Fates {
+    /// Replays the faults of `script` if there is one. Otherwise draws them, and records them if
+    /// `keep` is set.
+    pub fn new<A>(script: Option<&Script<A>>, keep: bool) -> Fates {
+        match script {
+            Some(script) => Fates::Scripted(script.fates.clone()),
+            None => Fates::Drawn(keep.then(Vec::new)),
+        }
+    }
+
+    /// Takes the tape's faults for the message sent at `at`, or returns `None` without a tape. Each
+    /// fault applies to the first message at or after its own time.
+    pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<Fate>> {
+        let Fates::Scripted(links) = self else { return None };
+        let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
+        let mut now = Vec::new();
+        while queue.front().is_some_and(|(moment, _)| *moment <= at) {
+            now.extend(queue.pop_front().map(|(_, fate)| fate));
+        }
+        Some(now)
+    }
+
+    /// Records a drawn fault, if the run is being recorded.
+    pub fn keep(&mut self, link: Link, at: SendTime, fate: Fate) {
+        if let Fates::Drawn(Some(kept)) = self {
+            kept.push(Decision::Message { at, link, fate });
+        }
+    }
+}
+
+/// Defines a plan struct with access to its fields by name, so that a tape can set each field.
+#[doc(hidden)]
+#[macro_export]
+macro_rules! plan {
+    ($(#[$meta:meta])* pub struct Plan { $($(#[$about:meta])* pub $field:ident: $type:ty,)* }) => {
+        $(#[$meta])*
+        pub struct Plan { $($(#[$about])* pub $field: $type,)* }
+        impl Plan {
+            /// Returns every field as a decision for a tape.
+            pub fn decisions(&self) -> Vec<$crate::kit::tape::Decision> {
+                vec![$($crate::kit::tape::Decision::Plan {
+                    field: stringify!($field).to_owned(),
+                    value: format!("{:?}", self.$field),
+                },)*]
+            }
+            /// Overwrites the fields that `tape` states.
+            fn with_fields_of(mut self, tape: &$crate::kit::tape::Tape) -> Result<Plan, String> {
+                for (field, value) in tape.plan_fields() {
+                    let wrong = || format!("a plan has no field {field} that could be {value}");
+                    match field {
+                        $(stringify!($field) => {
+                            self.$field =
+                                $crate::kit::debug_parser::Field::read(value).ok_or_else(wrong)?;
+                        })*
+                        _ => return Err(wrong()),
+                    }
+                }
+                Ok(self)
+            }
+        }
+    };
+}
+pub use plan;

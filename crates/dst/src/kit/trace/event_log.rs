@@ -1,0 +1,380 @@
+//! The event log of a run: the newest events in a ring buffer, and older landmark events that help
+//! a reader to navigate.
+//!
+//! Events are stored as values and formatted at the end, because most are never read. Memory use is
+//! bounded for any run.
+
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::types::{ConfState, GroupId, LogIndex, NodeId, Term};
+use quorate_raft::Role;
+use std::collections::{BTreeMap, VecDeque};
+use std::rc::Rc;
+
+/// Capacity of the ring buffer of recent events.
+const EVENTS_MAX: usize = 50_000;
+/// Maximum number of landmark events kept after they leave the ring buffer.
+const LANDMARKS_MAX: usize = 20_000;
+const BARS_MAX: usize = 5_000;
+
+/// The delivery outcome of a frame.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    /// The frame was still in flight when the run ended.
+    Flying,
+    /// The receiver got the frame.
+    Arrived,
+    /// The sender had no connection to the receiver.
+    Unconnected,
+    /// The fault with this name dropped the frame.
+    Lost(&'static str),
+    /// The link dropped messages of this group or class, or the sender's outbox was full.
+    Sifted,
+    /// The receiver was down.
+    Down,
+    /// The receiver restarted after the frame was sent.
+    Reset,
+}
+
+impl Fate {
+    /// Returns the reason why the frame has not arrived, or nothing if it has.
+    pub fn words(self) -> &'static str {
+        match self {
+            Fate::Flying => "on its way",
+            Fate::Arrived => "",
+            Fate::Unconnected => "no connection",
+            Fate::Lost(fault) => fault,
+            Fate::Sifted => "group cut, class lost, or outbox full",
+            Fate::Down => "receiver is down",
+            Fate::Reset => "receiver was restarted",
+        }
+    }
+}
+
+/// One transmission of a frame: the original or a duplicate.
+#[derive(Clone, Debug)]
+pub struct FrameCopy {
+    pub from: usize,
+    pub to: usize,
+    /// The fault that created this duplicate, or `None` for the original.
+    pub fault: Option<&'static str>,
+    pub what: Rc<NodeMessage>,
+}
+
+/// What a client asked for.
+#[derive(Clone, Debug)]
+pub struct CallRequest {
+    /// The request in one line.
+    pub text: String,
+    /// The request in full.
+    pub debug: String,
+    /// Whether the call changes the state.
+    pub is_write: bool,
+    /// Whether the call is a read that is allowed to be stale.
+    pub is_serializable: bool,
+}
+
+/// The result of a call, as its client saw it.
+#[derive(Clone, Debug)]
+pub struct CallResult {
+    /// The response in one line.
+    pub text: String,
+    /// Whether the call succeeded.
+    pub ok: bool,
+    /// The log index of a write, or zero for other results.
+    pub index: LogIndex,
+    /// The version of the state that the call saw. The viewer links a read to the commit with
+    /// the same version.
+    pub revision: i64,
+    /// The response in full.
+    pub debug: String,
+}
+
+impl CallResult {
+    /// Returns the result of a call whose client stopped waiting.
+    pub fn given_up() -> CallResult {
+        let text = "gives up".to_owned();
+        CallResult { text, ok: false, index: LogIndex::ZERO, revision: 0, debug: String::new() }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct CallRecord {
+    pub c: usize,
+    pub m: usize,
+    pub group: GroupId,
+    pub id: u64,
+    pub request: CallRequest,
+    pub arrived_us: Option<u64>,
+    pub answered_us: Option<u64>,
+    pub end: Option<(u64, CallResult)>,
+}
+
+/// A replica's Raft status at one moment.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Row {
+    /// The replica's role.
+    pub role: Role,
+    /// The current term.
+    pub term: Term,
+    /// The candidate that the replica voted for in this term.
+    pub vote: NodeId,
+    /// The leader of this term, if known.
+    pub leader: NodeId,
+    /// The index before the log's first entry.
+    pub start: LogIndex,
+    /// The index of the log's last entry.
+    pub last: LogIndex,
+    /// The last index that is synced.
+    pub persisted: LogIndex,
+    /// The commit index.
+    pub commit: LogIndex,
+    /// The applied index.
+    pub applied: LogIndex,
+    /// The current configuration.
+    pub conf: ConfState,
+}
+
+impl From<quorate_raft::Status> for Row {
+    fn from(status: quorate_raft::Status) -> Row {
+        let quorate_raft::Status {
+            role,
+            term,
+            vote,
+            leader,
+            start,
+            last,
+            persisted,
+            commit,
+            applied,
+            conf,
+            ..
+        } = status;
+        Row { role, term, vote, leader, start, last, persisted, commit, applied, conf }
+    }
+}
+
+impl Row {
+    /// Returns whether the role, term, leader or configuration differs from `before`.
+    fn is_transition(&self, before: &Row) -> bool {
+        (self.role, self.term, self.leader) != (before.role, before.term, before.leader)
+            || self.conf != before.conf
+    }
+}
+
+/// An active fault: its name, and the member or link that it affects.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ActiveFault {
+    /// The fault's name.
+    pub name: &'static str,
+    /// The affected member, or the sender of the affected link.
+    pub from: usize,
+    /// Equal to `from` for a fault that affects a member instead of a link.
+    pub to: usize,
+}
+
+#[derive(Clone, Debug)]
+pub enum EventKind {
+    Note(String),
+    Client { c: usize, text: String },
+    Message { copy: FrameCopy, until_us: u64, fate: Fate },
+    Work { m: usize, work: &'static str, began_us: u64, text: String },
+    Call(Box<CallRecord>),
+    Commit { m: usize, group: GroupId, at: (LogIndex, Term), text: String, revision: i64 },
+    State { m: usize, group: GroupId, row: Box<Row>, is_key_event: bool },
+}
+
+impl EventKind {
+    fn is_landmark(&self) -> bool {
+        matches!(
+            self,
+            EventKind::Note(_)
+                | EventKind::Client { .. }
+                | EventKind::State { is_key_event: true, .. }
+        )
+    }
+}
+
+#[derive(Clone, Debug)]
+pub struct Event {
+    pub at_us: u64,
+    pub what: EventKind,
+}
+
+/// The observable state of one replica at the end of the run.
+#[derive(Clone, Debug, Default)]
+pub struct FinalReplica {
+    /// The member's number.
+    pub m: usize,
+    /// The replica's group.
+    pub group: GroupId,
+    /// "up", or the reason why the replica is not running.
+    pub condition: &'static str,
+    /// The Raft status, if the replica is running.
+    pub row: Option<Row>,
+    /// The applied index and state hash, if the replica is running.
+    pub state: Option<(LogIndex, u64)>,
+    /// The terms of the replica's durable Raft log: the index before the first entry, the (index,
+    /// term) of each term change, and the last index.
+    pub log: LogTerms,
+}
+
+/// The terms of a Raft log, run-length encoded.
+#[derive(Clone, Debug, Default)]
+pub struct LogTerms {
+    /// The index before the first entry.
+    pub start: LogIndex,
+    /// The first index and the term of each run of entries with one term.
+    pub runs: Vec<(LogIndex, Term)>,
+    /// The index of the last entry.
+    pub last: LogIndex,
+}
+
+impl LogTerms {
+    /// Encodes a log from the index and term of each entry after `start`.
+    pub fn of(start: LogIndex, terms: impl Iterator<Item = (LogIndex, Term)>) -> LogTerms {
+        let mut log = LogTerms { start, runs: Vec::new(), last: start };
+        for (index, term) in terms {
+            if log.runs.last().is_none_or(|run| run.1 != term) {
+                log.runs.push((index, term));
+            }
+            log.last = index;
+        }
+        log
+    }
+}
+
+/// The state of the cluster at the end of the run.
+#[derive(Clone, Debug, Default)]
+pub struct FinalState {
+    /// The ID of each member, by its number.
+    pub nodes: Vec<NodeId>,
+    /// Number of client rows in the timeline. The watchers' rows come last.
+    pub clients: usize,
+    /// Number of watchers among the client rows.
+    pub watchers: usize,
+    /// The highest group ID.
+    pub groups: u64,
+    /// The election timeout.
+    pub election_us: u64,
+    /// The state of every replica.
+    pub replicas: Vec<FinalReplica>,
+    /// For each group, the entries that any member has applied.
+    pub committed: Vec<(GroupId, LogTerms)>,
+}
+
+#[derive(Default)]
+pub struct EventLog {
+    ring: VecDeque<Event>,
+    /// Number of events that have left the ring buffer. Events are numbered from 1.
+    dropped: u64,
+    landmarks: VecDeque<Event>,
+    open_calls: BTreeMap<u64, u64>,
+    working: BTreeMap<(usize, &'static str), VecDeque<u64>>,
+    rows: BTreeMap<(usize, GroupId), Row>,
+    standing: BTreeMap<ActiveFault, u64>,
+    /// Faults that have ended, with their start and end times in microseconds.
+    bars: VecDeque<(ActiveFault, u64, u64)>,
+}
+
+impl EventLog {
+    pub fn push(&mut self, at_us: u64, what: EventKind) -> u64 {
+        if self.ring.len() == EVENTS_MAX
+            && let Some(old) = self.ring.pop_front()
+        {
+            self.dropped += 1;
+            if old.what.is_landmark() {
+                if self.landmarks.len() == LANDMARKS_MAX {
+                    self.landmarks.pop_front();
+                }
+                self.landmarks.push_back(old);
+            }
+        }
+        self.ring.push_back(Event { at_us, what });
+        self.dropped + self.ring.len() as u64
+    }
+
+    pub fn find(&mut self, number: u64) -> Option<&mut EventKind> {
+        let at = number.checked_sub(self.dropped + 1)?;
+        self.ring.get_mut(at as usize).map(|event| &mut event.what)
+    }
+
+    pub fn begin_work(&mut self, now_us: u64, m: usize, work: &'static str) {
+        let queue = self.working.entry((m, work)).or_default();
+        // Jobs of a crashed process never end, so bound the queue.
+        if queue.len() == 64 {
+            queue.pop_front();
+        }
+        queue.push_back(now_us);
+    }
+    pub fn end_work(&mut self, m: usize, work: &'static str) -> Option<u64> {
+        self.working.get_mut(&(m, work))?.pop_front()
+    }
+
+    pub fn begin_call(&mut self, now_us: u64, call: CallRecord) {
+        let id = call.id;
+        let number = self.push(now_us, EventKind::Call(Box::new(call)));
+        self.open_calls.insert(id, number);
+    }
+    pub fn open_call(&mut self, id: u64) -> Option<&mut CallRecord> {
+        let number = *self.open_calls.get(&id)?;
+        match self.find(number)? {
+            EventKind::Call(call) => Some(call),
+            _ => None,
+        }
+    }
+    pub fn end_call(&mut self, now_us: u64, id: u64, result: CallResult) {
+        if let Some(call) = self.open_call(id) {
+            call.end = Some((now_us, result));
+        }
+        self.open_calls.remove(&id);
+    }
+
+    pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: Row) {
+        let before = self.rows.get(&(m, group));
+        if before == Some(&row) {
+            return;
+        }
+        let is_key_event = before.is_none_or(|b| row.is_transition(b));
+        self.rows.insert((m, group), row.clone());
+        self.push(now_us, EventKind::State { m, group, row: Box::new(row), is_key_event });
+    }
+
+    pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
+        if self.standing.len() == now.len() && now.iter().all(|s| self.standing.contains_key(s)) {
+            return;
+        }
+        let over: Vec<ActiveFault> =
+            self.standing.keys().filter(|s| !now.contains(s)).copied().collect();
+        for standing in over {
+            let from_us = self.standing.remove(&standing).unwrap_or(now_us);
+            if standing.name == DOWN {
+                // The member's unfinished jobs and its Raft status were lost in the crash.
+                self.working.retain(|(m, _), _| *m != standing.from);
+                self.rows.retain(|(m, _), _| *m != standing.from);
+            }
+            if self.bars.len() == BARS_MAX {
+                self.bars.pop_front();
+            }
+            self.bars.push_back((standing, from_us, now_us));
+        }
+        for standing in now {
+            self.standing.entry(*standing).or_insert(now_us);
+        }
+    }
+
+    /// Returns the retained events, oldest first.
+    pub fn events(&self) -> impl DoubleEndedIterator<Item = &Event> {
+        self.landmarks.iter().chain(&self.ring)
+    }
+    pub fn dropped(&self) -> u64 {
+        self.dropped - self.landmarks.len() as u64
+    }
+    /// Returns each lasting fault with its start time and, unless it is still active, its end time.
+    pub fn bars(&self) -> impl Iterator<Item = (ActiveFault, u64, Option<u64>)> {
+        let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
+        over.chain(self.standing.iter().map(|(s, from)| (*s, *from, None)))
+    }
+}
+
+/// Name of the timeline bar for a member that has no running process.
+pub const DOWN: &str = "down";

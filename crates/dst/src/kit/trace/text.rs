@@ -1,0 +1,218 @@
+//! Renders the event log as text, with one line per event:
+//!
+//! ```text
+//!        time  who  role  group term  last/commit/applied  what
+//!    3.104233  1    L     g1    t5          57/56/55       elected in term 5, log ends at 57
+//!    3.104260  1>2        g1    t5                         append after 57@5, commit 56
+//!    3.104800  c3         g1                               call 9 to 1: Deposit(5)
+//! ```
+
+use super::Describer;
+use super::event_log::{CallRecord, EventKind, EventLog, Fate, Row};
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::types::GroupId;
+use quorate_raft::Role;
+use std::collections::BTreeMap;
+
+/// Maximum number of lines in the text of one run.
+const LINES_MAX: usize = 20_000;
+const WIDTH_MAX: usize = 400;
+
+#[derive(Default)]
+struct Line {
+    at_us: u64,
+    who: String,
+    group: Option<GroupId>,
+    term: String,
+    what: String,
+    /// Whether this is a key event, which also appears in the short log.
+    is_key_event: bool,
+}
+
+fn role(role: Role) -> &'static str {
+    match role {
+        Role::Follower => "F",
+        Role::PreCandidate => "P",
+        Role::Candidate => "C",
+        Role::Leader => "L",
+    }
+}
+
+/// Describes a role in words.
+pub fn role_word(role: Role) -> &'static str {
+    match role {
+        Role::Follower => "follower",
+        Role::PreCandidate => "asks for votes (pre)",
+        Role::Candidate => "asks for votes",
+        Role::Leader => "leader",
+    }
+}
+
+/// Parses a note. By convention a note begins with a member's number, optionally followed by `group
+/// N: `.
+fn note(at_us: u64, text: &str) -> Line {
+    let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
+    let (who, rest) = text.split_at(digits);
+    let rest = rest.trim_start_matches([' ', ':']);
+    let (group, rest) = match rest.strip_prefix("group ").and_then(|r| r.split_once(": ")) {
+        Some((number, rest)) => (number.parse().ok().map(GroupId), rest),
+        None => (None, rest),
+    };
+    let (who, what) = (who.to_owned(), rest.to_owned());
+    Line { at_us, who, group, what, is_key_event: true, ..Line::default() }
+}
+
+fn frame(
+    at_us: u64,
+    until_us: u64,
+    copy: &super::event_log::FrameCopy,
+    fate: Fate,
+    describer: Describer,
+    out: &mut Vec<Line>,
+) {
+    let lost = fate != Fate::Arrived;
+    // Show a delivered frame at its arrival time, which is when it takes effect.
+    let when_us = if lost { at_us } else { until_us };
+    let end = match (lost, copy.fault) {
+        (true, _) => format!("  x {}", fate.words()),
+        (false, Some(fault)) => {
+            format!("  ({fault}, {:.1} ms old)", (until_us - at_us) as f64 / 1e3)
+        }
+        (false, None) => String::new(),
+    };
+    let who = format!("{}>{}", copy.from, copy.to);
+    let mut push = |group, term: String, what: String| {
+        let what = format!("{what}{end}");
+        out.push(Line { at_us: when_us, who: who.clone(), group, term, what, is_key_event: false });
+    };
+    match &*copy.what {
+        NodeMessage::Raft(messages) => {
+            for m in messages {
+                push(Some(m.group), format!("t{}", m.term), describer.body(&m.body));
+            }
+        }
+        other => push(None, String::new(), describer.frame(other)),
+    }
+}
+
+fn call(at_us: u64, call: &CallRecord, out: &mut Vec<Line>) {
+    let (who, group) = (format!("c{}", call.c), Some(call.group));
+    let mut push = |at_us, what| {
+        out.push(Line { at_us, who: who.clone(), group, what, ..Line::default() });
+    };
+    let request = &call.request.text;
+    push(at_us, format!("call {} to {}: {request}", call.id, call.m));
+    if let Some((end_us, result)) = &call.end {
+        push(*end_us, format!("call {}: {}", call.id, result.text));
+    }
+}
+
+/// Returns all lines in time order, and separately the lines of the key events.
+pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<String>) {
+    let mut all: Vec<Line> = Vec::new();
+    let mut rows: Vec<(u64, usize, GroupId, &Row)> = Vec::new();
+    for event in event_log.events() {
+        let at_us = event.at_us;
+        match &event.what {
+            EventKind::Note(text) => all.push(note(at_us, text)),
+            EventKind::Client { c, text } => {
+                let (who, what) = (format!("c{c}"), text.clone());
+                all.push(Line { at_us, who, what, ..Line::default() });
+            }
+            EventKind::Message { copy, until_us, fate } => {
+                frame(at_us, *until_us, copy, *fate, describer, &mut all);
+            }
+            EventKind::Work { m, work, text, .. } => {
+                let (who, what) = (m.to_string(), format!("{work}: {text}"));
+                all.push(Line { at_us, who, what, ..Line::default() });
+            }
+            EventKind::Call(record) => call(at_us, record, &mut all),
+            EventKind::Commit { m, group, at, text, .. } => {
+                let what = format!("applies {}@{} first: {text}", at.0, at.1);
+                let (who, group) = (m.to_string(), Some(*group));
+                all.push(Line { at_us, who, group, what, is_key_event: true, ..Line::default() });
+            }
+            EventKind::State { m, group, row, is_key_event } => {
+                rows.push((at_us, *m, *group, row));
+                if *is_key_event {
+                    let leader = match row.leader.is_none() {
+                        true => "no leader".to_owned(),
+                        false => format!("leader {}", row.leader),
+                    };
+                    let what = format!("{}, {leader}", role_word(row.role));
+                    let (who, group) = (m.to_string(), Some(*group));
+                    all.push(Line {
+                        at_us,
+                        who,
+                        group,
+                        what,
+                        is_key_event: true,
+                        ..Line::default()
+                    });
+                }
+            }
+        }
+    }
+    all.sort_by_key(|line| line.at_us);
+    let mut now: BTreeMap<(usize, GroupId), &Row> = BTreeMap::new();
+    let mut rows = rows.into_iter().peekable();
+    let mut out = Vec::new();
+    let mut key_lines = Vec::new();
+    for line in &all {
+        while let Some((_, m, group, row)) = rows.next_if(|r| r.0 <= line.at_us) {
+            now.insert((m, group), row);
+        }
+        let member = line.who.parse().ok();
+        let row = member.zip(line.group).and_then(|at| now.get(&at).copied());
+        let text = columns(line, row);
+        if line.is_key_event {
+            key_lines.push(text.clone());
+        }
+        out.push(text);
+    }
+    out.drain(..out.len().saturating_sub(LINES_MAX));
+    (out, key_lines)
+}
+
+fn columns(line: &Line, row: Option<&Row>) -> String {
+    let (role, term, place) = match row {
+        Some(row) => {
+            let place = format!("{}/{}/{}", row.last, row.commit, row.applied);
+            (role(row.role), format!("t{}", row.term), place)
+        }
+        None => ("", line.term.clone(), String::new()),
+    };
+    let group = line.group.map_or(String::new(), |g| format!("g{g}"));
+    let what: String = line.what.chars().take(WIDTH_MAX).collect();
+    format!(
+        "{:>11.6}  {:<4} {role:<2} {group:<3} {term:<5} {place:>14}  {}",
+        line.at_us as f64 / 1e6,
+        line.who,
+        what.replace('\n', " ")
+    )
+    .trim_end()
+    .to_owned()
+}
+
+/// The column headings.
+pub const HEAD: &str = "       time  who  role  group term  last/commit/applied  what (F follower, P/C candidate, L leader)";
+
+/// Returns the newest `lines_max` of `lines`. If `detail` names a group, the lines of other groups
+/// are omitted.
+pub fn tail<'a>(lines: &'a [String], detail: &str, lines_max: usize) -> Vec<&'a str> {
+    let group: String = match detail.split_once("group ") {
+        Some((_, rest)) => rest.chars().take_while(char::is_ascii_digit).collect(),
+        None => String::new(),
+    };
+    let about = |line: &&str| {
+        let named = line.split_whitespace().skip(1).take(3).find_map(|w| w.strip_prefix('g'));
+        match named.filter(|g| !g.is_empty() && g.bytes().all(|b| b.is_ascii_digit())) {
+            Some(named) => group.is_empty() || named == group,
+            None => true,
+        }
+    };
+    let mut newest: Vec<&str> =
+        lines.iter().map(String::as_str).rev().filter(about).take(lines_max).collect();
+    newest.reverse();
+    newest
+}

@@ -1,0 +1,74 @@
+//! Deterministic simulation testing for your own state machine on
+//! [`quorate_engine`].
+//!
+//! A [`Simulation`] runs whole members of the engine in one thread, with virtual time, disks that
+//! lose power, and a network that partitions, drops, delays, duplicates and reorders messages (see
+//! [`Fault`]). Concurrent clients send the requests of a [`Workload`]. One number, the *seed*,
+//! determines the entire run, so a failure can be replayed, shrunk and viewed as a timeline. It
+//! runs in an ordinary `cargo test`.
+//!
+//! ```
+//! use quorate_dst::{Simulation, Workload};
+//! use quorate_engine::{InMemory, LoadError, MemoryMachine};
+//!
+//! #[derive(Default)]
+//! struct Counter(u64);
+//!
+//! impl MemoryMachine for Counter {
+//!     type Command = u64;
+//!     type Reply = u64;
+//!
+//!     fn apply(&mut self, amount: u64) -> u64 {
+//!         self.0 += amount;
+//!         self.0
+//!     }
+//!     fn save(&self) -> Vec<u8> {
+//!         quorate_engine::encode(&self.0)
+//!     }
+//!     fn load(bytes: &[u8]) -> Result<Counter, LoadError> {
+//!         quorate_engine::decode(bytes).map(Counter)
+//!     }
+//! }
+//!
+//! let workload = Workload::<InMemory<Counter>>::new(|client| 2 * client.between(1, 9))
+//!     .reads(|_| (), |view, ()| view.read(|counter| counter.0));
+//! Simulation::new(workload, |view| view.read(|counter| counter.0))
+//!     .invariant("the count is even", |count| count % 2 == 0)
+//!     .seeds(0..2)
+//!     .run();
+//! ```
+//!
+//! # What is checked
+//!
+//! | [`Failure::invariant`] | meaning |
+//! |---|---|
+//! | `nondeterministic-apply` | the same commands gave different replies or states |
+//! | `incomplete-snapshot` | saving and reopening the state changed it, or changed how it behaves |
+//! | `retry-applied-twice` | a command that a client sent again took effect twice |
+//! | `stale-read` | a read missed a write that was acknowledged before it began |
+//! | `invariant` | a state violates a [`Simulation::invariant`] |
+//! | `not-linearizable` | no order of the calls explains the responses in the [`Simulation::model`] |
+//! | `panic` | the state machine, the workload or the engine panicked |
+//!
+//! Every run also checks the engine: Raft's safety properties at each step, service after the
+//! faults end, and every acknowledged write after a power failure on all members.
+
+#![deny(missing_docs)]
+
+mod checkers;
+mod fault;
+pub mod kit;
+mod plan;
+mod report;
+mod runner;
+mod simulation;
+#[cfg(test)]
+mod tests;
+mod value;
+mod workload;
+mod world;
+
+pub use fault::Fault;
+pub use report::{Failure, Summary};
+pub use simulation::Simulation;
+pub use workload::{Client, Machine, Retry, Workload};

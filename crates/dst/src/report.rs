@@ -1,0 +1,121 @@
+//! The results of a simulation.
+
+use crate::Fault;
+use crate::kit::faults::Counters;
+use crate::kit::trace::fold;
+use std::fmt;
+
+/// What the runs of a simulation did, if all passed. Use it to see that a test is not vacuous.
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct Summary {
+    /// The number of runs.
+    pub runs: u64,
+    /// A hash of every event of every run. It is equal exactly when the runs were the same.
+    pub trace_hash: u64,
+    /// The virtual time that passed, in milliseconds.
+    pub virtual_ms: u64,
+    /// The number of commands whose clients got a reply.
+    pub commands: u64,
+    /// The number of reads whose clients got an answer.
+    pub reads: u64,
+    /// The number of times that a retried command was committed again.
+    pub duplicates: u64,
+    /// The number of elected leaders.
+    pub elections: u64,
+    /// The number of times that a member started again.
+    pub restarts: u64,
+    /// The number of completed checkpoints.
+    pub checkpoints: u64,
+    /// The number of Raft snapshots that members installed.
+    pub snapshots: u64,
+    /// The number of times that a member evicted an idle group from memory.
+    pub evictions: u64,
+    /// The number of histories whose search for a linearization hit its step limit.
+    pub undecided: u64,
+    pub(crate) faults: Counters<Fault>,
+}
+
+impl Summary {
+    /// Returns how often `fault` was injected.
+    pub fn injected(&self, fault: Fault) -> u64 {
+        self.faults.0.get(&fault).map_or(0, |count| count.fired)
+    }
+
+    pub(crate) fn add(&mut self, run: &Summary) {
+        self.runs += run.runs;
+        self.trace_hash = fold(self.trace_hash, run.trace_hash);
+        self.virtual_ms += run.virtual_ms;
+        self.commands += run.commands;
+        self.reads += run.reads;
+        self.duplicates += run.duplicates;
+        self.elections += run.elections;
+        self.restarts += run.restarts;
+        self.checkpoints += run.checkpoints;
+        self.snapshots += run.snapshots;
+        self.evictions += run.evictions;
+        self.undecided += run.undecided;
+        self.faults.merge(&run.faults);
+    }
+}
+
+impl fmt::Display for Summary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Summary { runs, commands, reads, duplicates, elections, restarts, .. } = self;
+        let Summary { checkpoints, snapshots, evictions, undecided, .. } = self;
+        write!(
+            f,
+            "{runs} runs passed in {} s of virtual time: {commands} commands, {reads} reads, \
+             {duplicates} duplicates, {} faults, {elections} elections, {restarts} restarts, \
+             {checkpoints} checkpoints, {snapshots} snapshots, {evictions} evictions, \
+             {undecided} undecided histories",
+            self.virtual_ms / 1000,
+            self.faults.total()
+        )
+    }
+}
+
+/// A run that violated an invariant.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct Failure {
+    /// The seed that failed.
+    pub seed: u64,
+    /// The name of the violated invariant, such as `stale-read`.
+    pub invariant: &'static str,
+    /// What happened, and its likely cause.
+    pub message: String,
+    /// The shrunk run, with one decision per line, for [`Simulation::replay`](crate::Simulation::replay).
+    pub tape: String,
+    /// The number of faults and requests on the tape before shrinking.
+    pub original_decisions: usize,
+    /// The number of faults and requests on `tape`.
+    pub decisions: usize,
+    /// The last key events before the violation, as text.
+    pub last_events: String,
+    /// An interactive timeline of the run, as one self-contained HTML page.
+    pub timeline: String,
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Failure { seed, invariant, message, original_decisions, decisions, .. } = self;
+        write!(f, "seed {seed} violates [{invariant}]: {message}")?;
+        if decisions < original_decisions {
+            write!(f, "\n\nshrunk from {original_decisions} to {decisions} faults and requests")?;
+        }
+        if !self.last_events.is_empty() {
+            write!(f, "\n\n{}", self.last_events)?;
+        }
+        Ok(())
+    }
+}
+
+/// Prints the report, because the tape and the timeline are far too long for `unwrap`'s message.
+impl fmt::Debug for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}
+
+impl std::error::Error for Failure {}

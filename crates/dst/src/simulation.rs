@@ -1,0 +1,173 @@
+//! The builder that combines a workload with what is checked.
+
+use crate::checkers::history::{self, Call};
+use crate::kit::linearizability::SearchResult;
+use crate::plan::{GROUPS_MAX, MEMBERS_MAX, Shape};
+use crate::runner;
+use crate::value::Value;
+use crate::workload::Requests;
+use crate::{Failure, Fault, Machine, Summary, Workload};
+use quorate_engine::StateMachine;
+use std::fmt::Debug;
+use std::hash::Hash;
+use std::marker::PhantomData;
+use std::ops::Range;
+use std::time::Duration;
+
+type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync>;
+type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
+type Model<M> = Box<dyn Fn(&[&Call<M>]) -> SearchResult + Send + Sync>;
+
+/// A simulation with its types erased.
+pub(crate) struct Spec<M: Machine> {
+    pub requests: Requests<M>,
+    pub state: Observer<M>,
+    pub invariants: Vec<(String, Predicate)>,
+    pub model: Option<Model<M>>,
+    pub shape: Shape,
+    pub seeds: Range<u64>,
+    pub shrink_for: Duration,
+}
+
+/// A test of the state machine `M` on simulated clusters. `S` is its observable state, and `Q` and
+/// `A` are the queries and answers of its [`Workload`].
+#[must_use = "call `run` to start the simulation"]
+pub struct Simulation<M: Machine, S, Q = (), A = ()> {
+    pub(crate) spec: Spec<M>,
+    types: PhantomData<fn(S, Q) -> A>,
+}
+
+impl<M: Machine, S, Q, A> Simulation<M, S, Q, A>
+where
+    S: Debug + PartialEq + 'static,
+    Q: Debug + PartialEq + 'static,
+    A: Debug + PartialEq + 'static,
+{
+    /// Creates a simulation of `workload`.
+    ///
+    /// `state` copies the state that matters to clients out of a view. The simulator compares these
+    /// copies between replicas, and before and after saving the state. It must not go through
+    /// `MemoryMachine::save`, which is under test.
+    pub fn new(
+        workload: Workload<M, Q, A>,
+        state: impl Fn(&M::View) -> S + Send + Sync + 'static,
+    ) -> Self {
+        let spec = Spec {
+            requests: workload.requests,
+            state: Box::new(move |view| Value::new(state(view))),
+            invariants: Vec::new(),
+            model: None,
+            shape: Shape::default(),
+            seeds: 0..20,
+            shrink_for: Duration::from_secs(10),
+        };
+        Simulation { spec, types: PhantomData }
+    }
+
+    /// Adds an invariant that each group's state must satisfy after every command.
+    pub fn invariant(
+        mut self,
+        name: &str,
+        holds: impl Fn(&S) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        let holds = Box::new(move |state: &Value| holds(state.get()));
+        self.spec.invariants.push((name.to_owned(), holds));
+        self
+    }
+
+    /// Checks that the clients' history of each group is linearizable with respect to a sequential
+    /// model. The model starts as `initial`, `apply` runs a command on it, and `read` answers a
+    /// query. A command that was retried counts once.
+    pub fn model<T: Clone + Eq + Hash + Send + Sync + 'static>(
+        mut self,
+        initial: T,
+        apply: impl Fn(&mut T, &M::Command) -> M::Reply + Send + Sync + 'static,
+        read: impl Fn(&T, &Q) -> A + Send + Sync + 'static,
+    ) -> Self {
+        self.spec.model = Some(Box::new(move |calls| {
+            let apply = |state: &mut T, command: &M::Command| Value::new(apply(state, command));
+            let read = |state: &T, query: &Value| Value::new(read(state, query.get()));
+            history::linearize(calls, initial.clone(), &apply, &read)
+        }));
+        self
+    }
+
+    /// Sets the seeds to run. The default is `0..20`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the range is empty.
+    pub fn seeds(mut self, seeds: Range<u64>) -> Self {
+        assert!(!seeds.is_empty(), "the range of seeds {seeds:?} is empty");
+        self.spec.seeds = seeds;
+        self
+    }
+
+    /// Sets the number of initial members. By default each seed draws 1, 3 or 5.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `members` is 1 to 7.
+    pub fn members(mut self, members: usize) -> Self {
+        assert!((1..=MEMBERS_MAX).contains(&members), "a cluster has 1 to {MEMBERS_MAX} members");
+        self.spec.shape.members = Some(members);
+        self
+    }
+
+    /// Sets the number of initial groups. By default each seed draws 1 to 3.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless `groups` is 1 to 64.
+    pub fn groups(mut self, groups: u64) -> Self {
+        assert!((1..=GROUPS_MAX).contains(&groups), "a cluster has 1 to {GROUPS_MAX} groups");
+        self.spec.shape.groups = Some(groups);
+        self
+    }
+
+    /// Restricts the faults from which each seed draws its own subset. The default is
+    /// [`Fault::ALL`].
+    pub fn faults(mut self, faults: &[Fault]) -> Self {
+        self.spec.shape.faults = faults.to_vec();
+        self
+    }
+
+    /// Sets the real time that may be spent on shrinking a failure. The default is 10 s.
+    pub fn shrink_for(mut self, limit: Duration) -> Self {
+        self.spec.shrink_for = limit;
+        self
+    }
+
+    /// Runs the seeds, as the body of a test. These environment variables apply:
+    ///
+    /// | variable | effect |
+    /// |---|---|
+    /// | `QUORATE_SEED=7` | runs only this seed |
+    /// | `QUORATE_SEEDS=0..1000` | runs these seeds |
+    /// | `QUORATE_TAPE=FILE` | replays a tape instead of seeds |
+    /// | `QUORATE_TRACE=FILE` | with a seed or tape, writes the timeline (`.html`) or the event log |
+    ///
+    /// # Panics
+    ///
+    /// Panics at the first failure, with a report. The shrunk tape and its timeline are written to
+    /// a directory `quorate-dst` next to the test executable.
+    #[track_caller]
+    pub fn run(&self) -> Summary {
+        match runner::run_from_environment(&self.spec) {
+            Ok(summary) => summary,
+            Err(report) => panic!("{report}"),
+        }
+    }
+
+    /// Runs the seeds, and returns the first failure after shrinking it. Unlike [`run`](Self::run),
+    /// it reads no environment variables and writes no files.
+    pub fn check(&self) -> Result<Summary, Box<Failure>> {
+        runner::run_seeds(&self.spec, self.spec.seeds.clone())
+    }
+
+    /// Runs the decisions on a tape, such as [`Failure::tape`], without shrinking. A tape that
+    /// cannot be parsed is a failure of the invariant `tape`.
+    pub fn replay(&self, tape: &str) -> Result<Summary, Box<Failure>> {
+        runner::replay(&self.spec, tape)
+    }
+}

@@ -1,0 +1,134 @@
+//! An in-memory state machine in which a bug can be planted. The commands select the bug, so that
+//! the engine is compiled for one type only.
+
+#![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the planted bugs")]
+
+use crate::{Retry, Simulation, Workload};
+use quorate_engine::{InMemory, LoadError, MemoryMachine, decode, encode};
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashMap};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub enum Bug {
+    #[default]
+    None,
+    ReadsClock,
+    MapOrder,
+    /// Not a bug: only the saved bytes depend on the order of a hash map.
+    UnorderedSave,
+    OmitsFees,
+    OmitsSessions,
+    NoDeduplication,
+    StaleRead,
+    Overdraws,
+    WrongReply,
+    Panics,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Add {
+    bug: Bug,
+    client: u64,
+    sequence: u64,
+    account: u64,
+    amount: i64,
+}
+
+type Balances = BTreeMap<u64, i64>;
+
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+pub struct Books {
+    balances: Balances,
+    fees: u64,
+    /// Written only by the planted bugs.
+    remark: u128,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Bank {
+    bug: Bug,
+    books: Books,
+    /// Each client's latest sequence number and reply.
+    sessions: BTreeMap<u64, (u64, i64)>,
+    last_amounts: HashMap<u64, i64>,
+}
+
+impl MemoryMachine for Bank {
+    type Command = Add;
+    /// The account's balance afterward.
+    type Reply = i64;
+
+    fn apply(&mut self, add: Add) -> i64 {
+        self.bug = add.bug;
+        if let Some(&(sequence, reply)) = self.sessions.get(&add.client)
+            && sequence >= add.sequence
+            && add.bug != Bug::NoDeduplication
+        {
+            return reply;
+        }
+        let balance = self.books.balances.entry(add.account).or_default();
+        if *balance + add.amount >= 0 || add.bug == Bug::Overdraws {
+            *balance += add.amount;
+            self.books.fees += 1;
+        }
+        let mut reply = *balance;
+        match add.bug {
+            Bug::ReadsClock => {
+                let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
+                self.books.remark = now.as_millis();
+            }
+            Bug::MapOrder => {
+                self.last_amounts.insert(add.account, add.amount);
+                self.books.remark = (*self.last_amounts.keys().next().unwrap()).into();
+            }
+            Bug::UnorderedSave => drop(self.last_amounts.insert(add.account, add.amount)),
+            Bug::WrongReply => reply = reply.min(20),
+            Bug::Panics => assert!(reply < 20, "too rich"),
+            _ => {}
+        }
+        self.sessions.insert(add.client, (add.sequence, reply));
+        reply
+    }
+
+    fn save(&self) -> Vec<u8> {
+        let mut saved = self.clone();
+        match self.bug {
+            Bug::OmitsFees => saved.books.fees = 0,
+            Bug::OmitsSessions => saved.sessions.clear(),
+            _ => {}
+        }
+        encode(&saved)
+    }
+
+    fn load(bytes: &[u8]) -> Result<Bank, LoadError> {
+        decode(bytes)
+    }
+}
+
+pub fn simulation(bug: Bug) -> Simulation<InMemory<Bank>, Books, u64, i64> {
+    let mut workload = Workload::<InMemory<Bank>>::new(move |client| Add {
+        bug,
+        client: client.id(),
+        sequence: client.sequence(),
+        account: client.between(0, 2),
+        amount: client.between(0, 15) as i64 - 6,
+    })
+    .reads(
+        |client| client.between(0, 2),
+        |view, account| view.read(|bank| bank.books.balances.get(account).copied().unwrap_or(0)),
+    )
+    .retry(Retry::UntilAnswered);
+    if bug == Bug::StaleRead {
+        workload = workload.without_read_barrier();
+    }
+    let add = |balances: &mut Balances, add: &Add| {
+        let balance = balances.entry(add.account).or_default();
+        *balance += if *balance + add.amount >= 0 { add.amount } else { 0 };
+        *balance
+    };
+    Simulation::new(workload, |view| view.read(|bank| bank.books.clone()))
+        .invariant("no overdraft", |books| books.balances.values().all(|balance| *balance >= 0))
+        .model(Balances::new(), add, |balances, account| *balances.get(account).unwrap_or(&0))
+        .shrink_for(Duration::ZERO)
+}

@@ -1,0 +1,155 @@
+//! What the simulated clients ask for, and how they react to failures.
+
+use crate::value::Value;
+use quorate_engine::{GroupId, StateMachine};
+use quorate_raft::types::prng::Prng;
+use serde::{Serialize, de::DeserializeOwned};
+use std::fmt::Debug;
+use std::marker::PhantomData;
+
+/// A state machine that can be simulated: it has no extension, and its replies can be compared.
+/// Every such [`StateMachine`] implements this trait, including `InMemory<T>`.
+pub trait Machine:
+    StateMachine<Extension = (), Command: Serialize + DeserializeOwned, Reply: PartialEq>
+{
+}
+
+impl<M> Machine for M where
+    M: StateMachine<Extension = (), Command: Serialize + DeserializeOwned, Reply: PartialEq>
+{
+}
+
+/// A simulated client that is about to send a request. Take all randomness from it, so that the
+/// seed determines the run.
+#[derive(Debug)]
+pub struct Client {
+    pub(crate) id: u64,
+    pub(crate) sequence: u64,
+    pub(crate) group: GroupId,
+    pub(crate) rng: Prng,
+}
+
+impl Client {
+    /// Returns the client's number, counted from 0. Each client has one request open at a time.
+    pub fn id(&self) -> u64 {
+        self.id
+    }
+
+    /// Returns the request's sequence number. It is at least 1, and grows with each request of this
+    /// client. A group sees gaps, because reads and requests to other groups count too.
+    pub fn sequence(&self) -> u64 {
+        self.sequence
+    }
+
+    /// Returns the group that the request goes to. Each group has its own state machine.
+    pub fn group(&self) -> GroupId {
+        self.group
+    }
+
+    /// Returns a random number in `low..=high`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `low` is greater than `high`.
+    pub fn between(&mut self, low: u64, high: u64) -> u64 {
+        self.rng.between(low, high)
+    }
+
+    /// Returns true in one of `n` calls on average.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `n` is 0.
+    pub fn one_in(&mut self, n: u64) -> bool {
+        self.rng.chance(1, n)
+    }
+
+    /// Returns a random element of `choices`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if `choices` is empty.
+    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+        assert!(!choices.is_empty(), "`Client::pick` needs at least one choice");
+        choices[self.rng.below(choices.len() as u64) as usize].clone()
+    }
+}
+
+/// What a client does when a command fails or gets no response.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Retry {
+    /// The client moves on. The command may still take effect, at most once.
+    #[default]
+    Never,
+    /// The client sends the same command again, to any member, until it gets a reply. Several
+    /// copies may be committed, so the state machine must recognize and ignore the later ones.
+    UntilAnswered,
+}
+
+type Generator<T> = Box<dyn Fn(&mut Client) -> T + Send + Sync>;
+type Reader<M> = Box<dyn Fn(&<M as StateMachine>::View, &Value) -> Value + Send + Sync>;
+
+/// The reads of a workload, with their types erased.
+pub(crate) struct Reads<M: Machine> {
+    pub query: Generator<Value>,
+    pub answer: Reader<M>,
+}
+
+/// A workload with its types erased.
+pub(crate) struct Requests<M: Machine> {
+    pub command: Generator<M::Command>,
+    pub reads: Option<Reads<M>>,
+    pub retry: Retry,
+    pub has_barrier: bool,
+}
+
+/// The requests that clients send to the state machine `M`. Reads have queries of type `Q`, and
+/// answers of type `A`.
+#[must_use]
+pub struct Workload<M: Machine, Q = (), A = ()> {
+    pub(crate) requests: Requests<M>,
+    types: PhantomData<fn(Q) -> A>,
+}
+
+impl<M: Machine> Workload<M> {
+    /// Creates a workload in which clients propose the commands that `command` generates.
+    pub fn new(command: impl Fn(&mut Client) -> M::Command + Send + Sync + 'static) -> Workload<M> {
+        let command = Box::new(command);
+        let requests = Requests { command, reads: None, retry: Retry::Never, has_barrier: true };
+        Workload { requests, types: PhantomData }
+    }
+
+    /// Mixes in reads. `query` generates what a client asks, and `answer` evaluates it on a
+    /// member's view after a read barrier.
+    pub fn reads<Q, A>(
+        self,
+        query: impl Fn(&mut Client) -> Q + Send + Sync + 'static,
+        answer: impl Fn(&M::View, &Q) -> A + Send + Sync + 'static,
+    ) -> Workload<M, Q, A>
+    where
+        Q: Debug + PartialEq + 'static,
+        A: Debug + PartialEq + 'static,
+    {
+        let reads = Reads {
+            query: Box::new(move |client| Value::new(query(client))),
+            answer: Box::new(move |view, query| Value::new(answer(view, query.get()))),
+        };
+        Workload { requests: Requests { reads: Some(reads), ..self.requests }, types: PhantomData }
+    }
+}
+
+impl<M: Machine, Q, A> Workload<M, Q, A> {
+    /// Sets how clients retry commands. The default is [`Retry::Never`].
+    pub fn retry(mut self, retry: Retry) -> Self {
+        self.requests.retry = retry;
+        self
+    }
+
+    /// Makes reads use the member's local view at once, without a read barrier. They are still
+    /// required to be linearizable, so this shows whether a service can do without the barrier.
+    pub fn without_read_barrier(mut self) -> Self {
+        self.requests.has_barrier = false;
+        self
+    }
+}

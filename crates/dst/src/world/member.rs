@@ -1,0 +1,373 @@
+//! Starts and stops members, runs their cores, and performs the resulting effects.
+
+use super::messages::Frame;
+use super::{Event, Input, World};
+use crate::kit::MS;
+use crate::kit::handshake::Endpoint;
+use crate::kit::invariants::{Checked, Violation, ensure};
+use crate::kit::raft::LogShape;
+use crate::plan::Plan;
+use crate::{Fault, Machine};
+use quorate_engine::boot::engine::Engine;
+use quorate_engine::boot::{BootConfig, BootError, Bootstrap, boot};
+use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::core::config::CoreConfig;
+use quorate_engine::core::effect::{Effect, LogEvent, publish};
+use quorate_engine::io::MemDisk;
+use quorate_engine::transport::LocalIdentity;
+use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::types::{self, ClusterId, Incarnation};
+use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::wal::WalJob;
+use quorate_engine::{GroupId, NodeId, StorageError};
+use quorate_raft::{Note, Role};
+use quorate_storage::wal::{Record, Wal};
+use std::sync::Arc;
+
+pub const CLUSTER: ClusterId = ClusterId(0xc1);
+/// Time for a worker's result to reach the core's thread. It is fixed, which preserves their order.
+pub const HAND_OVER_US: u64 = 20;
+
+/// One member: its disk, its current process, and the faults that affect it.
+pub struct Member<M: Machine> {
+    pub node: NodeId,
+    pub bootstrap: Bootstrap,
+    pub disk: MemDisk,
+    pub incarnation: Incarnation,
+    /// The number of the latest process, or 0 before the first start.
+    pub process: u64,
+    pub live: Option<Live<M>>,
+    /// Whether the member never starts again, because it was removed or refused.
+    pub is_gone: bool,
+    pub is_wiped: bool,
+    /// The member of another cluster that has this member's address while it is down.
+    pub foreign: Option<Endpoint>,
+    pub slow_until_us: u64,
+    /// Copies of messages that arrive when the member next becomes leader, with their delays.
+    pub held: Vec<(u64, Frame)>,
+}
+
+/// A crash or disk fault that is waiting for its moment.
+#[derive(Clone, Copy)]
+pub struct Armed {
+    pub fault: Fault,
+    /// For `Fault::CrashBetween`, the number of effects that are still performed.
+    pub effects_left: u64,
+    pub down_us: u64,
+}
+
+/// The in-memory state of a member's running process.
+pub struct Live<M: Machine> {
+    pub engine: Engine<M>,
+    pub endpoint: Endpoint,
+    started_us: u64,
+    /// Whether each worker has a step scheduled.
+    pub is_busy: [bool; 3],
+    is_iteration_end_due: bool,
+    /// The deferred events, while the process is paused.
+    pub parked: Option<Vec<Event<M>>>,
+    pub armed: Option<Armed>,
+}
+
+pub fn peer_urls(number: usize) -> Vec<String> {
+    vec![format!("http://member-{number}:2380")]
+}
+
+impl<M: Machine> Member<M> {
+    /// Creates initial member `m` of the cluster.
+    pub fn initial(plan: &Plan, m: usize) -> Member<M> {
+        let id = |m: usize| NodeId(0x100 + m as u64);
+        let row = |m| types::Member { id: id(m), peer_urls: peer_urls(m), ..Default::default() };
+        let members = (0..plan.members).map(row).collect();
+        let groups = (1..=plan.groups).map(GroupId).collect();
+        Member::new(plan, id(m), Bootstrap::New { members, groups })
+    }
+
+    pub fn new(plan: &Plan, node: NodeId, bootstrap: Bootstrap) -> Member<M> {
+        let mut rng = plan.name.stream(&format!("member-{node}"));
+        Member {
+            node,
+            bootstrap,
+            disk: MemDisk::new(rng.next_u64()),
+            incarnation: Incarnation(rng.next_u64() | 1),
+            process: 0,
+            live: None,
+            is_gone: false,
+            is_wiped: false,
+            foreign: None,
+            slow_until_us: 0,
+            held: Vec::new(),
+        }
+    }
+
+    pub fn is_running(&self, process: u64) -> bool {
+        self.live.is_some() && self.process == process
+    }
+
+    /// Returns how a process with this member's IDs introduces itself as a member of `cluster`.
+    pub fn endpoint(&self, cluster: ClusterId) -> Endpoint {
+        let identity = LocalIdentity {
+            cluster,
+            node: self.node,
+            incarnation: self.incarnation,
+            server_version: "simulated".to_owned(),
+            peer_urls: Vec::new(),
+        };
+        Endpoint::new(identity, ClusterVersion::LATEST)
+    }
+}
+
+impl<M: Machine> World<'_, M> {
+    pub(super) fn live(&mut self, m: usize) -> &mut Live<M> {
+        self.members[m].live.as_mut().expect("the member is running")
+    }
+
+    pub(super) fn running(&self) -> Vec<usize> {
+        (0..self.members.len()).filter(|m| self.members[*m].live.is_some()).collect()
+    }
+
+    pub(super) fn index_of(&self, node: NodeId) -> Option<usize> {
+        self.members.iter().position(|member| member.node == node)
+    }
+
+    /// Returns the reading of member `m`'s monotonic clock, which starts with its process.
+    pub(super) fn clock_ms(&mut self, m: usize) -> u64 {
+        (self.now_us - self.live(m).started_us) / MS
+    }
+
+    /// Starts a process on whatever the member's disk holds, unless one is running.
+    pub(super) fn start(&mut self, m: usize) -> Checked {
+        let member = &mut self.members[m];
+        if member.live.is_some() || member.is_gone {
+            return Ok(());
+        }
+        self.summary.restarts += u64::from(member.process > 0);
+        self.processes += 1;
+        (member.process, member.foreign) = (self.processes, None);
+        let origin = self.plan.name.key(&format!("process-{}", self.processes));
+        let core = CoreConfig::new(CLUSTER, member.node, member.incarnation, origin);
+        let mut config = BootConfig::new("/data", core, member.bootstrap.clone());
+        let bounds = self.plan.set_limits(&mut config);
+        let (wal_path, wal_options) = (config.wal_path(), config.wal);
+        let failed = |error: BootError| Violation {
+            rule: "boot",
+            detail: format!("member {m} does not start: {error}"),
+        };
+        let mut engine = boot::<M>(Arc::new(member.disk.clone()), config).map_err(failed)?;
+        engine.state.bounds = bounds;
+        let groups: Vec<GroupId> = engine.state.applier.groups().collect();
+        let mut endpoint = member.endpoint(CLUSTER);
+        endpoint.follow_root(engine.core.root());
+        member.live = Some(Live {
+            engine,
+            endpoint,
+            started_us: self.now_us,
+            is_busy: [false; 3],
+            is_iteration_end_due: false,
+            parked: None,
+            armed: None,
+        });
+        if !member.is_wiped {
+            // A fork has only what is synced, which must be all that the member starts from.
+            let durable = Wal::open(Arc::new(member.disk.fork()), &wal_path, wal_options);
+            let (_, logs) = durable.map_err(|error| failed(error.into()))?;
+            let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
+            self.safety.on_recovered(member.node, logs)?;
+        }
+        self.note(|| format!("{m} starts"));
+        groups.into_iter().try_for_each(|group| self.check_replica(m, group))?;
+        self.input_after(1 + origin % self.plan.tick_us, m, Input::Tick);
+        self.end_iteration(m)
+    }
+
+    /// Cuts the power of member `m` if it is running, and starts it again after `down_us`.
+    pub(super) fn crash(&mut self, m: usize, down_us: u64) {
+        if self.members[m].live.is_some() {
+            self.note(|| format!("{m} loses power"));
+            self.members[m].disk.reseed(self.noise.next_u64());
+            self.members[m].disk.crash();
+            self.stop(m);
+            self.after(down_us, Event::Start { m });
+        }
+    }
+
+    /// Ends the member's process, and keeps whatever its disk and page cache hold.
+    pub(super) fn stop(&mut self, m: usize) {
+        let member = &mut self.members[m];
+        member.disk.kill_process();
+        member.disk.clear_faults();
+        member.disk.clear_crash_after();
+        member.live = None;
+        // Peers notice the closed connection, unless the link is cut.
+        let peer = member.node;
+        for other in self.running() {
+            if self.net.open(m, other) {
+                self.net.notices_break(m, other, self.now_us + 500);
+                self.action_after(500, other, Action::PeerDown { peer });
+            }
+        }
+    }
+
+    /// Stops a member after a storage error, and checks that an injected fault explains the error.
+    pub(super) fn storage_error(&mut self, m: usize, error: &StorageError) -> Checked {
+        let Some(armed) = self.live(m).armed.filter(|it| it.fault != Fault::CrashBetween) else {
+            let detail = format!("member {m} stops without an injected fault: {error}");
+            return Err(Violation { rule: "storage-error", detail });
+        };
+        self.note(|| format!("{m} stops: {error}"));
+        if self.members[m].disk.is_off() || self.noise.chance(1, 2) {
+            self.crash(m, armed.down_us);
+        } else {
+            // The page cache survives, with whatever the failed write or sync left in it.
+            self.stop(m);
+            self.after(armed.down_us, Event::Start { m });
+        }
+        Ok(())
+    }
+
+    pub(super) fn tick(&mut self, m: usize) -> Checked {
+        self.input_after(self.plan.tick_us, m, Input::Tick);
+        let now_ms = self.clock_ms(m);
+        let engine = &mut self.live(m).engine;
+        engine.store.server.tick(now_ms);
+        let applier = &mut engine.state.applier;
+        let loaded = applier.groups().count();
+        applier.evict(now_ms, |_| true);
+        let evicted = loaded - applier.groups().count();
+        self.summary.evictions += evicted as u64;
+        // The transport dials its peers whether or not there is a message for them.
+        for other in self.running().into_iter().filter(|other| *other != m) {
+            if self.members[m].live.is_some() {
+                self.connect(m, other)?;
+            }
+        }
+        if self.members[m].live.is_none() {
+            return Ok(());
+        }
+        self.act(m, Action::Tick { now_ms })
+    }
+
+    /// Passes one action to the core. Its effects are performed when the iteration ends.
+    pub(super) fn act(&mut self, m: usize, action: Action<M>) -> Checked {
+        let (now_ms, turn_us) = (self.clock_ms(m), self.plan.turn_us);
+        let live = self.live(m);
+        live.engine.core.at(now_ms);
+        live.engine.core.handle(action);
+        if turn_us == 0 {
+            return self.end_iteration(m);
+        }
+        if !std::mem::replace(&mut live.is_iteration_end_due, true) {
+            self.input_after(turn_us, m, Input::EndIteration);
+        }
+        Ok(())
+    }
+
+    pub(super) fn end_iteration(&mut self, m: usize) -> Checked {
+        let Member { node, process, is_wiped, .. } = self.members[m];
+        let live = self.members[m].live.as_mut().expect("the member is running");
+        live.is_iteration_end_due = false;
+        let effects = live.engine.core.end_iteration();
+        if let Some(Effect::Roles { stepped, .. }) = effects.first().filter(|_| !is_wiped) {
+            for &group in stepped.keys() {
+                let Some(status) = live.engine.core.status(group) else { continue };
+                if self.trace.is_on() {
+                    self.trace.state(self.now_us, m, group, status.clone().into());
+                }
+                self.safety.on_status(process, node, group, &status.into())?;
+            }
+        }
+        self.perform(m, effects)
+    }
+
+    /// Performs the effects of the core or a worker in order, then schedules the workers.
+    pub(super) fn perform(&mut self, m: usize, effects: Vec<Effect<M>>) -> Checked {
+        for effect in effects {
+            let Some(live) = &mut self.members[m].live else { return Ok(()) };
+            if let Some(armed) = live.armed.as_mut().filter(|it| it.fault == Fault::CrashBetween) {
+                if armed.effects_left == 0 {
+                    let down_us = armed.down_us;
+                    self.crash(m, down_us);
+                    return Ok(());
+                }
+                armed.effects_left -= 1;
+            }
+            self.perform_effect(m, effect)?;
+        }
+        self.schedule_workers(m);
+        Ok(())
+    }
+
+    fn perform_effect(&mut self, m: usize, effect: Effect<M>) -> Checked {
+        match effect {
+            Effect::Core(action) => self.action_after(HAND_OVER_US, m, action),
+            Effect::Log(job) => {
+                if let WalJob::Write(batch) = &job
+                    && !self.members[m].is_wiped
+                {
+                    for record in &batch.batch.records {
+                        if let Record::Append { group, entries } = record {
+                            self.safety.on_append(self.members[m].node, *group, entries)?;
+                        }
+                    }
+                }
+                self.live(m).engine.log.add(job);
+            }
+            Effect::State(job) => {
+                if let StateJob::Apply(job) = &job {
+                    self.on_apply_job(m, job)?;
+                }
+                self.live(m).engine.state.add(job);
+            }
+            Effect::Store(job) => self.live(m).engine.store.add(job),
+            Effect::Publish(batch) => self.perform(m, publish(batch))?,
+            Effect::Send { to, message } | Effect::SendChunk { to, message } => {
+                self.send(m, to, message)?;
+            }
+            Effect::Answer { token, answer } => self.answered(m, token.0, answer)?,
+            Effect::Roles { roles, .. } => {
+                for soft in roles.iter().filter(|soft| soft.role == Role::Leader) {
+                    self.release_held(m, soft.group);
+                }
+            }
+            Effect::Root(root) => {
+                self.live(m).endpoint.follow_root(&root);
+                root.removed.iter().for_each(|peer| self.disconnect(m, *peer));
+            }
+            Effect::Refuse(peer, _) => self.disconnect(m, peer),
+            Effect::Report(event) => self.on_log_event(m, &event)?,
+            Effect::Stop(reason) => self.stops_itself(m, reason)?,
+            // Readers take their view from the applier when they need it.
+            Effect::View { .. } | Effect::Pressure(_) | Effect::Wake(_) => {}
+            Effect::Extension(never) => match never {},
+        }
+        Ok(())
+    }
+
+    fn on_log_event(&mut self, m: usize, event: &LogEvent) -> Checked {
+        match event {
+            LogEvent::Note(group, note) => {
+                let is_bad = matches!(note, Note::BadMessage { .. });
+                ensure!(!is_bad, "bad-message", "member {m} group {group}: {note}");
+                self.note(|| format!("{m} group {group}: {note}"));
+            }
+            LogEvent::Installed { group, meta } => {
+                self.summary.snapshots += 1;
+                self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
+            }
+            LogEvent::Saved(_) => self.summary.checkpoints += 1,
+            _ => {}
+        }
+        Ok(())
+    }
+
+    /// Handles a member that stops by itself, and checks that it had a reason.
+    pub(super) fn stops_itself(&mut self, m: usize, reason: StopReason) -> Checked {
+        let member = &self.members[m];
+        let is_removed = self.operator.root.removed.contains(&member.node);
+        ensure!(is_removed || member.is_wiped, "unwanted-stop", "member {m} stops: {reason:?}");
+        self.note(|| format!("{m} stops permanently: {reason:?}"));
+        self.stop(m);
+        self.members[m].is_gone = true;
+        Ok(())
+    }
+}

@@ -1,0 +1,215 @@
+//! Connects members, and carries their messages over the simulated network.
+
+use super::member::CLUSTER;
+use super::{Event, Phase, World};
+use crate::kit::handshake::shake_hands;
+use crate::kit::invariants::{Checked, Violation, ensure};
+use crate::kit::trace::Fate;
+use crate::{Fault, Machine};
+use bytes::BytesMut;
+use quorate_engine::core::action::{Action, StopReason};
+use quorate_engine::multiraft::NodeMessage;
+use quorate_engine::transport::Refusal;
+use quorate_engine::types::Incarnation;
+use quorate_engine::{GroupId, NodeId};
+use std::rc::Rc;
+
+/// Maximum number of copies that are held for one member until it becomes leader.
+const HELD_MAX: usize = 64;
+
+/// One copy of a message in flight.
+pub struct Frame {
+    from: usize,
+    pub to: usize,
+    incarnation: Incarnation,
+    /// The receiver's process when the frame was sent.
+    process: u64,
+    stream: u64,
+    /// Whether this is a late copy, which arrives even after its connection has closed.
+    is_late: bool,
+    trace_id: u64,
+    message: Rc<NodeMessage>,
+}
+
+impl<M: Machine> World<'_, M> {
+    pub(super) fn send(&mut self, from: usize, peer: NodeId, message: NodeMessage) -> Checked {
+        let to = self.index_of(peer).expect("members send only to other members");
+        if let NodeMessage::Raft(messages) = &message
+            && !self.members[from].is_wiped
+        {
+            messages.iter().try_for_each(|it| self.safety.on_send(self.members[from].node, it))?;
+        }
+        let (kept, is_full) =
+            self.net.sift(self.now_us, from, to, message, &mut self.summary.faults);
+        let is_connected = self.connect(from, to)?;
+        if is_full || !is_connected {
+            self.action_after(200, from, Action::Unreachable { peer });
+        }
+        let Some(message) = kept else { return Ok(()) };
+        // The receiver gets what the wire format preserves.
+        let mut bytes = BytesMut::new();
+        message.encode(&mut bytes);
+        self.trace.bytes(&bytes);
+        let message = Rc::new(NodeMessage::decode(&bytes.freeze()).expect("a message decodes"));
+        if !is_connected {
+            self.trace_lost(from, to, &message, Fate::Unconnected);
+            return Ok(());
+        }
+        let flights = self.net.send(self.now_us, from, to, &message, &mut self.summary.faults);
+        if flights.iter().all(|flight| flight.copy.is_some()) {
+            let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
+            self.trace_lost(from, to, &message, Fate::Lost(fault.name()));
+        }
+        for flight in flights {
+            let (copy, at_us) = (flight.copy.map(Fault::name), flight.arrives_us);
+            let frame = Frame {
+                from,
+                to,
+                incarnation: self.members[from].incarnation,
+                process: self.members[to].process,
+                stream: flight.stream,
+                is_late: matches!(flight.copy, Some(Fault::LateReplay | Fault::TurnReplay)),
+                trace_id: self.trace.sent(self.now_us, (from, to), &message, copy, at_us),
+                message: message.clone(),
+            };
+            let held = &mut self.members[to].held;
+            if flight.copy != Some(Fault::TurnReplay) {
+                self.after(at_us - self.now_us, Event::Arrive(frame));
+            } else if held.len() < HELD_MAX {
+                held.push((at_us - self.now_us, frame));
+            }
+        }
+        Ok(())
+    }
+
+    fn trace_lost(&mut self, from: usize, to: usize, message: &Rc<NodeMessage>, fate: Fate) {
+        let trace_id = self.trace.sent(self.now_us, (from, to), message, None, self.now_us);
+        self.trace.record_fate(trace_id, self.now_us, fate);
+    }
+
+    /// Delivers the held copies about `group` to member `m`, which has just become its leader.
+    pub(super) fn release_held(&mut self, m: usize, group: GroupId) {
+        let is_about = |(_, frame): &mut (u64, Frame)| match &*frame.message {
+            NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
+            _ => false,
+        };
+        let released: Vec<_> = self.members[m].held.extract_if(.., is_about).collect();
+        for (delay_us, frame) in released {
+            self.after(delay_us, Event::Arrive(frame));
+        }
+    }
+
+    pub(super) fn arrive(&mut self, frame: Frame) -> Checked {
+        let Frame { from, to, incarnation, is_late, .. } = frame;
+        let member = &self.members[to];
+        let fate = match self.net.arrives(from, to, frame.stream) {
+            _ if member.live.is_none() => Fate::Down,
+            Err(fault) if !is_late || !self.net.open(from, to) => Fate::Lost(fault.name()),
+            // Late copies could pose as a live leader, so they end with the other faults.
+            _ if is_late && self.phase != Phase::Faults => Fate::Reset,
+            _ if (!is_late || member.is_wiped) && frame.process != member.process => Fate::Reset,
+            _ => Fate::Arrived,
+        };
+        self.trace.record_fate(frame.trace_id, self.now_us, fate);
+        let Some(live) = member.live.as_ref().filter(|_| fate == Fate::Arrived) else {
+            return Ok(());
+        };
+        if let NodeMessage::Raft(messages) = &*frame.message {
+            let log_end = |group| live.engine.core.status(group).map(|it| (it.last_term, it.last));
+            self.safety.votes.on_frame(member.node, messages, log_end);
+        }
+        let message = Rc::unwrap_or_clone(frame.message);
+        self.act(to, Action::Frame { from: self.members[from].node, incarnation, message })
+    }
+
+    pub(super) fn disconnect(&mut self, m: usize, peer: NodeId) {
+        if let Some(other) = self.index_of(peer) {
+            self.net.disconnect(m, other);
+        }
+    }
+
+    /// Returns whether `from` is connected to `to`, after attempting a handshake if necessary.
+    pub(super) fn connect(&mut self, from: usize, to: usize) -> Result<bool, Violation> {
+        let processes = (self.members[from].process, self.members[to].process);
+        if self.members[to].live.is_some() && self.net.connected(from, to, processes) {
+            return Ok(true);
+        }
+        let is_open = from != to && self.net.open(from, to) && self.net.open(to, from);
+        if !is_open || !self.net.may_dial(self.now_us, from, to, self.plan.tick_us) {
+            return Ok(false);
+        }
+        self.meet_foreign(from, to)?;
+        let [a, b] = self.members.get_disjoint_mut([from, to]).expect("two different members");
+        let is_wiped = a.is_wiped || b.is_wiped;
+        let (Some(a), Some(b)) = (&mut a.live, b.live.as_mut().filter(|it| it.parked.is_none()))
+        else {
+            return Ok(false);
+        };
+        let roots = [a.engine.core.root().clone(), b.engine.core.root().clone()];
+        for (live, own, other) in [(&mut *a, &roots[0], &roots[1]), (b, &roots[1], &roots[0])] {
+            // A member that is joining learns the membership from its peers.
+            let row = own.members.get(&live.endpoint.identity.node);
+            if row.is_none_or(|row| row.incarnation.is_none()) {
+                live.endpoint.heard_of(other);
+            }
+        }
+        let refusals = shake_hands(&mut a.endpoint, &mut b.endpoint);
+        if refusals != (None, None) {
+            self.refused(to, from, refusals.0)?;
+            self.refused(from, to, refusals.1)?;
+            return Ok(false);
+        }
+        ensure!(!is_wiped, "wiped-accepted", "members {from} and {to} connect, but one was wiped");
+        self.net.connect(from, to, processes);
+        for (m, other) in [(from, to), (to, from)] {
+            let (peer, version) = (self.members[other].node, self.live(other).endpoint.supported);
+            self.action_after(1, m, Action::PeerSupports { peer, version });
+            self.action_after(1, m, Action::PeerUp { peer });
+        }
+        Ok(true)
+    }
+
+    /// Reports to member `m` that member `by` refused it, and checks that there was a reason.
+    fn refused(&mut self, m: usize, by: usize, refusal: Option<Refusal>) -> Checked {
+        let (node, peer) = (self.members[m].node, self.members[by].node);
+        let is_wiped = self.members[m].is_wiped;
+        match refusal {
+            // One member may not have applied the other's addition yet.
+            None | Some(Refusal::UnknownMember { .. }) => {}
+            Some(Refusal::RemovedMember { .. }) if self.operator.root.removed.contains(&node) => {
+                let agreed = self.live(m).endpoint.book.refused_by(node, peer);
+                self.action_after(1, m, Action::RemovalReported { by: peer, agreed });
+            }
+            Some(Refusal::IncarnationMismatch { .. }) if is_wiped => {
+                if self.live(m).endpoint.book.refused_by(node, peer) {
+                    self.stops_itself(m, StopReason::IncarnationRefused)?;
+                }
+            }
+            Some(refusal) => ensure!(
+                is_wiped || self.members[by].is_wiped,
+                "handshake-refused",
+                "member {by} refuses member {m}: {refusal}"
+            ),
+        }
+        Ok(())
+    }
+
+    /// If another cluster's member has the address of `at`, checks that it and `m` refuse each
+    /// other.
+    pub(super) fn meet_foreign(&mut self, m: usize, at: usize) -> Checked {
+        let [member, other] =
+            self.members.get_disjoint_mut([m, at]).expect("two different members");
+        let (Some(live), Some(foreign)) = (&mut member.live, &mut other.foreign) else {
+            return Ok(());
+        };
+        let (ours, theirs) = (CLUSTER, foreign.identity.cluster);
+        let mismatch = |local, remote| Some(Refusal::ClusterIdMismatch { local, remote });
+        let refusals = shake_hands(&mut live.endpoint, foreign);
+        ensure!(
+            refusals == (mismatch(ours, theirs), mismatch(theirs, ours)),
+            "foreign-heard",
+            "member {m} meets a member of cluster {theirs}, with the refusals {refusals:?}"
+        );
+        Ok(())
+    }
+}

@@ -1,0 +1,69 @@
+//! Runs the state machines of both examples in the simulator.
+
+use crate::bank::{Add, Bank};
+use crate::sharded_kv::{Command, Shard, get};
+use quorate_dst::{Retry, Simulation, Workload};
+use quorate_engine::InMemory;
+use std::collections::BTreeMap;
+
+#[test]
+fn bank() {
+    const ACCOUNTS: [&str; 2] = ["alice", "bob"];
+    let workload = Workload::<InMemory<Bank>>::new(|client| Add {
+        client: client.id(),
+        seq: client.sequence(),
+        account: client.pick(&ACCOUNTS).to_owned(),
+        amount: client.pick(&[-30, -5, 10, 20]),
+    })
+    .reads(
+        |client| client.pick(&ACCOUNTS),
+        |view, account| view.read(|bank| bank.balances.get(*account).copied()),
+    )
+    .retry(Retry::UntilAnswered);
+    let add = |balances: &mut BTreeMap<String, u64>, add: &Add| {
+        let balance = balances.entry(add.account.clone()).or_default();
+        *balance = balance.checked_add_signed(add.amount).ok_or("balance out of range")?;
+        Ok(*balance)
+    };
+    let summary = Simulation::new(workload, |view| view.read(|bank| bank.balances.clone()))
+        .model(BTreeMap::new(), add, |balances, account| balances.get(*account).copied())
+        .seeds(0..5)
+        .run();
+    assert!(summary.commands > 0);
+}
+
+#[test]
+fn sharded_kv() {
+    const KEYS: [&str; 3] = ["a", "b", "c"];
+    let workload = Workload::<Shard>::new(|client| {
+        let key = client.pick(&KEYS).to_owned();
+        match client.one_in(4) {
+            true => Command::Delete { key },
+            false => Command::Put { key, value: format!("{}/{}", client.id(), client.sequence()) },
+        }
+    })
+    .reads(|client| client.pick(&KEYS), |view, key| get(view, key).unwrap());
+    let apply = |map: &mut BTreeMap<String, String>, command: &Command| match command.clone() {
+        Command::Put { key, value } => map.insert(key, value),
+        Command::Delete { key } => map.remove(&key),
+    };
+    let summary = Simulation::new(workload, |view| KEYS.map(|key| get(view, key).unwrap()))
+        .model(BTreeMap::new(), apply, |map, key| map.get(*key).cloned())
+        .groups(8)
+        .seeds(0..5)
+        .run();
+    assert!(summary.commands > 0);
+}
+
+#[test]
+fn the_guide_shows_both_tests_in_at_most_30_lines_each() {
+    let guide = include_str!("../../../docs/engine-simulator.md");
+    let blocks = guide.split("```rust\n").skip(1).map(|rest| rest.split_once("```").unwrap().0);
+    let blocks: Vec<&str> = blocks.collect();
+    let [imports, bank, sharded_kv] = blocks[..] else { panic!("{} blocks", blocks.len()) };
+    assert!(blocks.iter().all(|block| include_str!("simulation.rs").contains(block)));
+    for test in [bank, sharded_kv] {
+        // One more line imports the state machine.
+        assert!(imports.lines().count() + test.lines().count() < 30, "{test}");
+    }
+}

@@ -1,0 +1,95 @@
+//! The sequential model of one key: a register with revisions.
+
+use super::{Op, State, Step};
+use bytes::Bytes;
+use quorate::kv::types::command::{Compare, CompareResult, CompareTarget};
+use quorate::kv::types::reply::KeyValue;
+use quorate_dst::kit::linearizability::Operation;
+use std::cmp::Ordering;
+
+impl Operation for Op {
+    type State = State;
+
+    fn interval(&self) -> (u64, Option<u64>) {
+        (self.began, self.ended)
+    }
+    fn ways(&self) -> usize {
+        self.ways.len()
+    }
+    fn run(&self, way: usize, state: &State) -> Option<State> {
+        run(&self.ways[way], state)
+    }
+    fn describe(&self, _: &State) -> String {
+        format!("{:?}", self.ways)
+    }
+}
+
+/// Returns the state after the steps in `way`, or `None` if they are impossible in `state`.
+fn run(way: &[Step], state: &State) -> Option<State> {
+    let mut state = state.clone();
+    for step in way {
+        match step {
+            Step::Absent if state.version != 0 => return None,
+            Step::Present if state.version == 0 => return None,
+            Step::Absent | Step::Present => {}
+            Step::Pair { kv, value } => learn(&mut state, kv, *value)?,
+            Step::Compare { compare, holds } => {
+                if compares(compare, &state).is_some_and(|found| found != *holds) {
+                    return None;
+                }
+            }
+            Step::Put { value: None, .. } if state.version == 0 => return None,
+            Step::Put { value, revision } => {
+                if state.version == 0 {
+                    state.create = *revision;
+                }
+                if *revision != 0 && state.modified > *revision {
+                    return None;
+                }
+                state.modified = *revision;
+                state.version += 1;
+                if let Some(value) = value {
+                    state.value = value.clone();
+                }
+            }
+            Step::Delete => state = State::default(),
+        }
+    }
+    Some(state)
+}
+
+/// Checks that the observed `kv` matches `state`, and fills in revisions that were unknown.
+fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
+    let fits = |known: i64, seen: i64| known == 0 || known == seen;
+    let same = state.version == kv.version
+        && state.version > 0
+        && (!value || state.value == kv.value)
+        && fits(state.create, kv.create_revision)
+        && fits(state.modified, kv.mod_revision);
+    if !same {
+        return None;
+    }
+    (state.create, state.modified) = (kv.create_revision, kv.mod_revision);
+    Some(())
+}
+
+/// Evaluates a compare. Returns `None` if the result depends on an unknown revision.
+fn compares(compare: &Compare, state: &State) -> Option<bool> {
+    let number =
+        |known: i64, with: i64| (known != 0 || state.version == 0).then(|| known.cmp(&with));
+    let order = match &compare.target {
+        CompareTarget::Version(with) => state.version.cmp(with),
+        CompareTarget::Create(with) => number(state.create, *with)?,
+        CompareTarget::Mod(with) => number(state.modified, *with)?,
+        CompareTarget::Value(_) if state.version == 0 => return Some(false),
+        CompareTarget::Value(with) => Bytes::cmp(&state.value, with),
+        CompareTarget::Lease(with) => 0.cmp(with),
+        CompareTarget::Unknown => Ordering::Equal,
+    };
+    Some(match compare.result {
+        CompareResult::Equal => order.is_eq(),
+        CompareResult::NotEqual => order.is_ne(),
+        CompareResult::Greater => order.is_gt(),
+        CompareResult::Less => order.is_lt(),
+    })
+}

@@ -1,0 +1,34 @@
+//! Self-test of tapes with this simulator's plans and acts.
+
+use super::Plan;
+use crate::faults::Act;
+use quorate_dst::kit::tape::{CallDecision, Decision, Fate, Script, Tape};
+
+/// Tests that a tape survives formatting and parsing, and that invalid text is rejected.
+pub fn self_check() {
+    let plan = Plan::new(7);
+    let mut tape = Tape(plan.decisions());
+    tape.0.push(Decision::Act {
+        at_us: 5,
+        word: 6,
+        text: format!("{:?}", Act::Partition { side: 3 }),
+    });
+    tape.0.push(Decision::Call(CallDecision {
+        at_us: 7,
+        client: 1,
+        nth: 3,
+        to: 2,
+        group: 1,
+        word: 9,
+        said: "Range(…)".to_owned(),
+    }));
+    for fate in [Fate::Drop, Fate::Duplicate, Fate::Replay(8), Fate::Late(9), Fate::Turn(7)] {
+        tape.0.push(Decision::Message { at: (8, 1), link: (0, 2), fate });
+    }
+    let again = Tape::parse(&tape.to_string()).expect("a tape reads");
+    assert_eq!(again, tape, "a tape reads as it was written");
+    let plan_again = Plan::of_tape(&again).expect("a plan reads");
+    assert_eq!(format!("{plan_again:?}"), format!("{plan:?}"), "a plan reads as it was drawn");
+    assert_eq!(Script::<Act>::new(&again).acts.len(), 1, "an act reads");
+    assert!(Tape::parse("act at noon").is_err(), "nonsense is refused");
+}
