@@ -18,7 +18,8 @@ use quorate_storage::btree::Store;
 use std::hint::black_box;
 
 const KEYS: u64 = 30_000;
-/// Number of commands applied between two views, chosen to match a typical WAL batch.
+/// Number of commands applied before each new read view (snapshot) is taken. It matches a typical
+/// WAL batch.
 const BATCH: u64 = 20;
 
 fn key(n: u64) -> Bytes {

@@ -14,7 +14,7 @@ use quorate::kv::types::reply::{EventKind, KeyValue, RangeReply, Reply, ReplyOp,
 use quorate::kv::types::{AnyCommand, Command, KeyRange, LeaseId, LogIndex};
 use quorate_dst::kit::trace::{CallRequest, CallResult, Describer};
 
-/// Describes the engine's entries and messages with etcd's commands in them.
+/// Formats Raft entries and messages, decoding the etcd commands that they carry.
 pub const DESCRIBER: Describer = Describer { proposal: data, extension: lease_message };
 
 /// Describes a call for the event log.

@@ -3,8 +3,8 @@
 //! seed determines the entire run.
 //!
 //! SIMULATION.md explains how to run it, replay a seed and extend it. Start with `world` (the event
-//! loop), then read `plan` (what a seed draws), `safety` and `history` (the checkers), and `model`
-//! (the reference for responses).
+//! loop), then read `plan` (what a seed draws), `checkers::raft` and `checkers::history`, and
+//! `checkers::model` (the reference for responses).
 
 #[cfg(not(madsim))]
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");

@@ -23,7 +23,8 @@ type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
 const USAGE: &str = "options: --groups N,... --bytes N,... --clients N --seconds N --dir PATH \
                      --peer pebble|tan|none";
-/// The group count whose rate the other counts are compared with.
+/// Number of Raft groups in the baseline run. The throughput with more groups is reported as a
+/// fraction of the baseline's.
 const BASELINE_GROUPS: u64 = 48;
 
 struct Options {
@@ -33,7 +34,7 @@ struct Options {
     clients: u64,
     seconds: u64,
     dir: PathBuf,
-    /// Dragonboat's log store, or `none` to measure only the engine.
+    /// The log store to run dragonboat with, or `none` to skip dragonboat.
     peer: String,
 }
 

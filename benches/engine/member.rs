@@ -1,4 +1,5 @@
-//! One member of the engine's cluster, with its share of the clients. `main.rs` has the protocol.
+//! One member process of the Quorate cluster, which also runs a third of the benchmark's clients.
+//! `main.rs` describes the line protocol that controls it.
 
 use crate::Result;
 use quorate_engine::{

@@ -131,8 +131,8 @@ async fn put(keyspace: &Connection, n: u64) -> bool {
     loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
 }
 
-/// Waits until no named keyspace is in any of `states`, according to the
-/// `quorate_keyspaces_<state>` gauges.
+/// Waits until no named keyspace is in any of `states`. Each `quorate_keyspaces_<state>` gauge then
+/// reads 1, which is the default keyspace.
 async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
     let limit = Instant::now() + Duration::from_secs(60);
     for member in cluster.members().iter().filter(|member| member.is_running()) {

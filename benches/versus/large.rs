@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const OVERWRITES: u64 = 300_000;
-/// Maximum number of keys that are filled by single puts; txns write the rest. Ten times as many
-/// single puts would take 15 minutes.
+/// Maximum number of keys that the fill phase writes with individual puts; txns write the rest. Ten
+/// million individual puts would take 15 minutes.
 const FILLED_SINGLY: u64 = 1_000_000;
 /// Key length: `key-` and twelve digits.
 const KEY_BYTES: usize = 16;

@@ -40,62 +40,63 @@ use clap::Parser;
 use cluster::{Cluster, Kind};
 use std::path::PathBuf;
 
-/// Quorate beside etcd, alternately in one run, as ratios.
+/// Measures Quorate and etcd alternately in one run, and reports the ratios.
 #[derive(Parser)]
 struct Options {
-    /// etcd's server; without it Quorate is measured alone.
+    /// Path of the etcd server. Without it, only Quorate is measured.
     #[arg(long)]
     etcd: Option<PathBuf>,
     #[arg(long, default_value = env!("CARGO_BIN_EXE_quorate"))]
     quorate: PathBuf,
-    /// Sizes of clusters for puts and gets.
+    /// Cluster sizes for the put and get cases.
     #[arg(long, value_delimiter = ',', default_value = "1,3")]
     members: Vec<usize>,
     #[arg(long, value_delimiter = ',', default_value = "1,100,1000")]
     clients: Vec<usize>,
-    /// For each case and round.
+    /// Duration of each case in each round, in seconds.
     #[arg(long, default_value_t = 4.0)]
     seconds: f64,
     #[arg(long, default_value_t = 3)]
     rounds: usize,
-    /// 100 clients once more, with TLS.
+    /// Also run the 100-client cases over TLS.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     tls: bool,
-    /// The cases of watchers.
+    /// Run the watch cases.
     #[arg(long, default_value_t = true, action = clap::ArgAction::Set)]
     watch: bool,
-    /// The cases of a large store, with so many keys; 0 leaves them out.
+    /// Number of keys for the large-store cases. 0 skips them.
     #[arg(long, default_value_t = 1_000_000)]
     keys: u64,
-    /// Only this: what a put costs, compared with benches/counters.txt or written there.
+    /// Only count the work per put, and compare it with benches/counters.txt or write it there.
     #[arg(long, value_parser = ["compare", "write"])]
     counters: Option<String>,
-    /// Only this: a Kubernetes-like load on one server (etcd if it is given) for so many minutes.
+    /// Only run a Kubernetes-like load for this many minutes, on etcd if --etcd is given.
     #[arg(long)]
     mix: Option<u64>,
-    /// Only this: so many keyspaces on three members; one of them gets --keys. With --etcd, 100 etcds after them.
+    /// Only measure this many keyspaces on three members, one of which holds --keys keys. With
+    /// --etcd, also measure 100 etcd servers.
     #[arg(long)]
     keyspaces: Option<u64>,
-    /// Only this: puts while the file of --keys keys gets shorter.
+    /// Only measure puts while a store file with --keys keys shrinks.
     #[arg(long)]
     shrink: bool,
-    /// Only this: the age of the store file and the device's bytes per put, at 1,000 puts a second and at
-    /// saturation, over --keys keys. Compares --builds if they are given.
+    /// Only measure the age of the store file and the bytes written per put, at 1,000 puts per
+    /// second and at saturation, with --keys keys. Compares --builds if they are given.
     #[arg(long)]
     age: bool,
-    /// Only this: TLS throughput and handshakes a second, also on each of --builds.
+    /// Only measure TLS throughput and handshakes per second, including each of --builds.
     #[arg(long)]
     tls_only: bool,
-    /// Only this: puts on each of these builds of Quorate, in turn.
+    /// Only measure puts, on each of these Quorate binaries in turn.
     #[arg(long, value_delimiter = ',')]
     builds: Vec<PathBuf>,
-    /// Where the mix writes its figures, one line a minute.
+    /// File to which --mix writes its figures, one line per minute.
     #[arg(long, default_value = "mix.csv")]
     csv: PathBuf,
-    /// Only this: draws mixes beside each other into mix.svg, each as NAME=CSV.
+    /// Only plot the results of --mix runs, each given as NAME=CSV, into mix.svg.
     #[arg(long, value_delimiter = ',')]
     plot: Vec<String>,
-    /// Given by cargo.
+    /// Passed by `cargo bench`, and ignored.
     #[arg(long, hide = true)]
     bench: bool,
 }

@@ -59,7 +59,7 @@ mod tests {
 
     #[test]
     fn large_pages_are_disabled() {
-        // With large pages, this block would be rounded up to the size class of 320 KiB.
+        // If mimalloc were built with large pages, it would round this 257 KiB block up to 320 KiB.
         assert!(mi_good_size(257 << 10) < 320 << 10);
     }
 }

@@ -1,4 +1,5 @@
-//! Checks automatic compaction against the age of each revision, and draws the retention settings.
+//! Checks that automatic compaction removes revisions neither too early nor too late, and picks a
+//! run's random retention settings.
 
 use super::invariants::control::control;
 use super::invariants::ensure;
@@ -11,8 +12,9 @@ use quorate_engine::cluster::state::ClusterState;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 
-/// Returns the members' history retention in milliseconds, which a third of the seeds set. It is
-/// short enough for a run to have several compactions.
+/// Returns how many milliseconds of history the members keep, or `None` if automatic compaction is
+/// off, as it is in two thirds of the runs. The time is short enough for a run to have several
+/// compactions.
 pub fn retention_ms(plan: &Plan) -> Option<u64> {
     let mut draw = plan.stream("auto-compaction");
     (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
@@ -33,7 +35,8 @@ pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
     vec![(Limit::HistoryMs, ms), (Limit::HistoryRevisions, revisions)]
 }
 
-/// Returns the retention of `group` in milliseconds, according to `root`. `None` means forever.
+/// Returns how many milliseconds of history `group` keeps, given the limits in the root group's
+/// state `root`. `None` means forever.
 pub fn kept_ms(plan: &Plan, root: &ClusterState, group: GroupId) -> Option<u64> {
     let Some(listed) = root.catalogue.groups.get(&group) else { return retention_ms(plan) };
     let (limits, is_served) = (&listed.keyspace.limits, listed.keyspace.phase == Phase::Serving);

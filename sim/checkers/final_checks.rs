@@ -16,12 +16,13 @@ use std::collections::BTreeMap;
 
 /// Disk time for one snapshot chunk, to read it on the sender and store it on the receiver.
 const CHUNK_READ_US: u64 = 2 * MS;
-/// Estimated size of an entry, excluding the key stem and the value.
+/// Estimated size of an entry, excluding the value and the filler in the key
+/// (`Plan::key_stem_bytes`).
 const ENTRY_BYTES: usize = 200;
 
 impl World {
-    /// Returns the liveness bound: enough time for elections, a client timing out on a dead member,
-    /// and a snapshot.
+    /// Returns the time within which a healthy cluster must serve again. It allows for elections, a
+    /// client timing out on a dead member, and a Raft snapshot.
     pub fn bound_us(&self) -> u64 {
         self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
     }
@@ -125,7 +126,7 @@ impl World {
         })
     }
 
-    /// Checks that every group answers new calls within the bound after the healing.
+    /// Checks that every group answers new calls in time, now that all faults are healed.
     fn serve_again(&mut self) -> Checked {
         self.resume_keyspaces(self.bound_with_backlog_us())?;
         if !self.all_groups_answer(self.bound_with_backlog_us())? {
@@ -155,7 +156,7 @@ impl World {
             self.service.began_us = self.now_us;
             self.service.wrote.clear();
             let mut asked = Vec::new();
-            // An earlier request may still destroy the group.
+            // The group may disappear meanwhile, if an earlier request to destroy it commits.
             while !self.service.wrote.contains(&group) && self.groups().contains(&group) {
                 if self.now_us >= end {
                     let detail = format!("group {group} has taken no write within the bound");
@@ -300,8 +301,8 @@ impl World {
                     found.0
                 );
                 if self.slots[m].damaged.is_some() {
-                    // The damage may be in pages that only the following checks read, and they
-                    // cannot return a storage error.
+                    // Skip the remaining checks for a member with injected disk damage. They might
+                    // read a damaged page, and have no way to report the storage error.
                     continue;
                 }
                 let leases = live.leases(group);

@@ -30,7 +30,8 @@ pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
     let before = (a.fingerprint(), b.fingerprint());
     for kind in KINDS {
         for (dialer, acceptor) in [(a, b), (b, a)] {
-            // The dialer may expect one of its own peers, or the acceptor's member ID.
+            // Try each member ID that the dialer might expect at this address: those of its own
+            // peers, and the acceptor's.
             let meant = dialer.peers().chain([acceptor.identity().node]);
             for to in meant {
                 dial(dialer, acceptor, to, kind)?;
@@ -60,7 +61,8 @@ pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), Strin
     let before = live.fingerprint();
     let local = live.identity();
     for peer in live.peers() {
-        // A peer that has not published its incarnation cannot prove its identity.
+        // A peer cannot prove its identity until it has published its incarnation (the random ID of
+        // its data directory).
         let Some(incarnation) = live.book().published(peer) else { continue };
         let speaker = LocalIdentity { node: peer, incarnation, ..local.clone() };
         for kind in KINDS {
@@ -83,7 +85,8 @@ pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), Strin
 }
 
 /// Checks that a member refuses a caller that knows only public information: the cluster ID, and
-/// the members with their addresses and directory marks.
+/// each member's address and directory mark (a hash that identifies a data directory without
+/// revealing its ID).
 pub fn check_impostors(live: &Live) -> Result<(), String> {
     let (local, book) = (live.identity(), live.book());
     for peer in live.peers() {

@@ -17,7 +17,7 @@ use std::cell::Cell;
 pub enum Control {
     /// A constructed observation is fed to the checker.
     Fed,
-    /// A deliberately broken run, by its name in `run::controls::CANARIES`.
+    /// A whole run is broken on purpose. The string is its name in `runner::self_tests::CANARIES`.
     Canary(&'static str),
 }
 
@@ -274,8 +274,9 @@ thread_local! {
     static CORRUPTED_RULE: Cell<&'static str> = const { Cell::new("") };
 }
 
-/// Returns whether a self-test on this thread wants this invariant's observation corrupted. It is
-/// called where the observation comes from a whole run and cannot be constructed directly.
+/// Returns whether a self-test on this thread wants the checker of invariant `rule` to be given
+/// wrong input. Code that gathers a checker's input during a whole run calls this, because a
+/// self-test cannot construct such input directly.
 pub fn is_corrupted(rule: &'static str) -> bool {
     CORRUPTED_RULE.get() == rule
 }

@@ -15,10 +15,12 @@ use crate::faults::Fault;
 use crate::world::{Event, World};
 use quorate::kv::types::GroupId;
 
-/// The kind of fault that leaves a member connected, in both directions, to just one core member.
-/// The broken member may remain leader, with that peer completing its majority. A core member that
-/// cannot reach the leader then fails as a candidate, because the peer still hears from a leader.
-/// Service continues, which is all that Raft promises in this case.
+/// The kind of fault that leaves a member connected, in both directions, to just one member of the
+/// healed quorum.
+///
+/// The faulty member may remain leader, with that peer completing its majority. Another healed
+/// member that cannot reach the leader then loses its elections, because the peer still hears from
+/// a leader. Service continues, which is all that Raft promises in this case.
 const ONE_PEER: u64 = 4;
 
 impl World {
@@ -82,9 +84,9 @@ impl World {
         }
     }
 
-    /// Waits until no membership change is in flight, and returns false on timeout. The core cannot
-    /// be chosen earlier: a change that no member has applied yet may remove a core member, and the
-    /// product cannot know that another member is about to be lost.
+    /// Waits until no membership change is in flight, and returns false on timeout. The quorum to
+    /// heal cannot be chosen earlier: a change that no member has applied yet may remove one of its
+    /// members, and the product cannot know that another member is about to be lost.
     fn wait_for_membership_changes(&mut self) -> Result<bool, Violation> {
         if !Fault::ALL.iter().any(|fault| fault.changes_members() && self.plan.on(*fault)) {
             return Ok(true);
@@ -145,7 +147,7 @@ impl World {
     }
 
     fn core_serves(&mut self) -> Checked {
-        // A client may try each broken member in turn before it finds the core.
+        // A client may time out on each faulty member in turn before it reaches a healed one.
         let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
         self.resume_keyspaces(bound_us)?;
         if !self.all_groups_answer(bound_us)? {
@@ -169,9 +171,10 @@ impl World {
             w.clients.iter().all(|c| c.open.is_empty())
                 && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {
                     let node = w.slots[*m].node;
-                    // A non-root group removes a member before the root group does, and the root
-                    // group may stay in a joint configuration until it is told to leave it.
-                    // Meanwhile the member receives no entries of the non-root group.
+                    // The member may already have left this group. Non-root groups remove a member
+                    // before the root group does, and the root group may stay in a joint
+                    // configuration until it is told to leave it. Meanwhile the member receives no
+                    // entries of the non-root group.
                     let is_in_group =
                         |g: &GroupId| w.checkers.safety.confs.newest(*g).members().contains(&node);
                     w.slots[*m].live.as_ref().is_some_and(|live| {

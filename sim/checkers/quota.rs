@@ -1,10 +1,10 @@
 //! Checks that members respect the quota and recover after reaching it.
 //!
-//! During a run, each member's trees must stay within the quota, and only requests that add data
-//! may be refused for it (`history::answers`). In the final fault-free phase, all keys are deleted
-//! and compacted and the members are defragmented. The alarms must then clear by themselves, and
-//! writes must succeed. Seeds with the `no-space` fault first run a similar check on disks that
-//! another program has filled.
+//! During a run, each member's B-trees must stay within the quota, and only requests that add data
+//! may be refused for it (`history::responses`). In the final fault-free phase, all keys are
+//! deleted and compacted and the members are defragmented. The alarms must then clear by
+//! themselves, and writes must succeed. Runs with the `no-space` fault first do a similar check on
+//! disks that another program has filled.
 
 use super::history::Call;
 use super::invariants::is_corrupted;
@@ -34,13 +34,12 @@ impl World {
         self.deliver_after(1, m, Action::Defragment { token: Token(0) });
     }
 
-    /// Checks that the member holds no more than the quota plus two allowances. Each member may
-    /// admit writes up to the quota, since it does not see the others' writes until they are
-    /// applied. And freeing space first uses some, since a deletion leaves a tombstone for each
-    /// key.
+    /// Checks that member `m` stores no more than the quota plus two allowances. First, every
+    /// member may admit a full quota of writes, because it does not see the others' writes until
+    /// they are applied. Second, deleting keys uses space for tombstones before it frees any.
     ///
-    /// Seeds with `freeze-all` are exempt: requests time out but stay in the logs, and no member
-    /// counts them any more.
+    /// Runs with the `freeze-all` fault are exempt. Their requests time out but stay in the Raft
+    /// logs, where no member counts them against the quota.
     pub fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.plan;
         if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
@@ -85,7 +84,7 @@ impl World {
         self.delete_everything(group)?;
         self.run_until(until_us + 2 * SECOND)?;
         self.settle()?;
-        // With a quota, the store may still be at its limit.
+        // With a quota, the store may still be at its limit although the disk has space again.
         if self.plan.quota_bytes == 0 {
             self.check_alarms_clear(group, bound_us)?;
             self.check_accepts_put(group, bound_us)?;
@@ -185,7 +184,7 @@ impl World {
             let model = w.checkers.history.model(group);
             model.range_at(&range, model.revision()).kvs.iter().any(|kv| kv.value == value)
         };
-        // An earlier request may still destroy the group.
+        // The group may disappear meanwhile, if an earlier request to destroy it commits.
         while !there(self) && self.groups().contains(&group) && self.now_us < end {
             self.write_and_wait(group, Command::Put(put.clone()))?;
             self.run_until(self.now_us + self.plan.tick_us)?;

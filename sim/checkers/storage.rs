@@ -1,9 +1,10 @@
 //! Checks the resource usage of a member's WAL and store, and the guarantees between the two.
 //!
 //! The limits are the product's own, with slack for work in progress: the WAL's size
-//! (`wal::forward`), tree nodes in memory (`multiraft::checkpoint`) and open files. The WAL must
-//! keep everything that a start from either of the store's two checkpoints would need. As long as
-//! the WAL and store are otherwise intact, losing the newest meta page must cost only time.
+//! (`wal::copy_forward`), B-tree nodes in memory (`apply::checkpoint`) and open files. The store
+//! keeps its last two checkpoints, and the WAL must keep everything that a restart from either
+//! would need. As long as the WAL and store are otherwise intact, losing the newest meta page must
+//! cost only time.
 
 use super::raft::{Checked, ensure};
 use crate::world::World;
@@ -19,8 +20,8 @@ use std::path::Path;
 use std::sync::Arc;
 
 const PAGE: u64 = 4096;
-/// A WAL of up to this many segments always passes. A larger one may take `SLACK` times the bytes
-/// that it needs.
+/// A WAL of up to this many segments always passes the size check. A larger one may be at most
+/// `SLACK` times the size of the data that it must keep.
 const SEGMENTS_FREE: usize = 4;
 const SLACK: u64 = 3;
 /// Maximum number of WAL files that are not segments: two spares, one being filled, and one just
@@ -28,10 +29,10 @@ const SLACK: u64 = 3;
 const SPARES_MAX: usize = 2 + 1 + 1;
 /// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
 const EXTRA_HANDLES: usize = 4;
-/// Allowance for the nodes that one job adds before the limit is checked, and for those that old
-/// views hold.
+/// Memory allowed beyond the limit, for the B-tree nodes that one apply job adds before the limit
+/// is checked, and for those that old read snapshots keep alive.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
-/// The older checkpoint is verified at one in this many steps of a checkpoint.
+/// While a checkpoint is written, the older checkpoint is verified at one in this many steps.
 const OLDER_ONE_IN: u64 = 8;
 
 impl World {
@@ -65,7 +66,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the member's cached and dirty tree nodes stay within their limits.
+    /// Checks that the member's cached and dirty B-tree nodes stay within their memory limits.
     pub fn check_memory(&self, m: usize) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let (sizes, most) = (live.applier().store().sizes(), self.plan.cache_bytes);
@@ -79,9 +80,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the WAL discards only what the store holds durably. A fetched snapshot must be
-    /// in the newest checkpoint, and trimmed entries in both. A dropped log must be needed by
-    /// neither.
+    /// Checks that the WAL `records` discard only entries that the store holds durably. A fetched
+    /// Raft snapshot must be in the store's newest checkpoint, and trimmed entries must be in both
+    /// of its checkpoints. A group's log may be dropped only if neither checkpoint needs it.
     pub fn check_discarded_log(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let store = live.applier().store();
@@ -179,7 +180,8 @@ pub fn without_newest_meta(
         let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
         let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
         let (old, new) = (decode(old)?, decode(new)?);
-        // The log cannot reach back past a snapshot that was installed since the older checkpoint.
+        // A gap between the older checkpoint and the log is allowed only if a Raft snapshot was
+        // installed since that checkpoint.
         if log.start.0 > old.applied && new.installed.0 <= old.applied {
             return Err(format!(
                 "group {group}: the log begins after {}, checkpoint {} has {}",

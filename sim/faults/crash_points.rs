@@ -24,8 +24,8 @@ use std::str::FromStr;
 
 macro_rules! kinds {
     ($($name:ident $text:literal,)*) => {
-        /// The beginning of a step, or an effect other than a disk operation. A crash may precede
-        /// each.
+        /// A point in a member's work at which it can be crashed: the beginning or end of a step,
+        /// or an effect other than a disk operation.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Moment { $($name,)* }
@@ -227,8 +227,8 @@ impl Effects {
         }
     }
 
-    /// Adds an effect to the current step. Returns the new pair, and the effect's index among the
-    /// disk or non-disk effects.
+    /// Adds an effect to the current step. Returns the pair that it forms with the previous effect,
+    /// and its index among the disk or non-disk effects.
     fn next(&mut self, m: usize, kind: Kind) -> Option<(Pair, u64)> {
         let (_, newest, counts) = self.step.as_mut().filter(|s| s.0 == m)?;
         let pair = (std::mem::replace(newest, kind), kind);
@@ -241,13 +241,15 @@ impl Effects {
         Some((pair, nth))
     }
 
-    /// Records an effect that is about to happen. Returns its pair and its index in the event.
+    /// Records an effect that is about to happen. Returns the pair that it forms with the previous
+    /// effect, and its index in the event.
     pub fn before(&mut self, m: usize, disk: &MemDisk, kind: Moment) -> Option<(Pair, u64)> {
         self.drain(m, disk);
         self.next(m, kind.into())
     }
 
-    /// Picks a pair that has occurred but has had no crash yet, preferring rare pairs.
+    /// Picks a pair of consecutive effects that has occurred but never had a crash in between,
+    /// preferring rare pairs.
     pub fn rare_pair(&self, draw: u64) -> Option<Pair> {
         let mut open: Vec<(u64, Pair)> = self
             .pairs
@@ -276,7 +278,8 @@ pub fn merge(into: &mut BTreeMap<Pair, PairCount>, from: &BTreeMap<Pair, PairCou
     }
 }
 
-/// Maximum number of pairs without a crash that the report lists. A short run leaves many of them.
+/// The report lists at most this many of the effect pairs that never had a crash in between. A
+/// short run leaves many such pairs.
 const NAMED_MAX: usize = 24;
 
 /// Formats the crash coverage for the final report.

@@ -115,7 +115,7 @@ quorate_dst::faults! {
 }
 
 impl Fault {
-    /// Returns whether the fault exists only in the `servers` tier. `tier2::plan` draws these
+    /// Returns whether the fault exists only in the `servers` tier. `servers::plan` draws these
     /// faults separately.
     pub fn is_servers_only(self) -> bool {
         use Fault::*;
@@ -138,8 +138,8 @@ impl Fault {
         )
     }
 
-    /// Returns whether the fault is enabled less often than others. If a third of the seeds had it,
-    /// too few would test anything else.
+    /// Returns whether the fault is enabled in fewer runs than other faults. If a third of the runs
+    /// had such a fault, too few would test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
         matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited)
@@ -183,7 +183,8 @@ impl Fault {
 /// How often each fault fired and mattered.
 pub type Counters = quorate_dst::kit::faults::Counters<Fault>;
 
-/// Defines `Act` and its parser for tapes. Each field must implement `Field`.
+/// Defines `Act`, and the parser that reads an `Act` from a tape (a run's recorded decisions). Each
+/// field must implement `Field`.
 macro_rules! acts {
     ($(#[$meta:meta])* pub enum Act {
         $($(#[$about:meta])* $variant:ident $({ $($field:ident: $type:ty),* $(,)? })?,)*
@@ -243,7 +244,8 @@ pub enum Act {
     Swizzle {
         draw: u64,
     },
-    /// One part of a swizzle: delays all messages to and from `member` for `for_us`.
+    /// Delays all messages to and from `member` for `for_us`. The swizzle fault does this to
+    /// several members in turn.
     Clog {
         member: usize,
         for_us: u64,
@@ -323,7 +325,8 @@ pub enum Act {
         after: u64,
         down_us: u64,
     },
-    /// Crashes `member` between a pair of effects that has been rare in this run (see `effects`).
+    /// Crashes `member` between two effects that have rarely followed each other in this run (see
+    /// `crash_points`).
     CrashRare {
         member: usize,
         draw: u64,
@@ -397,7 +400,7 @@ pub enum Act {
         draw: u64,
         tries: u64,
     },
-    /// Crashes one member as part of `Waves`.
+    /// Crashes one member, as one step of `Waves`, which crashes all members in turn.
     Wave {
         member: usize,
         down_us: u64,
@@ -417,7 +420,8 @@ pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
     (base + (draw >> 8) % base).min(high)
 }
 
-/// Draws acts from the enabled faults. Each round has its own random generator.
+/// Chooses random fault actions (`Act`) from the enabled faults, one per round. Each round has its
+/// own random generator.
 pub struct Nemesis {
     key: u64,
     turns: u64,
@@ -431,7 +435,7 @@ impl Nemesis {
         Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
     }
 
-    /// Starts the next round, and returns the number that seeds the details of its act.
+    /// Starts the next round, and returns the random seed for the details of that round's action.
     pub fn turn(&mut self) -> u64 {
         self.turns += 1;
         let word = seed::at(self.key, self.turns);

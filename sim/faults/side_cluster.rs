@@ -25,7 +25,8 @@ struct LabMember {
     incarnation: Incarnation,
 }
 
-/// A cluster that runs apart from the world. No member lags, so none ever needs a Raft snapshot.
+/// A small cluster that runs separately from the main simulation. No member lags, so none ever
+/// needs a Raft snapshot.
 #[derive(Default)]
 pub struct Lab {
     members: Vec<LabMember>,

@@ -111,8 +111,8 @@ fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
     }
 }
 
-/// Returns the source of the copy's `mutant` module, which reads the active mutant from the
-/// environment once.
+/// Returns the source of the `mutant` module that is added to the copied source tree. It reads the
+/// active mutant from the environment once.
 pub fn switch_module(mutants: &[Mutant]) -> String {
     let names: Vec<&str> = mutants.iter().map(|mutant| mutant.name.as_str()).collect();
     format!(

@@ -19,9 +19,11 @@ const MEMORY_KIB_MAX: u64 = 8 << 20;
 const SWITCH: &str = "MUTANT";
 /// Name of the generated file that holds the switches.
 const SWITCHES: &str = "mutant.rs";
-/// The directory of the copy that gets the switches. Every crate with mutants depends on this one.
+/// The directory in the copied source tree that gets the generated `SWITCHES` file. Every crate
+/// with mutants depends on this directory's crate.
 const SWITCH_DIRECTORY: &str = "crates/raft/src";
-/// Appended to that crate's `lib.rs`, so that `quorate_raft::mutant` resolves in every crate.
+/// Appended to the `lib.rs` in `SWITCH_DIRECTORY`, so that `quorate_raft::mutant` resolves in every
+/// crate.
 const SWITCH_DECLARATION: &str =
     "extern crate self as quorate_raft;\n#[allow(missing_docs)]\npub mod mutant;\n";
 

@@ -29,7 +29,7 @@ use swarm::Swarm;
 
 pub use quorate_dst::kit::{MS, SECOND};
 
-/// A seed, which may name a crash point.
+/// The seed of a run, optionally with a point at which to crash a member.
 pub type Seed = quorate_dst::kit::seed::Seed<crate::world::Point>;
 
 listed! {
@@ -105,8 +105,8 @@ pub struct Plan {
     pub sync_us: u64,
     pub write_us: u64,
     pub apply_us: u64,
-    /// How long the core collects actions before it ends an iteration. With 0, each action ends
-    /// one.
+    /// How long the core collects actions before it ends an iteration of its loop. With 0, each
+    /// iteration handles one action.
     pub turn_us: u64,
     // Workload.
     pub clients: usize,
@@ -141,8 +141,8 @@ fn pick<T: Copy>(rng: &mut Prng, from: &[T]) -> T {
     from[rng.below(from.len() as u64) as usize]
 }
 
-/// Builds a key. The stem comes after the prefix, so that a range over all hot or all cold keys
-/// does not need it.
+/// Builds a key from a hot or cold prefix, `stem_bytes` of filler and `number`. The filler follows
+/// the prefix, so that a range over all hot or all cold keys does not need it.
 pub fn key(stem_bytes: usize, hot: bool, number: u64) -> Bytes {
     let stem = "k".repeat(stem_bytes);
     Bytes::from(if hot { format!("hot/{stem}{number}") } else { format!("cold/{stem}{number:03}") })
@@ -234,8 +234,8 @@ impl Plan {
             fault_gap_us: tick_us * swarm.gap_ticks,
         };
         swarm.theme.shape(seed, &mut plan);
-        // A restored cluster inherits the old cluster's alarms, which would keep it from showing
-        // that it serves.
+        // A restored cluster inherits the old cluster's alarms, which would fail the check that it
+        // accepts writes.
         if plan.on(Fault::Restored) {
             plan.quota_bytes = 0;
             plan.ops.insert(OpKind::Alarm, 0);
@@ -258,8 +258,8 @@ impl Plan {
         plan
     }
 
-    /// Builds the plan of a tape. Fields that the tape lacks, because they are newer than it, are
-    /// drawn from the seed.
+    /// Builds the plan stored in a tape (a run's recorded decisions). Fields that were added after
+    /// the tape was recorded are drawn from the seed.
     pub fn of_tape(tape: &Tape) -> Result<Plan, String> {
         Plan::of(&tape.seed()?).with_fields_of(tape)
     }
@@ -290,7 +290,8 @@ impl Plan {
     /// Returns the apply worker's batch sizes and checkpoint triggers.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");
-        // A member that refuses writes notices free disk space only in its idle step.
+        // A member that refuses writes notices free disk space only when its apply worker goes
+        // idle, so limit the idle interval.
         let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
         StateBounds {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),

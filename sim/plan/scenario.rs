@@ -24,9 +24,9 @@ pub enum Scenario {
     /// Raft logs are trimmed aggressively, so a member that was down fetches snapshots of all
     /// groups at once, from changing leaders.
     Fetches,
-    /// Keyspaces move between members. No member is lost permanently and no surviving quorum is
-    /// chosen, because the cluster might move a keyspace's only replica to a lost member a moment
-    /// later.
+    /// Keyspaces move between members. Permanent member loss and the `quorum_liveness` check are
+    /// off, because the cluster might move a keyspace's only replica to a member that has just been
+    /// lost.
     Moves,
 }
 
@@ -132,7 +132,8 @@ impl Scenario {
         }
     }
 
-    /// Enables the scenario's faults. Its acts replace those that were drawn.
+    /// Enables the scenario's faults. They replace the randomly chosen faults that the nemesis
+    /// injects.
     pub fn choose(self, seed: &Seed, faults: &mut BTreeMap<Fault, bool>, gap_ticks: &mut u64) {
         if self == Scenario::None {
             return;
@@ -218,8 +219,8 @@ impl Scenario {
                 plan.snapshot_chunk_bytes = pick(&[512, 4 << 10]) as usize;
                 plan.think_us = pick(&[2, 10]) * MS;
                 plan.in_step = pick(&[0, 1]) == 1;
-                // Applying may be so slow that a batch queued before a group's snapshot destroys
-                // the group.
+                // Sometimes apply very slowly, so that a queued batch can destroy a group while
+                // that group's Raft snapshot waits behind it.
                 plan.apply_us = pick(&[300, 3_000, 20_000, 60_000]);
             }
             Scenario::Moves => {

@@ -1,4 +1,4 @@
-//! Self-test of tapes with this simulator's plans and acts.
+//! Self-test of tapes (a run's recorded decisions) with this simulator's plans and fault actions.
 
 use super::Plan;
 use crate::faults::Act;

@@ -10,7 +10,7 @@ use crate::faults::Fault;
 use crate::plan::Seed;
 use std::collections::BTreeMap;
 
-/// Pairs of a number of enabled kinds of acts, and how many seeds out of 16 have that number.
+/// How many kinds of fault actions a run enables, as pairs of (number of kinds, runs out of 16).
 const DENSITIES: [(usize, u64); 6] = [(0, 1), (1, 3), (2, 4), (4, 4), (8, 2), (usize::MAX, 2)];
 
 pub struct Swarm {
@@ -26,7 +26,7 @@ pub struct Swarm {
 impl Swarm {
     pub fn new(seed: &Seed) -> Swarm {
         let mut rng = seed.stream("swarm");
-        // Some seeds have no faults, so that a bug that needs none shows up without them.
+        // Some runs have no faults, so that a bug that needs no fault shows up in a simple run.
         let calm = rng.chance(1, 24);
         let idle = rng.chance(1, 3) && calm;
         let mut density = rng.below(DENSITIES.iter().map(|d| d.1).sum());

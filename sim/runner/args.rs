@@ -13,7 +13,7 @@ const LONG_FROM: u64 = 1_000_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Run,
-    /// A long run on all cores, which is recorded in the ledger.
+    /// A long run on all cores, whose passed and failed seeds are recorded (see `ledger`).
     Nightly,
     /// Runs one seed this many times, across threads and processes, to check determinism.
     Same(u64),
@@ -48,7 +48,7 @@ pub struct Args {
     pub verbose: bool,
     /// Output file for the event log of the single seed, or of the first seed that fails.
     pub trace: Option<String>,
-    /// A tape to replay instead of a seed's random decisions.
+    /// A tape (the recorded decisions of a run) to replay instead of a seed's random decisions.
     pub tape: Option<Arc<Tape>>,
     pub shrink_budget: Duration,
     /// Whether this is a child process of a determinism check, which skips self-tests and reruns.
@@ -133,8 +133,8 @@ impl Args {
 }
 
 impl Args {
-    /// Returns how long seeds of `tier` may be started. An overall budget is split equally among
-    /// the tiers.
+    /// Returns the time after which no more seeds of `tier` are started. An overall budget is split
+    /// equally among the tiers.
     pub fn budget_of(&self, tier: &Tier) -> Duration {
         match self.budget {
             None => tier.budget,

@@ -5,7 +5,7 @@
 //! its log among the members, whether its log is fully committed, whether it is sending or
 //! receiving a snapshot, whether it is transferring leadership, and the kind of its configuration.
 //! States are collected per run. A seed that reaches a rare state is worth exploring further
-//! (`run::corpus`).
+//! (`runner::corpus`).
 //!
 //! A *probe* names a rare code path (`Coverage::reached`). The events that Raft and the members log
 //! count as probes too. The final report lists the probes that no seed reached.
@@ -15,7 +15,8 @@ use quorate_raft::{PeerState, Role};
 use quorate_storage::types::map::Set;
 use std::collections::BTreeMap;
 
-/// The simulator's own probes. In a long run, some seed must reach each of them.
+/// Names of the rare code paths ("probes") that the simulator marks itself. In a long run, some
+/// seed must reach each of them.
 pub const PROBES: &[&str] = &[
     "checkpoint-finished",
     "defragmented",

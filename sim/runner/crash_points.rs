@@ -92,7 +92,8 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Number of additional seeds searched for an uncovered pair, besides those known to contain one.
+/// Number of seeds searched for a pair of effects that has had no crash in between, besides the
+/// seeds known to contain such a pair.
 const OTHERS_MAX: usize = 20;
 
 /// Covers the pairs of effects between which no random crash has occurred. Reruns passing seeds

@@ -48,8 +48,8 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
     Ok(found)
 }
 
-/// Reruns a sample of the seeds that ran twice in a child process, and reports any trace that
-/// differs.
+/// Takes a sample of the seeds that already ran twice, reruns it in a child process, and reports
+/// any trace that differs.
 pub fn compare_processes(board: &Board) {
     let twice = lock(&board.totals).twice.clone();
     if twice.is_empty() || board.replays_tape() {

@@ -5,7 +5,7 @@
 //! main thread watches the wall clock, because virtual time cannot detect a real deadlock.
 //!
 //! A tier (`TIERS`) is one way to run a seed, and the runner treats all tiers alike. `args` reads
-//! the options from the environment, and `board` prints the final report.
+//! the options from the environment, and `scheduler` prints the final report.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -55,7 +55,7 @@ pub struct Job {
     pub record: bool,
     /// Whether to list every possible crash point in `Outcome::places`.
     pub places: bool,
-    /// A tape whose decisions replace the random ones.
+    /// Recorded decisions to replay instead of the random ones.
     pub tape: Option<Arc<Tape>>,
 }
 
@@ -123,7 +123,7 @@ pub struct Outcome {
     pub violation: Option<Violation>,
     /// The event log as text, if it was recorded.
     pub lines: Vec<String>,
-    /// The key events and the timeline data, if the event log was recorded.
+    /// The most important events and the timeline data, if the event log was recorded.
     pub renderings: Renderings,
     pub tape: Option<Tape>,
     pub pairs: BTreeMap<Pair, PairCount>,

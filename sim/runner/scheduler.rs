@@ -21,8 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// Limits beyond which a seed is considered hung. The first is CPU time of the whole process, which
-/// tolerates a busy machine. The second is wall-clock time, which catches a blocked thread.
+/// CPU seconds of the whole process after which a seed is considered hung. CPU time tolerates a
+/// busy machine, and `SEED_WALL_MAX` catches a blocked thread, which uses none.
 const SEED_CPU_S_MAX: f64 = 400.0;
 const SEED_WALL_MAX: Duration = Duration::from_secs(900);
 /// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
@@ -66,8 +66,8 @@ pub struct Totals {
     pub cpu_s: f64,
     pub events: u64,
     pub virtual_us: u64,
-    /// Like `events` and `virtual_us`, but counting rerun seeds twice, for comparison with the CPU
-    /// time.
+    /// Number of events, counting rerun seeds twice so that it can be compared with the CPU time.
+    /// `run_us` counts virtual time in the same way.
     pub run_events: u64,
     pub run_us: u64,
     pub acked: u64,
@@ -89,9 +89,9 @@ pub struct Totals {
     /// Number of seeds that reached a new state. `derived` counts the variants of such seeds.
     pub novel: u64,
     pub derived: u64,
-    /// The plain seeds that passed.
+    /// The seeds that passed, excluding variants derived from other seeds.
     pub clean: Vec<u64>,
-    /// Number of derived seeds that passed.
+    /// Number of passing seeds that are variants of other seeds (see `corpus`).
     pub clean_derived: u64,
 }
 
@@ -208,8 +208,8 @@ impl Board {
             let mut outcome = run_isolated(self.tier, &job);
             let twice = twice && outcome.violation.is_none();
             if twice {
-                // The second run replays the first run's tape, which also checks that the tape is
-                // complete.
+                // The second run replays the first run's recorded decisions, which also checks that
+                // the recording is complete.
                 let tape = job.tape.clone().or_else(|| outcome.tape.clone().map(Arc::new));
                 let again = run_isolated(self.tier, &Job { tape, ..Job::new(seed.clone()) });
                 outcome.violation = check_same_trace(&outcome, again.trace, again.events).err();

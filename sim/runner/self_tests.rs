@@ -40,8 +40,8 @@ const SLOW_SELF_TESTS: &[(&str, fn())] = &[("whole members", world::self_check)]
 /// A canary's name, the invariant that it must violate, and the function that runs it.
 type Canary = (&'static str, &'static str, fn() -> Outcome);
 
-/// Canaries: deliberately broken runs that must violate a given invariant. `rules` refers to them
-/// by name.
+/// Canaries: deliberately broken runs that must violate a given invariant. `checkers::invariants`
+/// refers to them by name.
 const CANARIES: &[Canary] = &[
     ("panic", "panic", member_canary),
     ("endless server", "hang", server_canary),

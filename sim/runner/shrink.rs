@@ -1,5 +1,5 @@
-//! Shrinks a failing run with the shrinker of `quorate_dst`. The failure must keep its class: the
-//! invariant and, for a panic, the source location.
+//! Shrinks a failing run with the shrinker of `quorate_dst`. The smaller run must violate the same
+//! invariant or, for a panic, fail at the same source location.
 
 use super::failure::{self, Class};
 use super::run_seed::run_isolated;

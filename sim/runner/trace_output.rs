@@ -1,4 +1,5 @@
-//! Outputs a run's event log: the last key events to the terminal, or the whole log to a file.
+//! Outputs a run's event log: the last important events to the terminal, or the whole log to a
+//! file.
 
 use super::failure::replay_command;
 use super::{Job, Outcome, Tier};
@@ -22,7 +23,8 @@ pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: O
     }
 }
 
-/// Prints the last key events. If the violation names a group, events of other groups are omitted.
+/// Prints the last important events. If the violation names a group, events of other groups are
+/// omitted.
 pub fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
     let key_lines = if outcome.renderings.key_lines.is_empty() {
         &outcome.lines

@@ -72,8 +72,8 @@ type Log = BTreeMap<LogIndex, (Term, u64, usize)>;
 #[derive(Default)]
 pub struct Checker {
     pub history: History,
-    /// The root group's committed entries: the term, the data hash and the machine that applied
-    /// each first.
+    /// The root group's committed entries. Each has its term, a hash of its data, and the machine
+    /// that applied it first.
     log: Log,
     /// The committed entries of the non-root groups, whose responses `tenants` checks.
     non_root: BTreeMap<GroupId, Log>,
@@ -187,7 +187,7 @@ impl Checker {
     }
 
     /// Abandons a call whose response cannot be interpreted. This is reached only if the invariant
-    /// is disabled.
+    /// that would report the response is disabled.
     fn abandon_call(&mut self, id: CallId) -> Answer {
         self.history.abandon(id);
         Answer::Failed { error: ApiError::Timeout, never: false }

@@ -262,8 +262,8 @@ async fn check_admin_call(
             let response = perform(channel, Call::Range(count)).await;
             if let Ok(Response::Range(response)) = response {
                 let revision = response.header.map_or(0, |header| header.revision);
-                // `before` is not a lower bound: it was applied somewhere, but may never have been
-                // acknowledged.
+                // Check only the upper bound. The response may be older than `before`, which some
+                // member has applied but may never have acknowledged.
                 let now = lock(&world.checker).revision();
                 ensure!(
                     revision <= now,

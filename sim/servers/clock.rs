@@ -148,7 +148,7 @@ pub struct SimClock {
     /// The clock's reading at process start, in nanoseconds.
     offset: u64,
     drift_ppm: i64,
-    /// Seed for the wall clock's offset in each interval, if the wall clock jumps.
+    /// Random seed for the wall clock's jumps, or `None` if it does not jump.
     jumps: Option<u64>,
 }
 

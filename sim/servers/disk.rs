@@ -1,8 +1,8 @@
 //! A process's view of its disk: a `MemDisk` that adds latency and rejects operations once the
 //! process is dead.
 //!
-//! An operation takes effect immediately and accrues latency. The dedicated task that performed it
-//! sleeps for that long before it continues (see `process`), so a slow disk delays only its own
+//! An operation takes effect immediately, and its latency is added to a total. The task that
+//! performed it then sleeps for that total (see `process`), so a slow disk delays only its own
 //! member. If the power fails during an operation, the process is killed at once. Nothing that it
 //! does afterward, including its tasks' destructors, reaches the disk or the network.
 

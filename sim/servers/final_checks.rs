@@ -125,8 +125,8 @@ impl Finale {
         self.stop_all().await
     }
 
-    /// Waits for the tenants' `work`. The timeout is generous, because their whole scenario may
-    /// still be ahead of them.
+    /// Waits for `work`, which runs the tenant clients (see `tenants`). The timeout is generous,
+    /// because they may not have started their scenario yet.
     async fn await_tenants(&self, work: impl Future<Output = Checked>) -> Checked {
         match race(work, self.world.sleep_us(3 * self.bound_us())).await {
             First::A(checked) => checked,
@@ -336,7 +336,7 @@ impl Finale {
                 machine.stopping = true;
                 machine.process.as_ref().and_then(|process| process.running.clone())
             });
-            // The `stop-hangs` canary never requests the stop.
+            // The self-test for `stop-hangs` skips the stop request, so that the check fails.
             if let Some(running) = running.filter(|_| !is_corrupted("stop-hangs")) {
                 running.stop();
             }

@@ -8,8 +8,9 @@
 //! services. It reuses the `members` tier's checkers where possible: it observes the Raft log as
 //! members apply it, and compares every response with the reference model.
 //!
-//! Start with `world` (machines and processes), `net` and `process`, then read `judge` and `chaos`.
-//! Half of the seeds continue with `operator`, which backs up, loses and restores a second cluster.
+//! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
+//! `nemesis`. Half of the seeds continue with `operator`, which backs up, loses and restores a
+//! second cluster.
 
 mod checker;
 mod clients;

@@ -168,7 +168,8 @@ fn transfer(world: &Arc<World>, to: usize) {
     });
 }
 
-/// Injects a fault that keeps a machine `busy` until it runs the real member again.
+/// Injects a fault that takes over a machine. The machine is marked `busy` until its real member
+/// runs again.
 fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     let host = draw.host;
     if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
@@ -201,8 +202,8 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     });
 }
 
-/// Returns whether every other member is running and knows this member's incarnation. Otherwise an
-/// impostor could not be detected (sim/findings.md, "Known gaps").
+/// Returns whether every other member is running and knows this member's incarnation (data
+/// directory ID). Otherwise an impostor could not be detected (sim/findings.md, "Known gaps").
 fn is_known_to_all_peers(world: &World, host: usize) -> bool {
     let name = format!("m{host}");
     world.hosts().filter(|other| *other != host).all(|other| {
@@ -325,8 +326,8 @@ pub fn self_check() {
     });
 }
 
-/// Returns whether the process on `host` has a leader. An impostor has no leader of its own, so
-/// having one means that a member of the real cluster has talked to it.
+/// Returns whether the process on `host` knows of a leader. An impostor can learn of one only if a
+/// member of the real cluster has wrongly talked to it.
 fn has_leader(world: &World, host: usize) -> bool {
     let led = world.with(host, |machine| {
         let running = machine.process.as_ref()?.running.clone()?;

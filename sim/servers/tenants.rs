@@ -40,7 +40,8 @@ pub const TENANTS: u64 = 2;
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
-/// The rate that a flood is limited to, by a limit on either requests or bytes.
+/// The rate limit in the flood test. It is imposed either directly or through an equivalent limit
+/// on bytes.
 const REQUESTS_PER_SECOND: u64 = 20;
 /// A key that never exists. Deleting it counts against the byte limit and changes nothing.
 const LONG_KEY: &[u8] = &[b'k'; 1_000];
@@ -349,8 +350,8 @@ impl Tenant {
         .await;
     }
 
-    /// Fills the keyspace to each of its limits, and checks that more is rejected while `neighbour`
-    /// is unaffected. Runs in the fault-free phase.
+    /// Fills the keyspace to each of its limits, and checks that requests beyond a limit are
+    /// rejected while `neighbour` is unaffected. Runs in the fault-free phase.
     pub async fn fill(&mut self, neighbour: &mut Tenant) -> Checked {
         while self.writes.len() < KEYS {
             self.write().await?;
@@ -510,7 +511,7 @@ pub fn self_check() {
     });
 }
 
-/// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
+/// Treats `error` as success. Use it for an error that means an earlier attempt already succeeded.
 fn done_or<T>(response: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
     // Match a prefix, because the message of a limit error ends with the limit.
     let is_it = |status: &Status| status.message().starts_with(errors::row(error).1);

@@ -79,7 +79,7 @@ impl Watcher {
         let mut rng = world.plan.stream(&format!("watcher-moves-{number}"));
         let delays = world.plan.stream(&format!("watcher-line-{number}"));
         let delays = Arc::new(Mutex::new(delays));
-        // In the `watch-silent` canary, the watchers never connect.
+        // In the self-test for `watch-silent`, the watchers never connect, so that the check fails.
         while !world.recorder.is_broken() && !is_corrupted("watch-silent") {
             let host = rng.below(world.plan.members as u64) as usize;
             *lock(&self.host) = host;

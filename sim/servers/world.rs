@@ -1,8 +1,8 @@
 //! A cluster of whole servers: its machines, and the starting and stopping of their processes.
 //!
-//! A process starts as in production. `cli` parses the flags into a configuration,
-//! `quorate::startup` starts the member, and the gRPC services serve it. This module also checks
-//! that every process exit was expected.
+//! A process starts as in production. `cli` parses the flags into a configuration, the product's
+//! startup code starts the member, and the gRPC services serve it. This module also checks that
+//! every process exit was expected.
 
 use super::checker::Checker;
 use super::early_clients;
@@ -43,7 +43,8 @@ pub enum Role {
     Foreign,
     /// A process with the member's flags and a data directory from another cluster.
     Misplaced,
-    /// A member started by the operator, which itself checks the member's responses and exit.
+    /// A member started by `operator`, which does its own checks of the member's responses and
+    /// exit.
     Operated,
 }
 
@@ -122,7 +123,8 @@ impl World {
         act(&mut lock(&self.machines)[host])
     }
 
-    /// Records an answer of the member on this machine.
+    /// Lets `note` update the record of the newest state that the member on `host` has served in
+    /// `keyspace`.
     pub fn note_served(&self, host: usize, keyspace: &str, note: impl FnOnce(&mut Served)) {
         self.with(host, |machine| note(machine.served.entry(keyspace.to_string()).or_default()));
     }
@@ -304,7 +306,7 @@ enum End {
     Member(ExitReason),
 }
 
-/// Runs one server process from start to exit, as `cli::serve` does.
+/// Runs one server process from start to exit, as the CLI's `server::serve` does.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     let Some((config, plan)) = world.upgrade().map(|w| {
         let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));

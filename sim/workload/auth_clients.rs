@@ -132,7 +132,7 @@ impl Client {
             if auth_state.step < steps.len() && self.rng.chance(odds.0, odds.1) {
                 return call(steps[auth_state.step].clone());
             }
-            // An unanswered call may have disabled auth.
+            // Occasionally enable auth again, in case a call that got no response has disabled it.
             if self.rng.chance(1, 20) {
                 return call(AuthCommand::Enable);
             }
@@ -220,8 +220,8 @@ impl Client {
         }
     }
 
-    /// Remembers other clients' leases, to use and revoke them. Leases of programs and keepers are
-    /// excluded.
+    /// Remembers other clients' leases, to use and revoke them. Leases that belong to `programs` or
+    /// `lease_holders` are excluded.
     fn learn_leases(&mut self, plan: &Plan, group: GroupId, leases: &[LeaseRow]) {
         let known = &mut self.memory.entry(group).or_default().leases;
         let free =
@@ -234,9 +234,9 @@ impl Client {
         known.drain(..known.len().saturating_sub(LEASES_MAX));
     }
 
-    /// Generates a random change to users and roles, for seeds that enable auth. Only the operator
-    /// succeeds in disabling auth, because other root clients never try. After fault injection
-    /// ends, nothing is changed, so that the calls that must succeed do.
+    /// Generates a random change to users and roles, for runs that enable auth. It never disables
+    /// auth, which is left to the operator. After fault injection ends it changes nothing, so that
+    /// the final checks' calls are not rejected.
     pub(super) fn auth_change(&mut self, plan: &Plan) -> AuthCommand {
         let name = |name: &str| name.to_owned();
         let user = match self.rng.below(9) {

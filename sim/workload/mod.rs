@@ -111,9 +111,9 @@ impl Client {
 
     /// Advances to the next call, and returns its number and random seed.
     ///
-    /// Each call reseeds the generator, either from the call's number or from the `(number, seed)`
-    /// pair in `replayed`, which comes from a tape. Calls made after fault injection has ended
-    /// (`acting` is false) are numbered separately.
+    /// Each call reseeds the generator, either from the call's number or, when a recorded run is
+    /// replayed, from the `(number, seed)` pair in `replayed`. Calls made after fault injection has
+    /// ended (`acting` is false) are numbered separately.
     pub fn turn(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
         let place = if acting { &mut self.calls } else { &mut self.late_calls };
         *place += 1;
@@ -151,8 +151,8 @@ impl Client {
         self.memory.get(&group).map_or(0, |memory| memory.revision)
     }
 
-    /// Generates the next call and its group. `replayed` is the group that a tape specifies, if
-    /// any.
+    /// Generates the next call and its group. When a recorded run is replayed, `replayed` is the
+    /// recorded group.
     pub fn next_call(
         &mut self,
         plan: &Plan,
@@ -165,8 +165,8 @@ impl Client {
         let drawn = groups[self.rng.below(groups.len() as u64) as usize];
         // A call that is repeated in every group starts with the first group.
         let drawn = if plan.in_step { groups[0] } else { drawn };
-        // Use the drawn group even in a replay: the tape's group may belong to a call of another
-        // origin, such as a retry.
+        // Use the randomly drawn group even in a replay, because the recorded group may belong to a
+        // different kind of call, such as a retry.
         if let Some(call) = self.auth_call(plan, drawn) {
             return (drawn, call);
         }

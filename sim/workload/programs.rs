@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 /// Maximum number of steps of a program, after which the client starts a new one.
 const ROUNDS_MAX: u32 = 12;
 
-/// Offset of the programs' lease IDs within their client's range. Other calls neither revoke these
-/// leases nor attach keys to them.
+/// Offset of the programs' lease IDs within their client's range of IDs. Calls outside a program
+/// neither revoke these leases nor attach keys to them.
 pub(super) const PROGRAM_LEASES: u64 = 5_000_000;
 
 /// The next step of a client's program.
@@ -124,8 +124,8 @@ impl ProgramChecker {
         let (client, lease, fence) = next;
         let slot = (group, lock.clone());
         if let Some(holder) = self.holders.get(&slot) {
-            // This response is so late that another client has acquired the lock since. This
-            // client's lease gives it no reason to trust the lock.
+            // Ignore a response so late that another client has acquired the lock since. The late
+            // client's lease has ended, so it does not trust the lock.
             if holder.fence > fence {
                 return Ok(());
             }
@@ -251,7 +251,8 @@ impl Client {
         }
     }
 
-    /// Passes a response to the keeper, and advances the program if the call was its current step.
+    /// Passes a response to the lease keeper (see `lease_holders`), and advances the program if the
+    /// call was its current step.
     pub fn advance_program(
         &mut self,
         began_us: u64,

@@ -204,8 +204,8 @@ impl World {
         };
         let demand = required_permission(call, what);
         if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
-            // The lease may have gained a key that the caller cannot access, so wait for a read
-            // barrier first.
+            // A key that the caller cannot access may just have been attached to the lease, so
+            // catch up through a read barrier before checking.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);
@@ -271,8 +271,8 @@ impl World {
         caller: Option<&Caller>,
         demand: &RequiredPermission,
     ) -> Result<Verdict, Violation> {
-        // Without the group there are no users. The next step of the call reports that the group is
-        // gone.
+        // A member without the group has no users to check against. The call's next step reports
+        // that the group is gone.
         if !self.plan.auth.on || !self.live(m).has_state(group) {
             return Ok(Ok(()));
         }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::sync::Arc;
 
-/// A member handles one in this many of the calls that arrive after their client has given up.
+/// Of the calls that arrive after their client has given up, a member handles one in this many.
 const LATE_CALLS_ONE_IN: u64 = 8;
 
 /// Returns whether the call is a put that can fail only because of an alarm or unavailability.
@@ -37,7 +37,8 @@ pub struct Calls {
     pub(super) of: BTreeMap<CallId, usize>,
     /// Whether clients have stopped starting new calls.
     pub are_stopped: bool,
-    /// For the canary run: corrupts the revision in the response to the next successful write.
+    /// Whether to corrupt the revision in the next successful write's response, to test that the
+    /// checkers notice.
     pub(super) corrupts_next_reply: bool,
 }
 
@@ -115,9 +116,9 @@ impl World {
         what: &Rc<Call>,
         by: Credential,
     ) -> Checked {
-        // A process that was paused for minutes finds calls that were abandoned long ago, each
-        // followed by its cancellation, so most of them have no effect. Without this, a long freeze
-        // leaves a backlog that outlasts any liveness bound.
+        // Drop most calls that the client has already abandoned. In production, a process that was
+        // paused for minutes finds each such call followed by its cancellation. Handling them all
+        // would leave a backlog that outlasts any liveness bound.
         let given_up = self.calls.of.get(&call).is_none_or(|c| !self.clients[*c].waits_for(call));
         if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
             return Ok(());
@@ -241,8 +242,8 @@ impl World {
         Ok(())
     }
 
-    /// Records that a liveness probe was committed or answered, as `news` says. A probe counts as a
-    /// write once both have happened (`Service::probes`).
+    /// Records progress of a liveness check's test write. `news` is (committed, answered), and the
+    /// write counts as accepted once both are true.
     pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);

@@ -98,8 +98,8 @@ impl World {
         slot.clock_stopped_total_us += slot.clock_stopped_for_us(self.now_us);
         slot.clock_stopped_at_us = None;
         let core_waits = slot.held_by(self.now_us, true).is_some();
-        // New events that do not need the core are no longer deferred. Release the earlier ones
-        // now, so that they are not overtaken.
+        // Release the deferred events now, so that new events do not overtake them. Those that need
+        // the core keep waiting while it is stalled.
         let parked = std::mem::take(&mut slot.parked);
         let (waits, goes) = parked.into_iter().partition(|event| core_waits && event.needs_core());
         slot.parked = waits;

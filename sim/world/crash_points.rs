@@ -111,8 +111,8 @@ impl World {
         }
     }
 
-    /// May schedule another power failure during the next start, which cleans up after an
-    /// interrupted one.
+    /// May schedule another power failure during the next start, while the member cleans up after
+    /// its interrupted start.
     pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
         let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if in_fault_phase && self.chaos.details.chance(1, 2) {
@@ -130,8 +130,9 @@ impl World {
         self.net.fault_bits(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
-    /// Crashes the disk with the crash point's mode. This also ends the fault phase soon, because
-    /// any harm from the crash shows at the restart and in the final read.
+    /// Crashes the disk, keeping the unsynced writes that the crash point's mode selects. Also ends
+    /// the fault phase soon, because any harm from the crash shows at the restart and in the final
+    /// read.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
         self.slots[m].sabotaged = None;

@@ -1,4 +1,5 @@
-//! Draws decisions from the seed or replays them from a tape, and records them on request.
+//! Makes a run's decisions (fault actions and client calls), either randomly from the seed or by
+//! replaying a *tape*, which is a recording of them. Also records a tape on request.
 
 use super::event::Event;
 use super::{Point, World};
@@ -39,7 +40,7 @@ impl World {
         }
     }
 
-    /// Returns the seed for the details of the nemesis' next act, and the act.
+    /// Returns the nemesis' next fault action, preceded by the random seed for its details.
     pub fn next_act(&mut self) -> Option<(u64, Act)> {
         if let Some(script) = &mut self.decisions.script {
             let act = script.acts.pop_front().map(|(_, word, act)| (word, act));
@@ -53,7 +54,8 @@ impl World {
         self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
     }
 
-    /// Records an act that is being carried out, and seeds the generator for its details.
+    /// Records a fault action that is being carried out, and seeds the random generator for its
+    /// details with `word`.
     pub fn decide_act(&mut self, word: u64, act: &Act) {
         self.report.trace.event(self.now_us, Event::NEMESIS);
         self.chaos.details = Prng::new(seed::at(word, 1));

@@ -24,7 +24,7 @@ pub struct Way {
     pub trace_id: u64,
     /// The connection on which the frame was sent.
     pub stream: u64,
-    /// The sender's incarnation, and whether its disk had been wiped.
+    /// The sender's incarnation (data directory ID), and whether its disk had been wiped.
     pub sender: (Incarnation, bool),
     /// The process that sent the frame.
     pub sent_by: Process,
@@ -51,7 +51,7 @@ pub enum Event {
         p: Process,
         action: Box<Action>,
     },
-    /// Peers have rejected the member's incarnation, so it stops.
+    /// Peers have rejected the member's incarnation (data directory ID), so it stops.
     Refused {
         m: usize,
         p: Process,
@@ -92,7 +92,7 @@ pub enum Event {
         call: CallId,
     },
     Nemesis,
-    /// A delayed part of a nemesis act is due.
+    /// A step that an earlier fault action scheduled is due.
     Act {
         act: Act,
     },
@@ -115,8 +115,8 @@ pub enum Event {
 impl Event {
     pub(super) const NEMESIS: u64 = 8;
 
-    /// Orders events that have the same time. Nemesis acts come first, so that a tape replays them
-    /// in the same position as the seed.
+    /// Orders events that have the same time. Fault actions come first, so that replaying a
+    /// recording orders them as the original run did.
     pub(super) fn rank(&self) -> u8 {
         u8::from(!matches!(self, Event::Nemesis))
     }

@@ -163,7 +163,8 @@ impl World {
         let slot = &self.slots[m];
         let live = slot.live.as_ref()?;
         let applier = live.applier();
-        // While entries still arrive occasionally, only the WAL's length triggers checkpoints.
+        // Expect a checkpoint only once the member has been idle for a while. As long as entries
+        // keep arriving, only the WAL's length triggers one.
         let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
         let unsaved = applier.unsaved_entries();
         if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {

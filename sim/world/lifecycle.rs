@@ -90,7 +90,7 @@ impl World {
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
         let (node, wiped) = (slot.node, slot.wiped);
-        // Injected damage exists even if the member has not read it yet.
+        // Count the member as damaged even if it has not read the damaged bytes yet.
         let damaged = slot.damaged.is_some();
         slot.live = Some(live);
         slot.condition = Condition::Up;
@@ -362,8 +362,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a response is not sent too early. A write must have been published to watchers,
-    /// and the core must have acted on an alarm or a change of the root state.
+    /// Checks that a response is not sent too early. Before it, a write must have been published to
+    /// watchers, and the core must have acted on any alarm or change to the root group's state.
     fn check_not_too_early(
         &mut self,
         m: usize,
@@ -444,8 +444,8 @@ impl World {
     /// Checks an automatic compaction against the retention.
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
-        // Check only the start of a compaction. A member that has fetched a snapshot or lost its
-        // disk must also have waited for the whole retention itself.
+        // Check a compaction only when it starts, not when it finishes. A member that has fetched a
+        // Raft snapshot or lost its disk must also wait for the whole retention before it compacts.
         if progress.took_ms.is_some() {
             return Ok(());
         }
@@ -459,8 +459,8 @@ impl World {
 
     /// Records an event that a Raft replica logs, and fails if it reports a bad message.
     pub fn on_raft_event(&mut self, m: usize, group: GroupId, note: &Note) -> Checked {
-        // A wiped member may legitimately reject a late copy, because it has lost the entries that
-        // the copy refers to.
+        // A wiped member may legitimately reject a delayed duplicate of a message, because it has
+        // lost the entries that the message refers to.
         let is_bad = matches!(note, Note::BadMessage { .. });
         if is_bad && !self.slots[m].wiped {
             return broken!("bad-message", format!("member {m} group {group}: {note}"));
@@ -502,8 +502,8 @@ impl World {
             self.schedule_restart(m, self.now_us + self.plan.tick_us);
             return Ok(());
         }
-        // A wiped member may also learn from a late heartbeat, instead of a refusal, that it has
-        // lost entries that it had acknowledged.
+        // A wiped member may learn that it has lost acknowledged entries from a delayed heartbeat,
+        // instead of from a refused handshake.
         let was_refused =
             matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
         ensure!(wiped && was_refused, "unwanted-stop", "member {m} stops by itself: {reason:?}");
@@ -584,8 +584,8 @@ impl World {
         self.report.faults.mattered(fault);
         self.note(|| format!("{m} stops while at {doing}: {error}"));
         self.slots[m].disk.clear_faults();
-        // Either the machine goes down too, or only the process ends. In that case the page cache
-        // survives, with whatever a failed sync left in it.
+        // Either the machine goes down too, or only the process ends. If only the process ends, the
+        // page cache survives, with whatever a failed sync left in it.
         match (fault, self.chaos.details.chance(1, 2)) {
             _ if at_point => self.crash_at_point(m),
             (Fault::DiskError | Fault::IoError, true) => self.slots[m].disk.kill_process(),

@@ -124,20 +124,20 @@ pub struct Live {
     /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
     pub is_iteration_end_due: bool,
-    /// The root state at the beginning and at the end of the core's latest iteration.
+    /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
     /// Effects of the apply worker's last step that are waiting to be published.
     pub publishing: Vec<Effect>,
     watch_hubs: BTreeMap<GroupId, WatchRegistry>,
-    /// Each keyspace's stored state as of its last eviction. Readers and checkers use this copy, so
-    /// that they do not load the keyspace.
+    /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
+    /// checkers use this copy, so that they do not load the keyspace again.
     evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
     watch: WatchPlan,
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
     token_ttl_ms: u64,
-    /// Whether the member began or resumed raising its store format at startup, without being
-    /// asked.
+    /// Whether the member began or resumed upgrading its store format at startup, without an
+    /// operator's request.
     pub has_prepared_at_boot: bool,
 }
 
@@ -173,7 +173,8 @@ impl Live {
         core.deleted_grace_ms = plan.deleted_grace_us() / 1000;
 
         core.quota_bytes = plan.quota_bytes;
-        // Without a reserve, a member notices a full disk only when a reservation fails.
+        // Half of the runs keep no free disk space in reserve, so that a member notices a full disk
+        // only when it fails to allocate space.
         core.disk_reserve_bytes = (plan.seed % 2) * 4 * plan.segment_bytes;
         let groups = (1..=plan.groups).map(GroupId).collect();
         let bootstrap = setup.origin.bootstrap(groups);
@@ -295,18 +296,19 @@ impl Live {
         self.member.core.end_iteration()
     }
 
-    /// Updates the peer book from the membership in `root`.
+    /// Updates the peer book (the transport's table of known peers) from the membership in `root`.
     pub fn follow_root(&mut self, root: &ClusterState) {
         self.endpoint.follow_root(root);
     }
 
-    /// Returns whether, as far as this member knows, the Raft log has bound it to its data
+    /// Returns whether, as far as this member knows, the Raft log records the ID of its data
     /// directory.
     pub fn is_bound(&self) -> bool {
         self.bound(self.endpoint.identity.node) == Some(self.endpoint.identity.incarnation)
     }
 
-    /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
+    /// Adds the members that a peer reported to the transport's table of known peers, as
+    /// `transport::roster` does.
     pub fn heard_of(&mut self, root: &ClusterState) {
         self.endpoint.heard_of(root);
     }
@@ -320,8 +322,8 @@ impl Live {
     pub fn root(&self) -> Arc<ClusterState> {
         self.member.core.root().clone()
     }
-    /// Returns whether the peer book has recorded the removal of `node`. The frames of the
-    /// iteration that applies a removal are sent before the book is updated.
+    /// Returns whether the transport's table of known peers has recorded the removal of `node`. The
+    /// core iteration that applies a removal sends its frames before that table is updated.
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.endpoint.book.is_removed(node)
     }
@@ -329,7 +331,7 @@ impl Live {
         self.member.core.group_ids().collect()
     }
 
-    /// Returns the group's watch hub, which is the one that production uses.
+    /// Returns the group's watch registry, which is the production type and not a stand-in.
     pub fn watch_hub(&mut self, group: GroupId) -> Option<&mut WatchRegistry> {
         self.watch_hubs.get_mut(&group)
     }
@@ -366,7 +368,8 @@ impl Live {
             None => self.create_watch_hub(group, events.revision),
         }
     }
-    /// Returns the index up to which tokens are known, and the user that `token` belongs to.
+    /// Returns the log index up to which this member has applied token changes, and the user that
+    /// `token` belongs to.
     pub fn token_user(
         &mut self,
         group: GroupId,
@@ -436,7 +439,7 @@ impl Live {
         self.state_hash(group).map_or(LogIndex::ZERO, |s| s.0)
     }
 
-    /// Returns the incarnation that this member has on record for `node`.
+    /// Returns the incarnation (data directory ID) that this member has on record for `node`.
     pub fn bound(&self, node: NodeId) -> Option<Incarnation> {
         self.member.core.root().members.get(&node)?.incarnation
     }

@@ -14,8 +14,8 @@ use quorate_dst::kit::trace::Fate;
 use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
 
-/// Maximum number of copies held for one member until it becomes leader. Beyond that, a new copy
-/// replaces an old one.
+/// Maximum number of duplicated messages held back for one member until it becomes leader. Beyond
+/// that, a new one replaces an old one.
 const KEPT_MAX: usize = 64;
 
 /// A copy of a message that is held until its receiver becomes leader.
@@ -112,7 +112,8 @@ impl World {
         );
     }
 
-    /// Replays the held copies about `group` to member `m`, which has just become its leader.
+    /// Delivers the held-back duplicates of `group`'s messages to member `m`, which has just become
+    /// that group's leader.
     pub(super) fn replay_held_copies(&mut self, m: usize, group: GroupId) {
         let Some(kept) = self.chaos.kept.get_mut(&m) else { return };
         let is_about = |copy: &Kept| match &*copy.what {
@@ -132,9 +133,9 @@ impl World {
         self.report.trace.record_fate(trace_id, self.now_us, fate);
     }
 
-    /// Returns whether a late copy could pass for a sign of life from a leader that is down,
-    /// deposed or stalled on its disk. Seconds of such copies are indistinguishable from a live
-    /// leader that cannot receive, so no other member would be elected.
+    /// Returns whether a delayed duplicate of a message would look like a sign of life from a
+    /// leader that is down, deposed or stalled on its disk. Followers that keep getting such
+    /// duplicates believe that the leader is alive, and elect no other.
     fn is_from_stale_leader(&self, from: usize, sent_by: Process, what: &NodeMessage) -> bool {
         let slot = &self.slots[from];
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
@@ -163,7 +164,7 @@ impl World {
             return self.deliver_to_foreign(to, what);
         }
         let is_late = copy.is_some_and(Fault::is_late_copy);
-        // A late copy arrives even if its connection was reset.
+        // A delayed duplicate arrives even if its connection was reset.
         if let Err(why) = self.net.arrives(from, to, stream)
             && (!is_late || !self.net.open(from, to))
         {
@@ -171,14 +172,14 @@ impl World {
             self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why.name()));
             return Ok(());
         }
-        // A late copy may reach a new process, but not a wiped member, with which no peer would
-        // connect.
+        // A delayed duplicate may reach a restarted process, but not a wiped member, with which no
+        // peer would connect.
         if (!is_late || slot.wiped) && receiver != slot.process {
             self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
             return Ok(());
         }
-        // Liveness is not promised while stale copies pose as a live leader, so drop them in
-        // fault-free phases.
+        // Drop duplicates that make a dead leader look alive in fault-free phases, because the
+        // cluster cannot guarantee liveness while they arrive.
         if is_late
             && (self.service.phase.is_some() || !self.chaos.is_on)
             && self.is_from_stale_leader(from, sent_by, what)
@@ -212,7 +213,8 @@ impl World {
 }
 
 impl World {
-    /// Records the vote requests in a frame with the end of the voter's log.
+    /// Passes the vote requests in a frame to the safety checker, together with the last term and
+    /// index of the receiver's log.
     fn record_vote_requests(&mut self, to: usize, messages: &[Message]) {
         let slot = &self.slots[to];
         let Some(live) = slot.live.as_ref().filter(|_| !slot.wiped) else { return };

@@ -62,7 +62,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use watches::Watchers;
 
-/// One seed in this many also gets the black-box check, as does every seed that runs on its own.
+/// One seed in this many also gets the black-box linearizability check, as does every seed that is
+/// run individually.
 const BLACK_BOX_ONE_IN: u64 = 4;
 
 /// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
@@ -110,7 +111,7 @@ pub fn play(plan: Plan, job: &Job) -> Outcome {
     run_world(World::new(plan, job))
 }
 
-/// Runs a seed with one response corrupted, as a canary.
+/// Runs a seed with one response deliberately corrupted, to test that the checkers notice.
 pub fn run_corrupted(plan: Plan) -> Outcome {
     let mut world = World::new(plan, &Job { verbose: true, ..Job::default() });
     world.calls.corrupts_next_reply = true;
@@ -271,8 +272,9 @@ impl World {
     fn run(&mut self) -> Checked {
         self.begin()?;
         assert!(!is_corrupted("panic"), "the canary");
-        // Let the cluster start undisturbed, so that the members learn each other's incarnations.
-        // Seeds whose first fault comes early still disrupt this.
+        // Let the cluster start undisturbed, so that the members learn each other's incarnations
+        // (data directory IDs). In some runs the first fault still comes early enough to disrupt
+        // this.
         self.chaos.nemesis.turn();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.schedule_act(self.plan.election_us() * 3 + gap);
@@ -306,8 +308,9 @@ impl World {
         Ok(())
     }
 
-    /// Reseeds the noise for code that runs between events. Otherwise the noise would depend on the
-    /// previous event, which may be a nemesis round without an act, and a tape omits those.
+    /// Reseeds the latency generator (`noise`) for code that runs between events. Otherwise
+    /// latencies would depend on the previous event. That may be a nemesis round that did nothing,
+    /// which a replay omits.
     fn reseed_noise(&mut self) {
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), u64::MAX));
@@ -352,8 +355,8 @@ impl World {
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }
-        // Derive the noise from the time and location, so that removing a decision elsewhere does
-        // not change it.
+        // Seed the latency generator from the event's time, member and kind, so that removing a
+        // decision elsewhere does not change this event's latencies.
         let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), place));

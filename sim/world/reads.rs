@@ -26,7 +26,7 @@ pub struct Reading {
     bytes: usize,
     kvs: Vec<KeyValue>,
     done: Vec<RangeReply>,
-    /// The response, still without the ranges in `done`.
+    /// The response so far. The ranges in `done` have not been added to it yet.
     answer: Answer,
     /// The group, applied index and caller, for checking that the caller may see the result.
     shown: Option<(GroupId, LogIndex, Option<Caller>)>,
@@ -86,8 +86,8 @@ impl Reading {
         Ok(self.left.is_empty())
     }
 
-    /// Moves the read to a newer view, as happens when a client stalls. If its revision has been
-    /// compacted, the read keeps the old view.
+    /// Moves the read to a newer read snapshot (`view`), as happens when a client stalls. If the
+    /// read's revision has been compacted, it keeps the old snapshot.
     fn suspend_and_resume(&mut self, view: KeyspaceView) {
         if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
             && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))

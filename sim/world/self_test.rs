@@ -1,9 +1,9 @@
 //! Self-tests of the invariants that need whole members. Each uses a small, fault-free world in
 //! which one thing is wrong.
 //!
-//! Most tests modify the world directly. Where the product itself produces the observation, such as
-//! a refusal, a restored cluster or an encoded message, the observing code calls `rules::is_corrupted`
-//! and corrupts the observation, but never the check.
+//! Most tests modify the world directly. Where the product itself produces the checker's input,
+//! such as a refusal, a restored cluster or an encoded message, the code that gathers the input
+//! calls `invariants::is_corrupted` and corrupts that input, but never the check.
 
 use super::live_member::{Live, STORE};
 use super::{Slot, World};
@@ -109,7 +109,8 @@ fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Ch
     run_self_test(rule, |corrupt| act(&mut small(), corrupt));
 }
 
-/// Runs a self-test in which `act` stays the same and `rules::is_corrupted` corrupts the observation.
+/// Runs a self-test that calls the same `act` with and without corruption. The checker's input is
+/// corrupted by the code that calls `invariants::is_corrupted`.
 fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
     run_self_test(rule, |corrupt| {
         let mut world = small();

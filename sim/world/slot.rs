@@ -87,7 +87,7 @@ pub struct Slot {
     pub full_until_us: u64,
     /// The fault that damaged the member's files at rest.
     pub damaged: Option<Fault>,
-    /// An earlier copy of the disk, for injecting damage.
+    /// An earlier copy of the disk, which supplies stale data when damage is injected.
     pub earlier: Option<MemDisk>,
     /// Whether the disk was wiped. No peer may then accept the member's messages.
     pub wiped: bool,

@@ -31,8 +31,8 @@ use tokio::sync::Notify;
 const REDIAL_US: u64 = 50 * MS;
 /// Maximum number of catch-up passes at a time, as in production.
 const PASSES_MAX: usize = 64;
-/// Bytes that a stream may hold beyond its buffer, for one revision of any size and for responses
-/// to requests.
+/// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
+/// responses to requests are always queued.
 const BUFFER_SLACK_BYTES: usize = 256 << 10;
 
 /// Events between a watcher and its member.

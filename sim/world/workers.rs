@@ -237,7 +237,8 @@ impl World {
     fn applied(&mut self, m: usize, batch: &AppliedBatch, before: LogIndex) -> Checked {
         let node = self.slots[m].node;
         let group = batch.group;
-        // Changes that were applied earlier are skipped, and get no new verdict.
+        // Skip configuration changes that this replica had applied before, because it does not
+        // accept or reject them again.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
             let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
             self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;

@@ -101,7 +101,7 @@ table! {
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached; retry the request";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
-    /// The conversion to `Status` appends the remedy.
+    /// The conversion to `Status` appends advice on how to make the deletion fit.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
     /// The conversion to `Status` appends the required version and the members that block the
     /// upgrade.
@@ -183,8 +183,8 @@ pub fn not_for_learners(version: Option<&[u8]>) -> Status {
     }
 }
 
-/// Returns the error of a member that has not caught up. Clients retry the request, or try another
-/// member.
+/// Returns the error that a member sends while it is still catching up with the cluster. Clients
+/// retry the request, or try another member.
 pub fn catching_up(why: &CatchingUp) -> Status {
     Status::unavailable(format!("quorate: {why}"))
 }

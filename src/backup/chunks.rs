@@ -10,7 +10,7 @@ use crate::member::restore::RestoreError;
 use std::collections::BTreeMap;
 
 /// Target size of a chunk: large enough to amortize the WAL sync, and small enough that applying it
-/// barely delays other keyspaces. A larger version gets a chunk of its own.
+/// barely delays other keyspaces. A key version above this size gets a chunk of its own.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNK_LEASES: usize = 2_000;
 /// TTL for a lease that had keys at an earlier revision but ended before the snapshot, which
@@ -24,7 +24,7 @@ pub struct LoadChunks<'a> {
     /// The last revision to include, or `None` for all.
     until: Option<i64>,
     newest: i64,
-    /// The data still to be emitted, in order: versions (this is the next), `leases`, then `end`.
+    /// The next key version to emit. After the last version, `leases` and then `end` are emitted.
     version: Option<Version>,
     leases: BTreeMap<LeaseId, i64>,
     end: Option<End>,

@@ -16,12 +16,12 @@ use quorate_engine::codec::group::encode_group;
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;
 
-/// A member's state for a snapshot. Each group's view is consistent in itself, but views of
-/// different groups may be from different moments.
+/// The member state that a snapshot file is written from. Each keyspace has a consistent read-only
+/// view, but the views of different keyspaces may be from different moments.
 #[derive(Clone, Debug)]
 pub struct Contents {
     pub groups: Vec<(GroupId, KeyspaceView)>,
-    /// The catalogue entries of the named keyspaces.
+    /// The name and settings of each named keyspace.
     pub listed: BTreeMap<GroupId, KeyspaceInfo>,
     pub members: Vec<Member>,
     pub removed: Vec<NodeId>,
@@ -77,8 +77,8 @@ impl Contents {
         meta
     }
 
-    /// Builds the `meta` bucket of a keyspace that is copied from an export, in which it was the
-    /// default keyspace.
+    /// Builds the `meta` bucket of a named keyspace that is copied from `export`, a single-keyspace
+    /// snapshot that stores it as the default keyspace.
     fn exported_meta(&self, group: GroupId, export: &bbolt::Reader) -> Result<Rows, StorageError> {
         let mut meta = self.keyspace_row(group);
         let mut cursor = export.bucket(b"meta")?;
@@ -101,7 +101,8 @@ impl Contents {
         let compacted = view.compact_revision();
         if compacted >= 0 {
             meta.insert(rows::SCHEDULED_COMPACT.to_vec(), rows::revision(compacted));
-            // Without this row, a server started on the snapshot first finishes the compaction.
+            // If the finished revision is omitted, a server that starts from the snapshot completes
+            // the pending compaction first.
             if !view.compaction_pending() {
                 meta.insert(rows::FINISHED_COMPACT.to_vec(), rows::revision(compacted));
             }
@@ -119,7 +120,8 @@ pub(super) enum Next {
     End,
 }
 
-/// An entry's value. A version is encoded only when it is written, not when it is measured.
+/// The value of a bucket entry. A key version stays unencoded until it is written, so the pass that
+/// only measures the file does not encode it.
 #[derive(Debug)]
 pub(super) enum Value {
     Row(Bytes),
@@ -239,7 +241,7 @@ impl Entries {
 }
 
 impl Contents {
-    /// Returns the state of a stopped member, from its applier.
+    /// Returns the snapshot contents of a stopped member, read from its state machine.
     pub fn from_applier(applier: &Applier) -> Contents {
         let has = |group: &GroupId| {
             *group == GroupId::ROOT || applier.meta(*group).is_some_and(|meta| !meta.is_empty())
@@ -283,7 +285,8 @@ impl Contents {
         let (applied, term, root) =
             (node.status().applied_index, node.raft_term(), node.cluster_state());
         let view = |of: &NodeHandle| {
-            // Take the view before checking `has_state`, because a removed replica's view is empty.
+            // Take the view before checking `has_state`. In the other order, the replica could be
+            // removed from this member in between, and the view would be empty.
             Some(of.view())
                 .filter(|_| of.is_default() || of.has_state())
                 .ok_or(ApiError::KeyspaceElsewhere)

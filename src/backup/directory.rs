@@ -229,7 +229,8 @@ fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummary, RestoreE
                     log.last = entry.index;
                     log.last_change = match entry.may_change_state() {
                         true => entry.index,
-                        // This entry may overwrite entries from an earlier term.
+                        // This entry may replace entries of an earlier term from its index on, so
+                        // forget any change that those made.
                         false => log.last_change.min(entry.index.saturating_sub(1)),
                     };
                     if entry.kind == 1 {

@@ -1,5 +1,6 @@
-//! Everything that goes into one snapshot file, gathered from several places: local replicas, the
-//! exports of other members, or the data directories of stopped members.
+//! Everything that goes into one snapshot file, gathered from several places: local replicas,
+//! exports (snapshots of a single keyspace) from other members, or the data directories of stopped
+//! members.
 
 use super::contents::Contents;
 use super::manifest::{Coverage, Entry, Manifest};
@@ -19,7 +20,8 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Image {
     pub(super) contents: Contents,
-    /// Keyspaces that are copied from an export, in which each is the default keyspace.
+    /// The keyspaces that are copied from exports. An export is a snapshot of a single keyspace,
+    /// which it stores as its default keyspace.
     pub(super) exports: BTreeMap<GroupId, bbolt::Reader>,
     pub(super) manifest: Manifest,
     pub(super) unix_ms: Option<u64>,
@@ -46,7 +48,8 @@ impl Image {
         self.unix_ms = Some(unix_ms);
     }
 
-    /// Records the settings of the keyspace that this image is an export of.
+    /// Records the name and settings of the exported keyspace, for an image that holds only that
+    /// keyspace.
     pub fn describe_export(&mut self, listed: &CatalogueEntry) {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
@@ -57,7 +60,7 @@ impl Image {
         self.record_default(Coverage::Complete);
     }
 
-    /// Records that no quorum confirmed the default keyspace's state.
+    /// Records that the default keyspace was read without a quorum, and so may be out of date.
     pub fn mark_default_unconfirmed(&mut self) {
         self.record_default(Coverage::Unconfirmed);
     }
@@ -155,7 +158,8 @@ impl Image {
         let mut image = Image::from(contents);
         let mut origins = BTreeMap::from([(GroupId::ROOT, first)]);
         for (&group, listed) in &base.applier().root().catalogue.groups {
-            // An uncommitted entry of a deposed leader may have given the ID to another keyspace.
+            // Compare the names too. In one of the stores, an uncommitted entry of a deposed leader
+            // may have assigned this group ID to another keyspace.
             let has_it = |store: &StoreSource| {
                 let root = store.applier().root();
                 let name = root.catalogue.groups.get(&group).map(|it| &it.keyspace.name);

@@ -1,12 +1,15 @@
-//! What a snapshot records beyond its keyspaces' contents. etcd and older releases of Quorate ignore it.
+//! The metadata that a snapshot records beyond its keyspaces' contents. etcd and older releases of
+//! Quorate ignore it.
 //!
-//! The bucket `quorate_keyspaces` maps a group ID (8 bytes, big endian) to a `Row`. It has a row for each
-//! keyspace that is placed, missing or read without a quorum, and in an export a row for the exported
-//! keyspace under the default keyspace's ID. Without such rows the bucket is absent.
+//! The bucket `quorate_keyspaces` maps a group ID (8 bytes, big endian) to a `Row`. It has a row
+//! for each keyspace that has a replica count, is missing from the file, or was read without a
+//! quorum. An export (a snapshot of a single keyspace) has a row for that keyspace under the
+//! default keyspace's ID. Without such rows the bucket is absent.
 //!
 //! The time at which the snapshot was taken is in the padding of the first meta page, at byte 512:
-//! `TIME_MAGIC`, then milliseconds since the Unix epoch (8 bytes, big endian). There it does not change
-//! the hash and key count of `snapshot status`, and etcd erases it when it starts to write to the file.
+//! `TIME_MAGIC`, then milliseconds since the Unix epoch (8 bytes, big endian). There it does not
+//! change the hash and key count of `snapshot status`, and etcd erases it when it starts to write
+//! to the file.
 
 use super::reader::Snapshot;
 use super::rows::Rows;
@@ -81,8 +84,9 @@ impl Manifest {
         self.0.iter().map(row).collect()
     }
 
-    /// Returns the replica counts of the placed keyspaces. An export's own keyspace is
-    /// omitted, because a restore makes it the default keyspace.
+    /// Returns the replica count of each keyspace that has one, instead of a replica on every
+    /// member. The keyspace of a single-keyspace export is omitted, because a restore makes it the
+    /// default keyspace.
     pub fn replicas(&self) -> BTreeMap<GroupId, u64> {
         let named = self.0.iter().filter(|(group, _)| **group != GroupId::ROOT);
         named.filter_map(|(group, entry)| Some((*group, entry.replicas?))).collect()

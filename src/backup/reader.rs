@@ -364,8 +364,8 @@ impl Snapshot {
         let Some(((main, sub, is_tombstone), row)) = found else {
             return Err(self.invalid_data(bucket, "a key-value record"));
         };
-        // A version with an empty key marks revisions skipped by a restore, and has no other
-        // fields.
+        // A version with an empty key is a marker for the revisions that a restore skipped
+        // (`--bump-revision`), and has no other fields.
         let is_valid = is_tombstone
             || row.key.is_empty()
             || row.version >= 1 && (1..=main).contains(&row.create_revision);
@@ -424,8 +424,9 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // Detect an earlier release's snapshot: etcd records its cluster version, and this release
-        // records the time or, in an export, a manifest.
+        // A snapshot with no cluster version, time or manifest comes from an earlier Quorate
+        // release: etcd records its cluster version, and this release records the time or, when
+        // exporting one keyspace, a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
         if self.sum.is_present
             && !has_time

@@ -38,8 +38,9 @@ pub(super) fn summarize(
 }
 
 impl Snapshot {
-    /// Returns the keyspaces in the file, the default keyspace first. An export has a single
-    /// keyspace, with the root group's ID but the name and settings of the exported keyspace.
+    /// Returns the keyspaces in the file, the default keyspace first. For an export of a single
+    /// keyspace, the one entry has the root group's ID but the exported keyspace's name and
+    /// settings.
     pub fn keyspaces(&self) -> Result<Vec<KeyspaceSummary>, RestoreError> {
         let mut revisions = Vec::new();
         for group in self.groups()? {

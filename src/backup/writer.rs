@@ -1,4 +1,4 @@
-//! Streams a snapshot file from immutable views, producing chunks on demand.
+//! Streams a snapshot file from read-only views of the keyspaces, producing chunks on demand.
 
 use super::contents::{Contents, Entries, Next};
 use super::image::Image;

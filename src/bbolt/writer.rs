@@ -37,7 +37,7 @@ impl Layout {
 /// in ascending key order.
 #[derive(Debug)]
 pub struct Writer {
-    /// `None` while measuring.
+    /// The layout of the file to write, or `None` in the first pass, which only measures the file.
     layout: Option<Layout>,
     out: Vec<u8>,
     /// The id of the next page.
@@ -52,9 +52,9 @@ pub struct Writer {
 #[derive(Debug, Default)]
 struct Open {
     elements: Vec<Element>,
-    /// Keys and values. While measuring, a leaf stores only its first key.
+    /// The page's keys and values. In the measuring pass, a leaf stores only its first key.
     data: Vec<u8>,
-    /// Length of the keys and values in the file, even while measuring.
+    /// Length that the keys and values have in the file, even if `data` omits some of them.
     data_bytes: usize,
 }
 

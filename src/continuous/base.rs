@@ -62,8 +62,8 @@ pub fn open(file: &ScratchFile) -> Result<Snapshot, RestoreError> {
     }
 }
 
-/// Returns the snapshot's newest key version in the form of `state::witness`, or `None` if that
-/// version is not a put.
+/// Returns the snapshot's newest key version with its value replaced by a checksum (see
+/// `state::witness`), or `None` if that version is not a put.
 pub fn newest_put(snapshot: &Snapshot) -> Result<Option<KeyValue>, RestoreError> {
     let version = snapshot.newest_version(GroupId::ROOT)?.filter(|it| !it.key.is_empty());
     Ok(version.and_then(|version| {
@@ -122,8 +122,8 @@ impl Location {
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
-            // Format 1 names a base after the revision of its newest key version, even if the
-            // compact revision is higher, so accept either revision.
+            // Backup format 1 names a base snapshot after the revision of its newest key version,
+            // even if the compact revision is higher, so accept either revision.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {

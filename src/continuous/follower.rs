@@ -36,8 +36,8 @@ use tokio::sync::Notify;
 use tonic::Status;
 
 const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between reads of leases and users. Also the probe interval in clusters with many
-/// keyspaces.
+/// Interval between reads of leases and users. In clusters with many keyspaces, each keyspace's
+/// revision is also polled at this interval.
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
@@ -51,7 +51,8 @@ const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reason why an attempt to follow a keyspace ended.
 pub enum Stop {
     Failed(String),
-    /// The next revision is no longer available, so the follower must start a new chain.
+    /// The next revision has been compacted away, so the follower must start a new chain of
+    /// revisions from a new base snapshot.
     Compacted,
     /// The server's revision history differs from the backup's.
     Diverged(String),
@@ -155,24 +156,25 @@ struct Follower<'a> {
 #[derive(Default)]
 struct Progress {
     chain: u64,
-    /// The newest recorded revision. `digest` is the chain's digest at this revision.
+    /// The newest recorded revision. `digest` is the sum of the digests of the chain's changes up
+    /// to this revision.
     revision: i64,
     digest: u64,
     /// The newest revision that the server is known to have.
     server_revision: i64,
-    /// The newest recorded base of this chain.
+    /// The newest recorded base snapshot of the current chain of revisions.
     base: Option<Base>,
-    /// A base that has been uploaded but not recorded. The next probe records it.
+    /// A base snapshot that is uploaded but not yet in the journal. The next probe records it.
     uploaded: Option<Uploaded>,
     is_taking_base: bool,
-    /// Version of the users on the server, or `None` before the first probe. With etcd's API, users
-    /// can be read only from a base, so a new base is due when this differs from
-    /// `base_users_version`.
+    /// A number that changes with the server's users and roles, or `None` before the first probe.
+    /// With etcd's API, users can be read only from a snapshot, so a new base snapshot is due when
+    /// this differs from `base_users_version`.
     users_version: Option<u64>,
     base_users_version: u64,
     anchor: Option<Anchor>,
     is_anchor_due: bool,
-    /// The server's compact revision when the anchor was taken.
+    /// The server's compact revision at the time of the HashKV call that produced `anchor`.
     compact_revision: i64,
     /// TTL in seconds, by lease ID, from the last probe that listed the leases.
     leases: Arc<BTreeMap<i64, i64>>,
@@ -291,8 +293,9 @@ impl Follower<'_> {
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
-            // Take the uploaded base before probing. The probe then verifies that the snapshot came
-            // from this keyspace, and not from another one with the same name.
+            // Pick up the uploaded base snapshot before probing the server. The probe then verifies
+            // that the snapshot came from this keyspace, and not from another one with the same
+            // name.
             let uploaded = lock(&self.progress).uploaded.take();
             let (began, is_last) = (clock.now(), shared.is_finishing());
             let may_go_idle = self.may_go_idle();

@@ -24,7 +24,8 @@ pub struct Segment {
     /// The object's own file name, so that a renamed or swapped object is detected.
     #[prost(string, tag = "2")]
     pub name: String,
-    /// The state before the first record. Only some segments have a checkpoint.
+    /// The backup's full state before the first record, from which a reader can start to replay.
+    /// Only some segments have one.
     #[prost(message, optional, tag = "3")]
     pub checkpoint: Option<State>,
     /// The records, sorted by time.
@@ -32,10 +33,11 @@ pub struct Segment {
     pub records: Vec<Record>,
 }
 
-/// An object that extends a run's covered time while there are no changes to record.
+/// An object that a backup process writes while there are no changes, to show that its newest
+/// segment is still up to date at a later time.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
-    /// Sequence number of the run's newest segment.
+    /// Sequence number of the newest segment that the backup process has written.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
@@ -61,7 +63,7 @@ pub struct KeyspaceState {
     pub base: Option<Base>,
     #[prost(int64, tag = "3")]
     pub revision: i64,
-    /// The wrapping sum of `Change::digest` over the chain.
+    /// The wrapping sum of `Change::digest` over all changes in the current chain of revisions.
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
     /// Sequence number of the last segment that may hold a change needed to reach `revision`.
@@ -70,7 +72,7 @@ pub struct KeyspaceState {
     #[prost(message, optional, tag = "6")]
     pub anchor: Option<Anchor>,
     /// A recent put, with the value replaced by its checksum. Used to detect divergence when the
-    /// anchor cannot be verified.
+    /// stored HashKV result (`anchor`) cannot be verified.
     #[prost(message, optional, tag = "7")]
     pub witness: Option<KeyValue>,
     #[prost(message, required, tag = "8")]
@@ -78,7 +80,7 @@ pub struct KeyspaceState {
     /// TTL in seconds, by lease ID.
     #[prost(btree_map = "int64, int64", tag = "9")]
     pub leases: BTreeMap<i64, i64>,
-    /// Set while the keyspace is not covered by the backup.
+    /// Set while the backup of this keyspace is not known to be up to date.
     #[prost(message, optional, tag = "10")]
     pub stall: Option<Stall>,
 }
@@ -203,15 +205,15 @@ pub struct Change {
 pub struct NewBase {
     #[prost(message, required, tag = "1")]
     pub base: Base,
-    /// The newest revision recorded in the base's chain. `digest` is the chain's digest at this
-    /// revision.
+    /// The newest revision recorded in the chain of revisions that `base` belongs to. `digest` is
+    /// the value of `KeyspaceState::digest` at this revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
     #[prost(message, optional, tag = "4")]
     pub witness: Option<KeyValue>,
-    /// The newest revision that can be restored from the previous base.
+    /// The newest revision that can be restored from the previous base snapshot.
     #[prost(int64, tag = "5")]
     pub previous_revision: i64,
 }
@@ -231,8 +233,8 @@ pub struct Members {
 }
 
 impl Entry {
-    /// Returns whether the entry changes which keyspaces can be restored, or which base they are
-    /// restored from.
+    /// Returns whether the entry changes which keyspaces can be restored, or which base snapshot
+    /// they are restored from.
     pub fn is_transition(&self) -> bool {
         use Entry::{Base, Covered, Removed, Settings, Stalled};
         matches!(self, Settings(_) | Removed(()) | Base(_) | Stalled(_) | Covered(()))
@@ -247,15 +249,15 @@ pub fn compress(message: &impl Message) -> Bytes {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// Sequence number, consecutive within a run. A new run starts after the highest number in its
-    /// history.
+    /// Sequence number, consecutive within a run of the backup process. A new run starts after the
+    /// highest number in its history.
     pub sequence: u64,
     pub run: u64,
     pub from_ms: u64,
     pub until_ms: u64,
     pub has_checkpoint: bool,
-    /// Whether any record satisfies `Entry::is_transition`. `timeline` skips the segments that have
-    /// no such record.
+    /// Whether any record changes which keyspaces can be restored, or from which base snapshot
+    /// (`Entry::is_transition`). `timeline` skips the other segments.
     pub has_transitions: bool,
 }
 
@@ -270,7 +272,7 @@ pub enum Name {
     Heartbeat {
         run: u64,
     },
-    /// A marker that states before `time_ms` may have been pruned.
+    /// A marker that says that the objects for times before `time_ms` may have been pruned.
     Horizon {
         time_ms: u64,
     },

@@ -65,11 +65,11 @@ impl Object {
     }
 }
 
-/// A base, and the changes that follow it without a gap.
+/// A base snapshot, and the changes that follow it without a gap.
 pub struct Chain<'a> {
     pub base: &'a Object,
     pub after: Vec<&'a Object>,
-    /// The first missing revision, if the backup has later changes that precede the next base.
+    /// The first missing revision, if more changes follow the gap before the next base snapshot.
     pub gap: Option<i64>,
 }
 
@@ -108,7 +108,7 @@ pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
     chains
 }
 
-/// Returns the chain from which `target` is restored.
+/// Returns the base snapshot and the changes from which `target` is restored.
 pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let mut chains = chains(objects);
     let describe = |it: &Object| format!("{} (revision {})", format_time(it.time_ms()), it.last);
@@ -142,8 +142,9 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
                 last.last
             )));
         }
-        // Unrecorded changes may have followed the last recorded change, unless the next base has
-        // the same revision.
+        // Refuse a time after the last recorded change, because unrecorded changes may have
+        // followed it. The exception is a next base snapshot at the same revision, which proves
+        // that none did.
         Target::Time { from_ms, .. }
             if from_ms > last.time_ms() + 999 && next.is_none_or(|next| next.last > last.last) =>
         {
@@ -195,8 +196,9 @@ pub async fn state_to_continue(location: &Location, history: &History) -> Result
     Ok(state)
 }
 
-/// Returns the files that are not needed to restore any state after `horizon_ms`, bases first. If
-/// `is_replaced` is set, returns all files.
+/// Returns the files that are not needed to restore any state after `horizon_ms`, base snapshots
+/// first. `is_replaced` means that format 2 objects cover that whole period, so all files are
+/// returned.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
     let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
     let needed =

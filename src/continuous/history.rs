@@ -1,4 +1,5 @@
-//! Groups a backup's objects into histories and runs, and replays their records.
+//! Groups a backup's objects into histories (one per cluster lifetime) and runs (one per backup
+//! process), and replays their records.
 
 use super::format::{Base, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, State};
 use super::store::Location;
@@ -11,7 +12,7 @@ use std::collections::BTreeMap;
 pub struct History {
     /// The directory name, `<cluster ID>-<seconds since the Unix epoch>`, both in hexadecimal.
     pub name: String,
-    /// The runs, oldest first. The last run has the newest state.
+    /// The runs of the backup process, oldest first. The last run has the newest state.
     pub runs: Vec<Run>,
     /// Size in bytes of each base object, by keyspace ID and base.
     pub bases: BTreeMap<(u64, Base), u64>,
@@ -26,7 +27,8 @@ pub struct Run {
     pub id: u64,
     /// Name and size in bytes of each segment, in ascending order. Never empty.
     pub segments: Vec<(SegmentName, u64)>,
-    /// The end time of the newest segment, or of the heartbeat that extends it.
+    /// The end time of the newest segment, or the later time up to which a heartbeat object
+    /// confirms that nothing changed.
     pub until_ms: u64,
     /// Index of the first segment that has not expired, or `None` if the whole run has expired.
     /// Earlier segments are kept only because later states need their changes.
@@ -123,8 +125,8 @@ impl History {
         self.runs.iter().map(|run| run.until_ms).chain(old).max().unwrap_or(0)
     }
 
-    /// Returns whether the history has anything to restore: a base and a segment, or a format 1
-    /// base.
+    /// Returns whether the history has anything to restore: a base snapshot and a segment, or a
+    /// base snapshot in format 1.
     pub fn has_base(&self) -> bool {
         !self.bases.is_empty() && !self.runs.is_empty() || self.format1.iter().any(|it| it.is_base)
     }
@@ -135,7 +137,8 @@ impl History {
         all
     }
 
-    /// Sorts the runs, and sets each `Run::start` from the newest horizon.
+    /// Sorts the runs, and sets each `Run::start` from the newest horizon marker, which records the
+    /// start of the retention period.
     pub fn sort_and_mark_expired(&mut self) {
         // Order by sequence number, which does not depend on clocks: a run that started after
         // another run's last segment is newer. Only overlapping runs are ordered by time.
@@ -210,8 +213,8 @@ impl History {
         Ok(segment)
     }
 
-    /// Returns the index of the newest segment at or before `index` that has a checkpoint. Fails if
-    /// a segment between the two is missing.
+    /// Returns the index of the newest segment at or before `index` that has a checkpoint (a full
+    /// `State` to replay from). Fails if a segment between the two is missing.
     pub fn checkpoint_before(&self, run: &Run, mut index: usize) -> Result<usize, Error> {
         while !run.segment(index).has_checkpoint {
             if !run.is_consecutive(index) {

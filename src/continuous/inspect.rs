@@ -19,21 +19,21 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HistoryListing {
     pub name: String,
-    /// The bases of the default keyspace, oldest first.
+    /// The base snapshots of the default keyspace, oldest first.
     pub bases: Vec<BaseListing>,
     /// Inclusive time ranges in which all keyspaces can be restored, in milliseconds since the Unix
     /// epoch. Empty for format 1.
     pub covered: Vec<(u64, u64)>,
     /// The outages that lasted longer than `TOLERANCE`.
     pub outages: Vec<Outage>,
-    /// The keyspaces in the newest state. A keyspace that is not covered in that state has the
-    /// reason attached.
+    /// The keyspaces in the newest state, each with the reason if its backup is not up to date.
     pub keyspaces: Vec<(KeyspaceReport, Option<String>)>,
     /// The error, if the history could not be read to its end.
     pub problem: Option<String>,
 }
 
-/// A base of the default keyspace, and the revisions and times that it covers until the next base.
+/// A base snapshot of the default keyspace, and the revisions and times that can be restored from
+/// it, up to the next base snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseListing {
     pub format: u32,
@@ -135,8 +135,9 @@ pub struct Verified {
     pub objects: usize,
 }
 
-/// Restores the selected state into the scratch directory. Then checks, for every other retained
-/// state, that its base can be imported and that no revision after the base is missing.
+/// Restores the selected state into the scratch directory. Then checks, for every other state in
+/// the retention period, that its base snapshot can be imported and that no later revision is
+/// missing.
 pub async fn verify(location: &Location, selection: &Selection) -> Result<Verified, Error> {
     let history = choose_history(location, selection).await?;
     let prepared = prepare_in(location, &history, selection).await?;
@@ -188,8 +189,8 @@ fn import(location: &Location, mut prepared: Prepared) -> Result<Report, Error> 
     Ok(prepared.report)
 }
 
-/// Reads and validates all segments. Returns the bases that retained states use, each with its
-/// keyspace's name, and the number of segments read.
+/// Reads and validates all segments. Returns the base snapshots that unexpired states need, each
+/// with its keyspace's name, and the number of segments read.
 async fn check_segments(
     location: &Location,
     history: &History,

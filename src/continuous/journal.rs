@@ -1,10 +1,11 @@
 //! Buffers the backup process's records until they are written. The journal timestamps the records,
-//! tracks which keyspaces are covered, and splits the records into segments. It is synchronous, and
-//! takes the time as an argument.
+//! tracks which keyspaces are covered (can be restored to the current time), and splits the records
+//! into segments. It is synchronous, and takes the time as an argument.
 //!
-//! A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed probe. When
-//! that period expires, a `Stalled` record ends the coverage. The record is backdated to the
-//! confirmation, but not into a segment that is already sealed.
+//! A probe polls the server for a keyspace's revision, and is confirmed once the journal has that
+//! revision. A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed
+//! probe. When that period expires, a `Stalled` record ends the coverage. The record is backdated
+//! to the confirmation, but not into a segment that is already sealed.
 
 use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
@@ -15,8 +16,8 @@ use prost::Message as _;
 use quorate_engine::io::Mono;
 use std::collections::BTreeMap;
 
-/// Maximum number of segments between two checkpoints, which limits how many segments a reader
-/// replays to find a state.
+/// Maximum number of segments between two checkpoints (full copies of the `State`), which limits
+/// how many segments a reader replays to find a state.
 const CHECKPOINT_SEGMENTS: u32 = 64;
 /// Estimated memory overhead of a record or an event, beyond its encoded size.
 const OVERHEAD_BYTES: usize = 256;
@@ -33,11 +34,11 @@ pub struct Now {
 pub struct Status {
     /// How long the oldest unwritten record has been waiting.
     pub lag: std::time::Duration,
-    /// When a probe was last confirmed, in milliseconds since the Unix epoch, or 0 if none has
-    /// been.
+    /// When the backup last confirmed that it had caught up with a keyspace, in milliseconds since
+    /// the Unix epoch, or 0 if it never has.
     pub alive_ms: u64,
-    /// The newest time at which all keyspaces are covered by the written objects, or 0 if this
-    /// process has not written such a time.
+    /// The newest time to which all keyspaces can be restored from the written objects, or 0 if
+    /// this process has not reached such a time.
     pub covered_ms: u64,
     pub prune_failures: u64,
     /// The status of each keyspace, starting with the default keyspace.
@@ -47,18 +48,20 @@ pub struct Status {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyspaceStatus {
     pub name: String,
-    /// The newest revision that has been written and can be restored, or 0 before the first base.
+    /// The newest revision that has been written and can be restored, or 0 before the first base
+    /// snapshot.
     pub revision: i64,
-    /// The reason, if the keyspace is currently not covered.
+    /// The reason, if the backup of the keyspace is not up to date.
     pub problem: Option<String>,
 }
 
-/// In-memory status of a keyspace's follower. It is not written to the backup.
+/// In-memory status of the task that backs up one keyspace. It is not written to the backup.
 #[derive(Debug, Default)]
 pub struct Liveness {
-    /// When the last confirmed probe started.
+    /// Start time of the last probe (a poll of the server's revision) that the backup has caught up
+    /// with.
     pub probed: Mono,
-    /// When the last probe was confirmed, in milliseconds since the Unix epoch.
+    /// When the backup last caught up with a probe, in milliseconds since the Unix epoch.
     pub confirmed_ms: u64,
     pub problem: Option<String>,
     /// Failed attempts since the last confirmation.
@@ -67,8 +70,8 @@ pub struct Liveness {
     pub is_finished: bool,
     /// Whether the follower is still verifying that the keyspace continues the stored history.
     pub is_verifying: bool,
-    /// `Base::sequence` of the base that is being uploaded. Pruning keeps the segments from this
-    /// number on.
+    /// While a base snapshot is being uploaded, the sequence number of the first segment that it
+    /// needs (`Base::sequence`). Pruning keeps the segments from this number on.
     pub uploading_from: Option<u64>,
 }
 
@@ -81,8 +84,8 @@ pub struct SealedSegment {
     pub since: Mono,
     pub revisions: BTreeMap<u64, i64>,
     pub covered_ms: Option<u64>,
-    /// Whether the segment's checkpoint refers to a new base, in which case older objects may have
-    /// expired.
+    /// Whether the segment's checkpoint refers to a new base snapshot, in which case older objects
+    /// may no longer be needed.
     pub allows_pruning: bool,
 }
 
@@ -196,8 +199,9 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
-        // A newly listed keyspace can be treated as nonexistent until now only if the default
-        // keyspace was covered. Otherwise it may be older, so it starts out stalled.
+        // If the backup of the default keyspace was up to date, a newly listed keyspace has just
+        // been created. Otherwise it may have existed for a while without a backup, so record it as
+        // stalled.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
@@ -218,8 +222,9 @@ impl Journal {
         }
     }
 
-    /// Confirms that the journal has every write that keyspace `id` acknowledged before `probed`,
-    /// and marks the keyspace as covered. A probe older than `TOLERANCE` does not count.
+    /// Confirms that the journal has every write that keyspace `id` acknowledged before the time
+    /// `probed`, and marks the keyspace as covered (up to date). It is not marked if `probed` is
+    /// more than `TOLERANCE` ago.
     pub fn confirm(&mut self, id: u64, probed: Mono, now: Now) {
         let time_ms = self.stamp(now);
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
@@ -276,7 +281,8 @@ impl Journal {
         }
     }
 
-    /// Marks keyspaces as stalled if their last confirmed probe is older than `TOLERANCE`.
+    /// Marks as stalled every keyspace whose backup has not been confirmed as up to date within
+    /// `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
         let is_expired = |it: &Liveness| now.mono - it.probed > TOLERANCE;
         // When the whole cluster is unreachable, stall all keyspaces together, so that their last
@@ -286,7 +292,8 @@ impl Journal {
         self.stall(|liveness| all || is_expired(liveness), now);
     }
 
-    /// Marks keyspace `id` as stalled if its last confirmed probe is older than `TOLERANCE`.
+    /// Marks keyspace `id` as stalled if its backup has not been confirmed as up to date within
+    /// `TOLERANCE`.
     pub fn expire_one(&mut self, id: u64, now: Now) {
         if self.liveness.get(&id).is_some_and(|it| now.mono - it.probed > TOLERANCE) {
             self.stall_one(id, now);
@@ -327,8 +334,9 @@ impl Journal {
         self.record_at(time_ms, id, Entry::Stalled(stall), now);
     }
 
-    /// Returns whether a segment should be written: there are pending records, or a new base needs
-    /// the checkpoint that allows pruning.
+    /// Returns whether a segment should be written: there are pending records, or a new base
+    /// snapshot was just recorded. Older objects can be pruned only once a later segment's
+    /// checkpoint refers to that snapshot.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.follows_base
     }
@@ -375,9 +383,10 @@ impl Journal {
         }
     }
 
-    /// Returns a heartbeat that extends the newest segment to `now`, with its object name and, if
-    /// all keyspaces are covered, the new covered time. There must be no pending records, and all
-    /// segments must have been written.
+    /// Builds a heartbeat, which records that nothing has changed between the newest segment and
+    /// `now`. Returns its object name, the heartbeat and, if all keyspaces are up to date, the
+    /// newest restorable time. There must be no pending records, and all segments must have been
+    /// written.
     pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;

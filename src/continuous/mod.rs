@@ -65,8 +65,8 @@ use crate::member::restore::RestoreError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A restore to a covered time contains every write that was acknowledged at least this long before
-/// that time.
+/// A restore to any time that the backup covers contains every write that was acknowledged at least
+/// this long before that time.
 pub const TOLERANCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]

@@ -19,8 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Highest group ID that `original_groups` searches. Group IDs are assigned in creation order, and
-/// keyspaces that the search does not find get higher IDs.
+/// Highest group ID that `original_groups` tries when it looks for the group ID behind a keyspace
+/// ID. Group IDs are assigned in creation order. A keyspace that is not found gets a group ID above
+/// this limit.
 const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
 /// The downloaded input of a restore. Dropping it removes the scratch files.
@@ -41,7 +42,7 @@ pub(super) struct Part {
     pub group: GroupId,
     /// The keyspace's group ID in the original cluster, which it keeps in the restored cluster.
     pub restored_group: GroupId,
-    /// Locations in the spool of the keyspace's changes after the base.
+    /// Where the keyspace's changes after the base snapshot are in the `Spool` scratch file.
     pub extents: Vec<Extent>,
     pub target: KeyspaceMeta,
 }

@@ -13,8 +13,9 @@ use bytes::Bytes;
 /// Number of failed deletes after which a pruning pass gives up.
 const FAILURES_MAX: usize = 8;
 
-/// Deletes the expired objects of the history `current`, and its expired predecessors. Segments
-/// with sequence number `pinned` or higher are kept for a base that is still being uploaded.
+/// Deletes the expired objects of the history `current`, and earlier histories that have expired.
+/// Segments with sequence number `pinned` or higher are kept, because a base snapshot that is still
+/// being uploaded needs them.
 pub async fn prune(
     location: &Location,
     current: &str,
@@ -71,8 +72,8 @@ pub async fn prune(
     failures.into_iter().next().map_or(Ok(()), |first| Err(Error::Store(first)))
 }
 
-/// Returns the names of all objects in `history`, bases first. Readers ignore a history without
-/// bases, so an interrupted deletion does not leave a damaged history.
+/// Returns the names of all objects in `history`, base snapshots first. Readers ignore a history
+/// without base snapshots, so an interrupted deletion does not leave a damaged history.
 fn all_objects(history: &History) -> Vec<String> {
     let old = |is_base| history.format1.iter().filter(move |it| it.is_base == is_base);
     let bases = history.bases.keys().map(|&(keyspace, base)| Name::Base { keyspace, base });
@@ -91,8 +92,9 @@ async fn expired_objects(
     horizon_ms: u64,
     pinned: u64,
 ) -> Result<Vec<String>, Error> {
-    // Collect the oldest retained state of each run that reaches back to the horizon, and of the
-    // first run after the horizon. Every later run descends from one of these states.
+    // Collect the oldest states that must stay restorable: the first unexpired state of each run
+    // that began before the retention period, and of the first run that began within it. Every
+    // later run continues from one of these states.
     let mut oldest: Vec<(u64, State)> = Vec::new();
     let mut retained: Vec<_> =
         history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
@@ -122,7 +124,8 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
-    // A base that the oldest states do not refer to yet needs all changes since its upload started.
+    // A retained base snapshot that none of the `oldest` states uses is newer than they are.
+    // Restoring from it needs every segment since its upload started, so keep those.
     for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
         let is_recorded = |(_, state): &(u64, State)| {
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))

@@ -20,7 +20,7 @@ pub enum Target {
     Latest,
     /// A revision of the selected keyspace, or of the default keyspace if none is selected.
     Revision(i64),
-    /// The last covered millisecond in this inclusive range.
+    /// The latest time in this inclusive range that the backup can restore.
     Time { from_ms: u64, until_ms: u64 },
 }
 
@@ -53,8 +53,8 @@ pub struct Report {
 pub struct KeyspaceReport {
     pub name: String,
     pub revision: i64,
-    /// Time of the keyspace's restored state. Earlier than `Report::time_ms` if the keyspace was
-    /// not covered at that time.
+    /// Time of the keyspace's restored state. Earlier than `Report::time_ms` if the keyspace's
+    /// backup was not up to date at that time.
     pub time_ms: u64,
     pub base_revision: i64,
 }
@@ -204,8 +204,8 @@ async fn at_time(
     if let Some((time_ms, run)) = spans.map(|span| (span.until_ms.min(until_ms), span.run)).max() {
         return history.at_time(location, &history.runs[run], time_ms).await.map(Some);
     }
-    // The time is not fully covered, but some keyspaces may be. `download` reports the uncovered
-    // keyspaces.
+    // The backup cannot restore all keyspaces to this time, but it may be able to restore some.
+    // `download` reports the others.
     for run in history.runs.iter().rev().filter(|run| overlaps(run)) {
         let point = history.at_time(location, run, until_ms.min(run.until_ms)).await?;
         let has_keyspace =
@@ -217,7 +217,7 @@ async fn at_time(
     Ok(None)
 }
 
-/// Describes, for an error message, the covered states just before and after `time_ms`.
+/// Describes, for an error message, the restorable states just before and after `time_ms`.
 async fn nearest(
     location: &Location,
     history: &History,
@@ -320,8 +320,9 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             {
                 continue;
             }
-            // If the target keyspace was not covered, its revision was recorded late, so the other
-            // keyspaces cannot be matched to that revision's time anyway.
+            // The other keyspaces are restored to the time of the requested revision. If the backup
+            // of that revision's keyspace was lagging, the revision was recorded late and its true
+            // time is unknown, so do not require the others to match it.
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
@@ -374,8 +375,8 @@ async fn download(
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
-        // The records of a base's users and leases follow the base's own record. If the point lies
-        // between them, read the users from the snapshot.
+        // A keyspace's users and leases are recorded just after its base snapshot. If the restore
+        // point lies between those records, read the users from the snapshot.
         let users = match keyspace.users.rows.is_empty() {
             true => Some(base::open(&file)?.keyspace_meta(GroupId::ROOT)?.users),
             false => keyspace.users.decode_rows(),

@@ -30,7 +30,8 @@ const TICK: Duration = Duration::from_millis(50);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the final write to the object store may take.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
-/// Maximum time for which segments are held back while named keyspaces verify their continuity.
+/// Maximum time for which segments are held back while the named keyspaces are checked for
+/// divergence from the backup.
 const CONTINUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to follow a keyspace or write an object before giving up. Applies only with
 /// `Options::once` and during shutdown.
@@ -138,7 +139,8 @@ pub(super) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub options: Options,
-    /// A random value per process, for `UsersPoller`.
+    /// A random value per process. On etcd 3.4, `UsersPoller` mixes it into the version of the
+    /// users, so that each process takes a new base snapshot.
     pub salt: u64,
     /// IDs of the keyspaces for which this process has taken a base snapshot.
     pub snapshotted: Mutex<BTreeSet<u64>>,
@@ -163,8 +165,8 @@ struct Inner {
     is_finishing: bool,
     /// The last connection error, or `None` while connected.
     disconnected: Option<String>,
-    /// Deadline of the continuity checks. Until they finish, the pending records are held back,
-    /// because they may belong to a different history.
+    /// Deadline for checking that the keyspaces have not diverged from the backup. Until the checks
+    /// finish, the pending records are held back, because they may belong to a different history.
     verifying_until: Option<Mono>,
     written_revisions: BTreeMap<u64, i64>,
     covered_ms: u64,
@@ -230,8 +232,8 @@ impl Shared {
         let caught_up = |attempts: u32| async move {
             let is_done = |inner: &mut Inner, _| {
                 let Some(journal) = &inner.journal else { return false };
-                // A failure of the default keyspace is a connection failure, which `keep_connected`
-                // handles, so wait for that keyspace to finish.
+                // Wait for the default keyspace however often it fails. Its failures are connection
+                // failures, which `keep_connected` handles.
                 journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
                     && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
             };
@@ -271,7 +273,8 @@ impl Shared {
             if journal.is_any_covered() && !journal.has_pending() {
                 inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
-            // The second call queues the checkpoint segment that follows a new base.
+            // Seal twice: if the first segment records a new base snapshot, a second segment must
+            // follow with a checkpoint that refers to it.
             inner.seal_pending(now);
             inner.seal_pending(now);
             outcome
@@ -375,8 +378,8 @@ impl Shared {
                     handle
                 });
             }
-            // The followers of named keyspaces start only after a probe of the default keyspace has
-            // been confirmed.
+            // The followers of named keyspaces start only once the backup has caught up with the
+            // default keyspace.
             biased_select! {
                 () = self.catalogue_changed.notified() => {},
                 ended = followers.next() => match ended {
@@ -451,7 +454,8 @@ impl Shared {
                      snapshot of the keyspace",
                     keyspace.settings.name
                 ));
-                // Clearing the anchor makes the follower start a new chain.
+                // Without its stored hash, the follower cannot resume, and takes a new base
+                // snapshot.
                 keyspace.anchor = None;
             }
         }

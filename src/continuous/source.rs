@@ -89,8 +89,8 @@ pub struct Probe {
     pub members: Vec<u64>,
     /// Whether the server compared its leases and users with those in `Known`.
     pub has_details: bool,
-    /// The users, if they may differ from those in `Known`. The same applies to `leases`, which
-    /// holds a digest and the TTLs.
+    /// The users, if they may differ from those in `Known`. Likewise, `leases` is set only if the
+    /// leases may differ, and holds their digest and the TTL of each.
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
 }
@@ -304,8 +304,8 @@ impl Source {
         }
     }
 
-    /// Returns whether the keyspace's data proves that the put `expected` (see `state::witness`)
-    /// never happened in it.
+    /// Returns whether the keyspace's data proves that the put `expected` never happened in it.
+    /// `expected` has a checksum in place of its value (see `state::witness`).
     pub async fn contradicts(&self, expected: &KeyValue) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd && self.id != DEFAULT {
             return Ok(false);
@@ -449,7 +449,8 @@ pub struct UsersPoller {
     index: Option<u64>,
     pub version: u64,
     /// A random value per process that is mixed into `version` for etcd 3.4. That release does not
-    /// expose password changes, so each process must take a new base.
+    /// expose password changes, so each backup process must take a new base snapshot to capture
+    /// them.
     salt: u64,
 }
 

@@ -40,8 +40,8 @@ impl State {
         self.keyspaces.get(&DEFAULT).is_some_and(|keyspace| keyspace.base.is_some())
     }
 
-    /// Returns whether this state is covered: for the keyspace named `only`, or for all keyspaces
-    /// if `only` is `None`.
+    /// Returns whether the backup is up to date in this state: for the keyspace named `only`, or
+    /// for all keyspaces if `only` is `None`.
     pub fn is_covered(&self, only: Option<&str>) -> bool {
         match only {
             Some(name) => self.find(name).is_some_and(|(_, keyspace)| keyspace.is_covered()),
@@ -53,8 +53,9 @@ impl State {
 impl KeyspaceState {
     fn apply(&mut self, entry: &Entry, sequence: u64) {
         match entry {
-            // Changes of a new chain are recorded before the chain's first base. They are skipped
-            // here, and take effect with that base's record.
+            // Apply only changes of the current chain of revisions. A new chain's changes are
+            // recorded while its first base snapshot is still uploading, and take effect with that
+            // snapshot's record.
             Entry::Change(change) if self.chain() == Some(change.chain) => {
                 self.revision = change.revision;
                 self.digest = self.digest.wrapping_add(change.digest());
@@ -95,8 +96,8 @@ impl KeyspaceState {
         self.base.is_some() && self.stall.is_none()
     }
 
-    /// Returns the sequence numbers of the segments that hold the revisions between the base and
-    /// this state, or `None` if there are no such revisions.
+    /// Returns the sequence numbers of the segments that hold the revisions between the base
+    /// snapshot and this state, or `None` if there are no such revisions.
     pub fn needed_segments(&self) -> Option<RangeInclusive<u64>> {
         let base = self.base.filter(|base| base.revision < self.revision)?;
         Some(base.sequence..=self.last_sequence)

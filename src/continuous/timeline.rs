@@ -7,7 +7,7 @@ use super::history::{History, Run};
 use super::store::Location;
 use std::collections::BTreeMap;
 
-/// A period in which the backup process was running, but one keyspace was not covered.
+/// A period in which the backup process was running, but one keyspace's backup was not up to date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Outage {
     pub keyspace: String,
@@ -16,7 +16,8 @@ pub struct Outage {
     pub reason: String,
 }
 
-/// A covered period of one run, including both ends.
+/// A period within one run of the backup process in which every time can be restored. Both ends are
+/// included.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     /// An index into `History::runs`.
@@ -29,11 +30,11 @@ pub struct Span {
 pub struct Timeline {
     pub covered: Vec<Span>,
     pub outages: Vec<Outage>,
-    /// The bases of the default keyspace.
+    /// The base snapshots of the default keyspace, and what can be restored from each.
     pub bases: BTreeMap<Base, RestorableRange>,
 }
 
-/// The range of states that can be restored from a base.
+/// The range of states that can be restored from a base snapshot.
 #[derive(Debug)]
 pub struct RestorableRange {
     /// The oldest restorable revision. It is newer than the base's own revision if earlier states
@@ -51,8 +52,9 @@ pub struct Point {
 }
 
 impl History {
-    /// Computes the coverage of the runs selected by `wanted`, for the keyspace named `only` or
-    /// else for all keyspaces. Reads only an initial checkpoint and the segments with transitions.
+    /// Computes which times can be restored from the runs selected by `wanted`, for the keyspace
+    /// named `only` or else for all keyspaces. Reads only an initial checkpoint and the segments
+    /// that change what can be restored (`Entry::is_transition`).
     pub async fn timeline(
         &self,
         location: &Location,
@@ -127,8 +129,9 @@ impl History {
         Ok(Point { time_ms, state })
     }
 
-    /// Returns the last point at which keyspace `name` had a base and was at `revision`, if one is
-    /// given. Prefers points that are covered according to `State::is_covered(only)`.
+    /// Returns the last point at which keyspace `name` had a base snapshot and, if `revision` is
+    /// given, was at that revision. Prefers points at which the backup was up to date for the
+    /// keyspace named `only`, or for all keyspaces if `only` is `None`.
     pub async fn last_point(
         &self,
         location: &Location,
@@ -198,8 +201,8 @@ impl History {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
-            // When a new chain starts, any revision between its base and its first recorded state
-            // can be restored.
+            // A new chain of revisions is first recorded at a revision that may be past its base
+            // snapshot's. Any revision between the two can be restored as well.
             let mut begins_chain = None;
             for records in 0..=segment.records.len() {
                 let next = segment.records.get(records);
@@ -259,7 +262,7 @@ struct Found {
     is_covered: bool,
 }
 
-/// Turns the successive states of one run into spans and outages.
+/// Turns the successive states of one run into restorable periods (`Span`) and outages.
 struct TimelineBuilder<'a> {
     timeline: &'a mut Timeline,
     run: usize,
@@ -286,8 +289,8 @@ impl TimelineBuilder<'_> {
             };
             self.timeline.bases.entry(base).or_insert(reach);
         }
-        // Report outages only while the default keyspace is covered. Otherwise the whole cluster
-        // was unreachable.
+        // Report a keyspace's outage only while the default keyspace's backup is up to date.
+        // Otherwise the whole cluster was unreachable.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
         let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());

@@ -27,10 +27,11 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         growth: quota_cost(command),
         refusal: refused_by_state(core, group, command),
         adds_metadata: adds_users_or_roles(command),
-        // A chunk of a backup may hold the largest possible put and a little more. gRPC has
-        // already limited its size.
+        // A backup chunk may exceed the request size limit, because it can hold the largest
+        // possible put plus some overhead. gRPC has already limited the chunk's size.
         may_be_oversized: matches!(command, Command::Load(_)),
-        // The decoder has no limits for a put.
+        // An encoded put always decodes, because the decoder puts no limits on it. So the core can
+        // skip its trial decode.
         is_decodable: matches!(command, Command::Put(_)),
     };
     core.propose(group, token, &request, admission);
@@ -49,8 +50,8 @@ fn prepare_proposal(
     command: &mut Command,
 ) -> Result<(), ApiError> {
     let loads = matches!(command, Command::Load(_)) && core.group(group).is_some();
-    // A load is requested by a client of the default keyspace, not of the keyspace being
-    // loaded.
+    // A `Load` (one chunk of a restore) comes from a client of the default keyspace. So the root
+    // group must be open to clients, not the keyspace being restored.
     core.check_open(if loads { GroupId::ROOT } else { group })?;
     if let Command::LeaseGrant { id, ttl_seconds } = command {
         *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));

@@ -1,17 +1,17 @@
-//! The engine's generic types, for keyspaces.
+//! Aliases for the engine's generic types, with `Keyspace` as the state machine.
 
 use super::Committed;
 use super::mvcc::Keyspace;
 
 /// An input of the core.
 pub type Action = quorate_engine::core::action::Action<Keyspace>;
-/// The successful end of a request.
+/// The result that the core returns for a successful request.
 pub type Answer = quorate_engine::core::action::Answer<Keyspace>;
 /// The result of one apply job.
 pub type AppliedBatch = quorate_engine::apply::AppliedBatch<Keyspace>;
 /// The result of one log entry.
 pub type AppliedEntry = quorate_engine::apply::AppliedEntry<Keyspace>;
-/// The keyspaces of a member, in its store.
+/// Holds a member's keyspaces and their store, and applies committed entries to them.
 pub type Applier = quorate_engine::apply::Applier<Keyspace>;
 /// The worker that applies entries.
 pub type ApplyWorker = quorate_engine::workers::ApplyWorker<Keyspace>;

@@ -42,8 +42,8 @@ pub struct Events {
     pub has_leapt: bool,
 }
 
-/// What the commands of one batch have changed, in log order. After a start or a snapshot it lists
-/// every lease instead.
+/// What the commands of one applied batch have changed, in log order. After startup or after
+/// installing a Raft snapshot, `lease_changes` lists every existing lease instead.
 #[derive(Debug, Default)]
 pub struct Changes {
     pub events: Events,
@@ -58,12 +58,12 @@ pub struct Changes {
     pub alarms_changed: bool,
 }
 
-/// The effects that only keyspaces have.
+/// The outputs that the etcd layer adds to the engine's `Effect`.
 #[derive(Debug)]
 pub enum KvEffect {
     /// Auth tokens have changed, up to the log index `applied`.
     Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
-    /// Events for the keyspace's watchers, which `Effect::Wake` wakes later.
+    /// Events for the keyspace's watchers. A later `Effect::Wake` wakes the watchers.
     Events { group: GroupId, events: Events },
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
@@ -76,7 +76,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
     type Job = Box<Counting>;
     type Effect = KvEffect;
 
-    /// A snapshot has the buffered keys merged into the key index.
+    /// Raft snapshots omit the overwrite buffer, because the sender merges its keys into the key
+    /// index (`BY_KEY`).
     const LOCAL_TREES: &'static [TreeKind] = &[BY_KEY_BUFFER];
 
     fn encode(id: RequestId, request: &Request) -> Bytes {
@@ -132,8 +133,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let committed =
             Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
         Ok(match command {
-            // The core refuses writes based on the alarms it knows, so it must see the change
-            // before the client does.
+            // The core refuses writes based on its own copy of the alarms. `Followed` delays the
+            // reply until the core has seen this alarm change.
             Command::Alarm(_) => Outcome::Followed(committed),
             Command::Compact(CompactRequest { physical: true, .. }) => {
                 Outcome::AfterCompaction(committed)
@@ -161,7 +162,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let mut lease_changes = Vec::new();
         for info in keyspace.view().leases()? {
             if info.granted > applied {
-                // No leader could ever expire this lease (see `LeaseLeader`).
+                // Treat this as corruption. Expiry skips leases granted after the leader's applied
+                // index (see `LeaseLeader`), so no leader could expire this lease.
                 let found = format!(
                     "lease {}, granted by log entry {}, which this replica has not applied yet",
                     info.id, info.granted
@@ -191,8 +193,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         Ok(changes)
     }
 
-    /// The events precede the answers, so a client that starts a watch after its put has returned
-    /// does not see that put.
+    /// Emits the batch's token changes and watch events. They are published before clients get
+    /// their replies, so a watch that starts after a put has returned does not see that put.
     fn publish(batch: &mut AppliedBatch, effects: &mut Vec<Effect>) {
         let (group, applied) = (batch.group, batch.index);
         let (changes, events) =
@@ -217,7 +219,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         keyspace.compact_step(budget)
     }
 
-    /// Leases expire whether or not the disk has room.
+    /// Reserves the disk space that expiring all leases would need, because an expiry cannot be
+    /// refused when the disk is full.
     fn reserved_bytes(keyspace: &Keyspace) -> u64 {
         keyspace.expiry_cost()
     }

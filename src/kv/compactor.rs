@@ -118,8 +118,8 @@ impl Compactor {
         if now_ms < since_ms.saturating_add(interval_ms) {
             return None;
         }
-        // If there is nothing new to compact, keep the interval expired so that the next call
-        // checks again.
+        // If there is nothing new to compact, return without starting a new interval, so that the
+        // next call checks again.
         let at = at.filter(|at| *at > compacted.max(0))?;
         self.since_ms = Some(now_ms);
         self.running = Some((at, now_ms));
@@ -134,8 +134,8 @@ impl Compactor {
         }
     }
 
-    /// Records that the history is compacted up to `compacted`. Returns the completion event if
-    /// this compactor's pending compaction is covered.
+    /// Records that the history is compacted up to `compacted`. If that reaches the revision that
+    /// this compactor proposed, returns the completion event to log.
     pub fn compacted(&mut self, now_ms: u64, compacted: i64) -> Option<Progress> {
         let (revision, since_ms) = self.running.filter(|(revision, _)| *revision <= compacted)?;
         self.running = None;
@@ -165,8 +165,8 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     };
     core.emit(Effect::Extension(KvEffect::AutoCompaction(group, progress)));
     let command = Command::Compact(CompactRequest { revision: progress.revision, physical: false });
-    // With auth enabled, only root may compact. The operator who configured the server has root's
-    // rights.
+    // With auth enabled, only root may compact. Automatic compaction runs as root, because the
+    // server's operator configured it.
     let caller = Some(Caller { user: ROOT.to_string(), auth_revision: 0 });
     core.propose_internal(group, &Request { caller, command });
 }

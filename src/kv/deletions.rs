@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// Bytes that a deletion may always use when nothing is left to compact.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
 
-/// A client's command, before it is proposed.
+/// A client's command that has not been proposed yet, with its group and the token for the reply.
 #[derive(Debug)]
 pub struct Unproposed {
     pub(super) group: GroupId,
@@ -87,7 +87,8 @@ pub(super) fn counted(core: &mut Core, counting: Counting) {
     if let Err(error) = core.check_open(unproposed.group) {
         return core.respond(unproposed.token, Err(error.into()));
     }
-    // A single key must be deletable regardless of its size.
+    // A single key may be deleted even if it costs more than the limit, unless the limit is below
+    // `LAST_RESORT_BYTES`.
     let is_usable = limit >= LAST_RESORT_BYTES;
     if cost.bytes > limit && !(cost.keys == 1 && is_usable) {
         let keys_max = cost.keys_in_half.max(is_usable.into());

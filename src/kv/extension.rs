@@ -1,4 +1,4 @@
-//! The etcd side of the core: its state, and the hooks through which the engine calls it.
+//! The etcd-specific extension of the engine's core: its state, and the hooks that the core calls.
 
 use super::compactor::{Compactor, Retention};
 use super::deletions::{Counting, Deletions};
@@ -15,7 +15,7 @@ use quorate_engine::extension::CoreHooks;
 use quorate_engine::types::AlarmKind;
 use quorate_raft::types::prng::Prng;
 
-/// The settings of the etcd side of the core.
+/// The settings of the core's etcd-specific extension.
 #[derive(Clone, Debug)]
 pub struct KvConfig {
     /// Interval between checkpoints of long leases' remaining TTLs in the Raft log. `None` disables
@@ -23,7 +23,7 @@ pub struct KvConfig {
     pub lease_checkpoint_ms: Option<u64>,
     /// How much history automatic compaction keeps. `None` disables it.
     pub auto_compaction: Option<Retention>,
-    /// Limit on the events that wait in all watch streams of one keyspace.
+    /// Maximum total bytes of events queued in the watch streams of one keyspace.
     pub watch_bytes_max: usize,
 }
 
@@ -37,7 +37,7 @@ impl Default for KvConfig {
     }
 }
 
-/// The inputs of the core that only keyspaces have.
+/// The inputs that the etcd layer adds to the core's `Action`.
 #[derive(Debug)]
 pub enum KvAction {
     /// A client renews a lease, or with `renew` unset asks for its remaining TTL.
@@ -55,7 +55,8 @@ pub enum KvAnswer {
     LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },
 }
 
-/// The engine extension of keyspaces, with its state in one core.
+/// The etcd-specific extension of the engine. Each core has one, which holds the state that is not
+/// per keyspace.
 #[derive(Debug)]
 pub struct KvExtension {
     pub config: KvConfig,
@@ -67,7 +68,8 @@ pub struct KvExtension {
 #[derive(Debug)]
 pub struct KvGroup {
     pub(super) leases: GroupLeases,
-    /// The newest revision; with `compacted`, the bounds of the history that `compactor` shortens.
+    /// The newest revision. The history that `compactor` can shorten spans from `compacted` to
+    /// here.
     pub(super) revision: i64,
     pub(super) compacted: i64,
     pub(super) compactor: Option<Compactor>,
@@ -79,7 +81,8 @@ impl Default for KvGroup {
     }
 }
 
-/// The compact form of a `KvGroup` that has no leases.
+/// What stays in memory of a `KvGroup` while its keyspace is evicted. Such a keyspace has no
+/// leases.
 #[derive(Debug)]
 pub struct EvictedKvGroup {
     timers_start_at: Option<LogIndex>,

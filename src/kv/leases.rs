@@ -44,7 +44,8 @@ impl GroupLeases {
         self.timers_start_at
     }
 
-    /// Follows applied changes. Those of a snapshot replace all leases.
+    /// Passes applied lease changes to the lessor. If they come from a Raft snapshot, they replace
+    /// all known leases.
     pub fn apply(&mut self, changes: Vec<LeaseChange>, is_snapshot: bool, now_ms: u64) {
         if is_snapshot {
             self.lessor.clear();
@@ -213,7 +214,8 @@ fn clear_checkpoint(
         LeaseAsker::Here(seq) => core.propose_for_query(group, &request, Some(seq), answer),
         LeaseAsker::There(..) => {
             core.propose_for_query(group, &request, None, answer);
-            // The peer will retry, and by then the checkpointed TTL is cleared.
+            // Make the forwarding peer retry. A retry is acknowledged once the checkpointed TTL has
+            // been cleared.
             unconfirmed(core, group, asker);
         }
     }
@@ -298,7 +300,7 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
     if core.has_alarm(group, AlarmKind::Corrupt) {
         return;
     }
-    // The lessor is taken out of the core, so that it can ask the core about its proposals.
+    // Move the lessor out of the core temporarily, so that the closure below can borrow the core.
     let mut lessor = std::mem::take(&mut leases(core, group).lessor);
     lessor.settle(leader.applied, last, |seq| core.is_pending(seq));
     let ids = lessor.expired(core.now_ms());

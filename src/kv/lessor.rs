@@ -67,8 +67,8 @@ struct Revoke {
     /// Sequence number of the proposal.
     seq: u64,
     ids: Vec<LeaseId>,
-    /// Set once the request has ended: if the revocation is in the log at all, it is at or before
-    /// this index.
+    /// Set once the proposal is no longer pending: if the revocation is in the log at all, it is at
+    /// or before this index.
     not_after: Option<LogIndex>,
 }
 
@@ -80,8 +80,9 @@ pub enum Renewal {
     Renewed { ttl_seconds: i64, checkpointed: bool },
     /// No such lease.
     Gone,
-    /// The lease is being revoked or its timer is stopped, so the Raft log must decide. This leader
-    /// may have been paused and replaced by one that has since renewed the lease.
+    /// The lease is being revoked or its timer is stopped, so its fate depends on what the Raft log
+    /// commits. This leader cannot report it as gone: it may have been paused and replaced by a
+    /// leader that has since renewed the lease.
     Ending,
 }
 

@@ -66,11 +66,12 @@ pub struct KvFrontend {
     /// Interval between progress notifications for watchers that requested them.
     pub progress_interval_ms: u64,
     pub(super) watch_bytes_max: usize,
-    /// Idle time after which a keyspace is evicted; a copy of `CheckpointPolicy::fold_ms`.
+    /// Idle time after which a keyspace is evicted from memory; a copy of
+    /// `CheckpointPolicy::fold_ms`.
     pub eviction_delay_ms: u64,
     pub long_reads: LongReadQueue,
     /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
-    /// pinned responses.
+    /// streamed responses that are waiting for a slow client.
     pub upkeep: Notify,
     /// The groups that have watch streams, or had them at the last maintenance pass.
     pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
@@ -110,7 +111,7 @@ impl KvFrontend {
 pub struct KeyspaceSlot {
     /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
-    /// Set once the keyspace is known to have loaded all of its backup, or to need none. Never
+    /// Set once the keyspace is known not to be in the middle of a restore from a backup. Never
     /// reset.
     pub is_loaded: AtomicBool,
     pub watches: Mutex<WatchRegistry>,
@@ -170,7 +171,8 @@ impl Frontend for KvFrontend {
         observer::observe(shared, observation);
     }
 
-    /// Eviction would lose unexpired tokens and the debt of the rate limits.
+    /// Allows evicting the keyspace from memory only if it has no unexpired auth tokens and its
+    /// rate limiters are not delaying requests, because eviction would discard that state.
     fn may_evict(slot: &KeyspaceSlot, now: Mono) -> bool {
         !lock(&slot.tokens).holds_any(now.0 / 1_000_000)
             && slot.limiter.as_ref().is_some_and(|limiter| limiter.has_no_debt(now))
@@ -231,7 +233,8 @@ impl Frontend for KvFrontend {
 
     fn after_publish(shared: &Shared, group: GroupId) {
         if let Some(slot) = shared.slot(group) {
-            // The streams are woken after the lock is released, because they need it at once.
+            // Wake the watch streams only after releasing the lock, because each woken stream takes
+            // that lock at once.
             let mut woken = lock(&slot.frontend.watches).ready();
             woken.wake();
         }

@@ -93,13 +93,13 @@ impl NodeHandle {
         let slot = shared.slot(GroupId::ROOT).expect("every member has the root group");
         NodeHandle { shared, slot, wake_queue: None }
     }
-    /// Returns a handle for a thread that runs `attend`, so that the thread's requests and watch
-    /// streams are woken in batches.
+    /// Returns a handle with its own wake-up queue, so that one client thread's requests and watch
+    /// streams are woken in batches. That thread must run `attend`.
     pub fn of_thread(&self) -> NodeHandle {
         NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
     }
-    /// Returns a handle to another keyspace, or `None` if that keyspace is evicted or has no
-    /// replica on this member.
+    /// Returns a handle to another keyspace, or `None` if that keyspace is evicted from memory or
+    /// has no replica on this member.
     pub fn of_group(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.slot(group)?, ..self.clone() })
     }
@@ -108,18 +108,18 @@ impl NodeHandle {
     pub async fn load(&self, group: GroupId) -> Option<NodeHandle> {
         Some(NodeHandle { slot: self.shared.load(group).await?, ..self.clone() })
     }
-    /// Returns the idle time after which a keyspace is evicted. Callers that cache handles should
-    /// drop those unused for this long.
+    /// Returns the idle time after which a keyspace is evicted from memory. Callers that cache
+    /// handles should drop those unused for this long.
     pub fn eviction_delay(&self) -> Duration {
         Duration::from_millis(self.shared.frontend.eviction_delay_ms)
     }
-    /// Returns the statistics of any keyspace with a replica on this member, without loading an
-    /// evicted one.
+    /// Returns the statistics of any keyspace with a replica on this member, without loading the
+    /// keyspace into memory.
     pub fn stats(&self, group: GroupId) -> Option<GroupStats> {
         Some(GroupStats { leader: self.shared.leader(group)?, ..self.shared.summary(group)? })
     }
-    /// Returns the number of loaded keyspaces, including the default one, and the number of
-    /// evictions so far.
+    /// Returns the number of keyspaces in memory, including the default one, and the number of
+    /// times that an idle keyspace has been evicted from memory.
     pub fn eviction_counts(&self) -> (usize, u64) {
         (self.shared.slots().len(), self.shared.frontend.metrics.folds.load(Ordering::Relaxed))
     }
@@ -167,8 +167,8 @@ impl NodeHandle {
     pub fn is_closed(&self) -> bool {
         self.slot.is_closed()
     }
-    /// Returns whether this member has the keyspace's data. False before the replica arrives and
-    /// after it moves away.
+    /// Returns whether this member has the keyspace's data. False until the replica has been copied
+    /// here, and after it has moved to another member.
     pub fn has_state(&self) -> bool {
         self.slot.applied().0 > 0
     }
@@ -368,7 +368,7 @@ impl NodeHandle {
         self.ask(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
     }
 
-    /// Returns a view of the newest applied state.
+    /// Returns a read-only snapshot of the keyspace's newest applied state.
     pub fn view(&self) -> KeyspaceView {
         self.slot.view()
     }
@@ -487,7 +487,7 @@ impl NodeHandle {
         }
     }
 
-    /// Returns the applied root state: the membership and the catalogue.
+    /// Returns the root group's applied state: the membership and the list of keyspaces.
     pub fn cluster_state(&self) -> Arc<ClusterState> {
         lock(&self.shared.root).clone()
     }
@@ -602,28 +602,29 @@ impl NodeHandle {
 }
 
 impl NodeHandle {
-    /// Whether this keyspace's state here is at least as new as anything this member has served
-    /// from it.
+    /// Returns whether this member's replica of the keyspace is current: at least as new as any
+    /// state that the member has served from it, even before a restart.
     pub fn is_current(&self) -> bool {
         self.shared.is_current(self.group())
     }
 
-    /// `is_current` for any group, without loading an evicted one.
+    /// Like `is_current`, for any group, and without loading the group into memory.
     pub fn is_group_current(&self, group: GroupId) -> bool {
         self.shared.is_current(group)
     }
 
-    /// Why this keyspace is not served yet; `None` once it is current.
+    /// Returns why this member does not serve the keyspace yet, or `None` once its replica has
+    /// caught up.
     pub fn catching_up(&self) -> Option<CatchingUp> {
         self.shared.catching_up(self.group())
     }
 
-    /// How many of this member's replicas are catching up for `cause`.
+    /// Returns how many of this member's replicas are still catching up because of `cause`.
     pub fn replicas_catching_up(&self, cause: Cause) -> usize {
         self.shared.replicas_catching_up(cause)
     }
 
-    /// Waits a few seconds at most for this keyspace to become current.
+    /// Waits a few seconds at most for this member's replica of the keyspace to catch up.
     pub async fn wait_current(&self) -> Result<(), CatchingUp> {
         self.shared.wait_current(self.group()).await
     }

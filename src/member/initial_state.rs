@@ -1,14 +1,15 @@
 //! The fingerprint of the state that a member's Raft logs start from.
 //!
-//! Raft assumes that all initial members start from the same state, and never compares it. Members
-//! that were restored from different snapshots, or of which one was bootstrapped empty, would apply
+//! Raft assumes that all initial members start from the same state, and never compares it. If
+//! members were restored from different snapshots, or one was bootstrapped empty, they would apply
 //! the same entries to different data. So each member computes a fingerprint at its first start and
-//! presents it in the peer handshake, which refuses a peer with another one.
+//! presents it in the peer handshake, which refuses a peer with a different fingerprint.
 //!
 //! The fingerprint covers logical content only, not the member, the machine or the file's layout.
-//! It is kept in `member/initial-state` together with the mark of the incarnation, so that a file
-//! left by an earlier member in the same directory is ignored. A member that joins inherits it. A
-//! member that has run without computing one has none, and is accepted by all.
+//! It is kept in `member/initial-state` together with a hash of the data directory's random ID
+//! (`DirectoryMark`), so that a file left by an earlier member in the same directory is ignored. A
+//! member that joins inherits the cluster's fingerprint. A member that has run without computing a
+//! fingerprint has none, and all peers accept it.
 
 use crate::kv::Applier;
 use crate::kv::mvcc::{KeyspaceView, ReadError};
@@ -44,7 +45,8 @@ pub(super) fn load_or_compute(
     Ok(computed)
 }
 
-/// Records the fingerprint of the member with this incarnation.
+/// Records the fingerprint in the data directory, tagged with a hash of `incarnation`, the
+/// directory's random ID.
 pub fn record(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -71,8 +73,9 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
             hash.bytes(listed.keyspace.name.as_bytes());
             hash.number(listed.keyspace.quota_bytes);
         }
-        // A copied store file keeps its running hash, but a snapshot does not. Members whose
-        // running hashes differ raise a CORRUPT alarm, even if their keys are equal.
+        // Include the running state hash that replicas compare. A restore from a store file keeps
+        // that hash and a restore from a snapshot does not, so members with equal keys could still
+        // differ in it and raise a CORRUPT alarm.
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
     }

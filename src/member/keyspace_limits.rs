@@ -72,7 +72,7 @@ impl KeyspaceLimiter {
         self.refused.load(Ordering::Relaxed)
     }
 
-    /// Returns whether both token buckets are out of debt, so that a new request would not wait.
+    /// Returns whether neither rate limit (requests or bytes) would delay a new request.
     pub(super) fn has_no_debt(&self, now: Mono) -> bool {
         let rates = lock(&self.rates);
         rates.requests.paid_until.max(rates.bytes.paid_until) <= now
@@ -128,15 +128,15 @@ impl Rates {
     }
 }
 
-/// A token bucket, represented as the time at which all tokens taken so far are paid off.
+/// A token bucket, represented as the time at which it will have refilled all tokens taken so far.
 #[derive(Debug, Default)]
 struct TokenBucket {
     paid_until: Mono,
 }
 
 impl TokenBucket {
-    /// Takes `amount` tokens, and returns when they may be used, which is when all earlier tokens
-    /// are paid off.
+    /// Takes `amount` tokens, and returns when they may be used, which is once all tokens taken
+    /// earlier have been refilled.
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
         let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
@@ -177,8 +177,8 @@ impl NodeHandle {
     ) -> Result<SemaphorePermit<'a>, ApiError> {
         let is_write =
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        // Apply would return the same error, but only after the write had used up this keyspace's
-        // rate and shared resources.
+        // Reject an unauthenticated write early. It would fail with the same error when applied,
+        // but only after using up this keyspace's rate limit and shared resources.
         if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
             return Err(ApiError::UserEmpty);
         }
@@ -211,8 +211,8 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        // Allow only a few metadata commands in flight, because the size check below does not see
-        // them.
+        // A command that adds users, roles or alarms takes a large share of the write permits. Only
+        // a few can then be in flight, where the size check below cannot see them.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
         let permit = match share.write_permits.try_acquire_many(bytes) {

@@ -40,7 +40,8 @@ pub const TURN_STEPS: usize = 1_000;
 /// Maximum time that a long read waits for a permit.
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 
-/// Timeouts for keeping a view pinned for a slow client.
+/// Timeouts for a slow client of a streamed response. Until they expire, the response holds a read
+/// snapshot, which pins pages of the store.
 #[derive(Clone, Copy, Debug)]
 pub struct Patience {
     /// Maximum time without the client reading anything.
@@ -96,7 +97,8 @@ impl Queue {
     }
 }
 
-/// The long-read worker's queue, permits and pinned responses.
+/// The long-read worker's job queue, its permits, and the streamed responses that are waiting for
+/// their clients.
 pub struct LongReadQueue {
     queue: Mutex<Queue>,
     filled: Notify,
@@ -147,7 +149,8 @@ impl LongReadQueue {
         }
     }
 
-    /// Returns whether any response is held for a client, or was at the last `let_go`.
+    /// Returns whether any streamed response is held for a client. A finished response still counts
+    /// until the next `let_go`.
     pub fn has_lent(&self) -> bool {
         !lock(&self.lent).is_empty()
     }
@@ -266,7 +269,7 @@ impl NodeHandle {
         until(&**clock, clock.now() + PERMIT_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
     }
 
-    /// The member's disk, for work that runs in `in_turns`.
+    /// Returns the member's disk, for work that runs on the long-read worker (`in_turns`).
     pub fn disk(&self) -> Arc<dyn Disk> {
         self.shared.io.disk.clone()
     }
@@ -296,14 +299,14 @@ impl NodeHandle {
         InTurns(receiver)
     }
 
-    /// Holds `what` between the chunks of a streamed response, and drops it if the client exceeds
-    /// the timeouts.
+    /// Holds `what`, the state of a streamed response, between its chunks. Drops that state if the
+    /// client exceeds the timeouts in `patience`.
     pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
         self.lend_suspendable(what, patience, |_| None)
     }
 
-    /// Like `lend`, but on a timeout `suspend` converts the value to a form that pins nothing,
-    /// which is then kept indefinitely.
+    /// Like `lend`, but on a timeout `suspend` converts the value to a form that pins no pages of
+    /// the store, which is then kept indefinitely.
     pub fn lend_suspendable<T: Send + 'static>(
         &self,
         what: T,
@@ -351,7 +354,7 @@ struct Kept<T> {
     /// For a named keyspace, the semaphore that counts the reads waiting for one of the keyspace's
     /// own permits.
     queue: Option<Arc<Semaphore>>,
-    /// Since when `what` pins its state; `None` while it is suspended.
+    /// The time since which `what` has pinned pages of the store; `None` while it is suspended.
     began: Option<Mono>,
     touched: Mono,
 }

@@ -68,9 +68,9 @@ pub struct RestoreConfig {
     pub node: NodeId,
     /// Must be a new random value for every directory and every attempt.
     pub incarnation: Incarnation,
-    /// Number of revisions to skip after the newest one, which is then marked as compacted. This
-    /// makes clients that have seen revisions newer than the backup list again, and keeps revisions
-    /// from being reused.
+    /// Number of revisions to skip after the newest one (`--bump-revision`). The history is then
+    /// marked as compacted. This forces clients that have seen revisions newer than the backup to
+    /// reload their data, and keeps revisions from being reused.
     pub skip_revisions: i64,
     pub wal: WalOptions,
     pub store: StoreOptions,
@@ -167,7 +167,7 @@ impl MissingKeyspace {
     }
 }
 
-/// The time of a source's state.
+/// The time at which a restore source's data was current.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timestamp {
     pub unix_ms: u64,
@@ -187,19 +187,19 @@ pub trait RestoreSource {
         Ok(BTreeMap::new())
     }
 
-    /// The replica count of each placed keyspace, from 1 to `REPLICAS_MAX`. The others are on every
-    /// member.
+    /// Returns the replica count, from 1 to `REPLICAS_MAX`, of each keyspace that has one. The
+    /// other keyspaces are on every member.
     fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
         Ok(BTreeMap::new())
     }
 
-    /// The keyspaces that the cluster had and `fill` does not deliver. `restore` does not look at
-    /// them; `backup::restore_source` refuses a source that lacks any.
+    /// Returns the keyspaces that the cluster had but this source lacks. `restore` ignores this
+    /// list; `backup::restore_source` refuses an incomplete source by default.
     fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
         Ok(Vec::new())
     }
 
-    /// The time of the state, if it is known.
+    /// Returns the time at which the source's data was current, if it is known.
     fn timestamp(&self) -> Option<Timestamp> {
         None
     }
@@ -263,8 +263,9 @@ pub fn restore(
     Ok(Restored { cluster: config.cluster, revisions })
 }
 
-/// Whether the interrupted restore that left the store `unfinished` also created this WAL. A second
-/// attempt may name another `--wal-dir`, such as that of a live member.
+/// Returns whether the WAL at `wal_path` was created by the interrupted restore that left the store
+/// file `unfinished`. It may not be: a second attempt can name another `--wal-dir`, even that of a
+/// live member.
 fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
     let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
     let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {

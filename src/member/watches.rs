@@ -1,4 +1,5 @@
-//! Watch streams: a thin wrapper around a group's watch hub.
+//! Watch streams: a thin wrapper around a group's watch hub, which matches events to watchers and
+//! buffers them for each stream.
 //!
 //! The hub makes all decisions. This module only takes the lock, wakes streams that have something
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
@@ -35,7 +36,7 @@ pub struct WatchRegistry {
     hub: Hub,
     wakers: BTreeMap<StreamId, StreamWaker>,
     catch_up_records: usize,
-    /// Streams with one watcher each that does not count against the keyspace's limit.
+    /// The streams that are exempt from the keyspace's watcher limit. Each has a single watcher.
     exempt: BTreeSet<StreamId>,
 }
 
@@ -130,8 +131,9 @@ impl WatchRegistry {
         out
     }
 
-    /// Returns whether any watcher wants previous values, in which case the applier adds them to
-    /// the events. A watcher that is created too late for that reads them from the history.
+    /// Returns whether any watcher wants previous values, in which case they are added to the
+    /// events at apply time. For events that were applied without them, a new watcher reads them
+    /// from the history.
     pub fn wants_prev_kv(&self) -> bool {
         self.hub.wants_prev_kv()
     }
@@ -307,9 +309,9 @@ impl Drop for WatchStream {
 /// How often watchers are checked for progress notifications and for catching up.
 const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 
-/// Periodically sends progress notifications, lets lagging watchers catch up, and releases
-/// responses that clients have stopped reading. Sleeps while there are no watch streams and no
-/// pinned responses.
+/// Periodically sends progress notifications, lets lagging watchers catch up, and releases streamed
+/// responses that clients have stopped reading. Sleeps while there are no watch streams and no such
+/// responses to check.
 pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {

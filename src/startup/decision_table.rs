@@ -137,8 +137,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
     }
 }
 
-/// Decides for a directory with a Quorate store. etcd's WAL segments left over from a takeover are
-/// ignored.
+/// Chooses the action for a directory with a Quorate store. etcd WAL segments that remain after
+/// converting etcd's files are ignored.
 fn with_store(found: &Found) -> Result<Action, Refusal> {
     let (dir, wal) = (found.data_dir.display(), found.wal.path.display());
     let own = |wanted: fn(bool) -> bool| {
@@ -234,8 +234,8 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
     }
 }
 
-/// Checks that etcd's database is complete and cannot differ between members, because a takeover
-/// does not replay etcd's WAL.
+/// Checks that etcd's database can be converted on its own, because etcd's WAL is not replayed. The
+/// member must be freshly restored, or be its cluster's only member and have applied its whole WAL.
 fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Refusal> {
     let dir = found.data_dir.display();
     let (cause, remedy) = match etcd {

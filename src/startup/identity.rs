@@ -59,7 +59,8 @@ pub(super) async fn check(
             config.name, member.name
         ));
     }
-    // With discovery, the current member list says nothing about the initial one.
+    // With discovery, `initial_cluster` is complete only at the first start, so the cluster ID
+    // cannot be derived from it.
     let has_initial_cluster = config.state == InitialClusterState::New && !config.uses_discovery;
     if has_initial_cluster && config.cluster_id() != cluster {
         differences.push("--initial-cluster or --initial-cluster-token".to_string());

@@ -38,8 +38,8 @@ pub(super) struct Found {
     /// `--wal-dir` of the last start.
     pub other_wals: Vec<WalDir>,
     pub last_wal_dir: Option<PathBuf>,
-    /// The etcd member in `member/`, or in the directory of an interrupted takeover. An error
-    /// explains why its files cannot be read.
+    /// The etcd member in `member/`, or in the directory left by an interrupted conversion of
+    /// etcd's files. An error explains why its files cannot be read.
     pub etcd: Option<Result<EtcdMember, String>>,
 }
 
@@ -52,7 +52,7 @@ pub(super) enum StoreFile {
     EtcdSnapshotsOnly,
     /// There is no store, but the data directory itself looks like a `member` directory.
     OneLevelUp,
-    /// A restore or a takeover has not completed.
+    /// A restore, or a conversion of etcd's files, has not completed.
     Restoring,
     Quorate,
     Etcd,

@@ -103,7 +103,8 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
             chosen.to_path_buf()
         }
     };
-    // The store and WAL formats are the same, so only this file tells the directories apart.
+    // Other applications of the engine use the same store and WAL formats. Only this marker file
+    // shows that a data directory belongs to one of them.
     let marker = data_dir.join(quorate_engine::boot::CLUSTER_NAME_FILE);
     if disk.exists(&marker).map_err(|error| StartError::boot(error, &data_dir))? {
         return Err(StartError::Identity(format!(

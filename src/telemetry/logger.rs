@@ -359,8 +359,8 @@ impl EventLogger {
         }
     }
 
-    /// Logs that the leader's heartbeats were sent `since` after the previous ones, instead of
-    /// `interval`.
+    /// Logs that the leader's heartbeats were late: `since` has passed since the previous ones,
+    /// although they are due every `interval`.
     pub fn heartbeat_late(&self, interval: Duration, since: Duration) {
         if let Some(LogPermit { left_out }) = self.late_heartbeats.record(self.clock.now()) {
             tracing::warn!(

@@ -10,7 +10,8 @@ use crate::call::{Answer, Reply};
 use crate::servers::Server;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// Maximum elapsed time of a lease, in seconds, that is masked when remaining TTLs are compared.
+/// A lease's remaining TTL is treated as equal to its granted TTL if fewer than this many seconds
+/// have elapsed.
 const CLOCK_SECONDS: i64 = 30;
 
 pub fn header(header: &mut pb::ResponseHeader, server: &Server) {
@@ -39,7 +40,7 @@ fn chosen_id(id: &mut i64) {
     }
 }
 
-/// Replaces a lease's remaining TTL with the granted TTL, if it is at most `CLOCK_SECONDS` lower.
+/// Replaces a lease's remaining TTL with the granted TTL, if it is less than `CLOCK_SECONDS` lower.
 pub fn remaining(left: &mut i64, granted: i64) {
     if *left <= granted && *left > granted - CLOCK_SECONDS {
         *left = granted;

@@ -1,4 +1,4 @@
-//! Shrinks a failing sequence to a short sequence that still fails, by removing first operations
+//! Shrinks a failing sequence to a short sequence that still fails. It first removes operations,
 //! and then request fields. Every attempt runs on fresh servers.
 
 use crate::known::Differences;
@@ -18,8 +18,8 @@ pub struct Shrinker<'a> {
 }
 
 impl<'a> Shrinker<'a> {
-    /// Creates a shrinker. `number` is the `Pair::start` argument of the pair on which the sequence
-    /// failed.
+    /// Creates a shrinker. `number` is the number of the server pair on which the sequence failed,
+    /// which determines whether Quorate is tested in a named keyspace.
     pub fn new(etcd: &'a Path, number: u64) -> Shrinker<'a> {
         Shrinker { etcd, number, attempts: 0, path: None }
     }

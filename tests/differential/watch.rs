@@ -207,8 +207,8 @@ impl Stream {
                     notifications.last(),
                     Some(Notification::Canceled { compact_revision: 1.., .. })
                 ) {
-                    // Skip etcd's response to `release_compacted`, which is the intended difference
-                    // `known::ENDED_WATCH`.
+                    // A compaction has already ended this watch. Skip etcd's response to the later
+                    // cancel request, which Quorate intentionally omits (`known::ENDED_WATCH`).
                     continue;
                 }
                 notifications.push(Notification::Canceled {
@@ -343,8 +343,8 @@ impl StreamPair {
         tokio::join!(self.etcd.settle(now, &self.open), self.ours.settle(now, &self.open));
     }
 
-    /// Waits for outstanding events, and returns both views once they are equal or `RESPONSE_TIMEOUT` has
-    /// passed.
+    /// Waits for outstanding events, and returns the notifications from both servers once they are
+    /// equal or `RESPONSE_TIMEOUT` has passed.
     pub async fn views(&self, etcd: &Server, ours: &Server, now: i64) -> Views {
         self.settle(now).await;
         let begun = Instant::now();

@@ -31,7 +31,8 @@ fn assert_current(path: &str, generated: &str) {
     );
 }
 
-/// Labels of the metrics that have no series in a healthy cluster.
+/// Label names of the metrics that have no series in a healthy cluster, so that the test cannot
+/// read their labels from `/metrics`.
 const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("etcd_debugging_server_alarms", &["alarm_type", "server_id"]),
     ("quorate_keyspace_unhealthy", &["keyspace", "state"]),
@@ -147,7 +148,8 @@ fn commented_lines(source: &str) -> Vec<(&str, String)> {
     lines
 }
 
-/// Links to Quorate's own messages and enums. Scalars and etcd's messages have no section here.
+/// Formats a protobuf type name as Markdown. Only Quorate's own messages and enums become links,
+/// because scalars and etcd's messages have no section on the page.
 fn type_link(name: &str) -> String {
     if name.starts_with(char::is_uppercase) {
         format!("[{name}](#{})", name.to_lowercase())

@@ -102,7 +102,7 @@ async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static
         "/etcdserverpb.KV/DeleteRange",
         kv.delete_range(with_token(delete, token)).await.map(drop),
     );
-    // The put is in a branch that is not taken, two levels down.
+    // The forbidden put is nested two txns deep, in a branch that is not taken.
     use pb::request_op::Request as Op;
     let nest = |op: Op| pb::TxnRequest {
         failure: vec![pb::RequestOp { request: Some(op) }],

@@ -1,5 +1,5 @@
 //! Uses the B+tree store from several threads: one writes, one checkpoints, and the others read
-//! views.
+//! from views (read-only snapshots) of the tree.
 
 use bytes::Bytes;
 use quorate::kv::types::GroupId;

@@ -227,7 +227,7 @@ fn unhealthy_keyspaces_are_named() {
     }
     let console = format!("http://{}/console", first.client());
     browser.go(&format!("{console}#keyspaces"));
-    // The number of keys comes from the hosts: this member has no replica of `shop`.
+    // This member has no replica of `shop`, so it must get the key count from the members that do.
     browser.shows(&[
         "billing\tserving\t3 of 3 on every member",
         "shop\tserving\t2 of 2 on m2, m3\t1\t",
@@ -330,7 +330,7 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
         ok(member, &[keyspace, "user", "add", root]);
         ok(member, &[keyspace, "auth", "enable"]);
     }
-    // A tenant cannot list keyspaces, and types the name.
+    // A tenant may not list keyspaces, so they type their keyspace's name instead.
     browser.go(&format!("{console}#keys"));
     browser.fill("input[name=keyspace]", "typo");
     browser.shows(&["keyspace not found"]);

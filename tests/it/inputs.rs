@@ -128,7 +128,8 @@ fn etcd_does_not_close_a_waiting_connection_for_its_pings() {
         .expect("it runs");
     let mut held = BufReader::new(holder.stdout.take().expect("piped"));
     held.read_line(&mut String::new()).expect("it has the lock");
-    // etcd closes the connection at the third ping that comes too early.
+    // etcd closes a connection after three keepalive pings that come too early, so the tool must
+    // not ping as often as this flag asks.
     let waiter = ctl(&etcd, "--keepalive-time=50ms lock l -- echo mine");
     assert!(holder.wait().expect("it ends").success());
     assert_eq!(output(waiter), "mine\n");

@@ -10,7 +10,8 @@ use std::process::Command;
 
 /// Runs `binary` from a directory that holds nothing else, with an empty environment.
 fn run_alone(binary: &str, args: &[&str]) -> String {
-    // A hard link, because a file that was just written may be busy in another test's child process.
+    // Hard-link the binary instead of copying it. Another test's child process could inherit the
+    // copy's open descriptor, and running the copy would then fail with "text file busy".
     let name = format!("alone-{}-{:?}", std::process::id(), std::thread::current().id());
     let dir = TempDir(Path::new(env!("CARGO_TARGET_TMPDIR")).join(name));
     std::fs::create_dir_all(dir.path()).expect("the directory is created");
@@ -60,7 +61,8 @@ fn the_tools_are_binaries_of_their_own() {
 fn a_boolean_flag_with_its_value_after_a_space_takes_effect() {
     let mut cluster = Cluster::start("spaced", 3, &["--strict-reconfig-check", "false"]);
     cluster.members[2].terminate();
-    // The strict check refuses a new voter while a member is down.
+    // The strict check would refuse a new voter while a member is down, so success shows that the
+    // flag took effect.
     let endpoints = format!("--endpoints={}", cluster.members[0].client());
     let peer_urls = format!("--peer-urls=http://127.0.0.1:{}", free_port());
     let add = [&endpoints, "member", "add", "fourth", &peer_urls];
@@ -100,7 +102,8 @@ fn packaging_and_docs_name_this_release() {
     }
 }
 
-/// Listing fails for a dangling link or a build script outside the package, and compiles nothing.
+/// Uses `cargo package --list`, which compiles nothing but still fails on a dangling symlink or a
+/// build script outside the package.
 #[test]
 fn the_published_packages_hold_what_their_builds_read() {
     for (package, files) in [

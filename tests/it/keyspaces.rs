@@ -287,7 +287,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         std::thread::sleep(Duration::from_millis(200));
     }
 
-    // etcd's quota does not count roles, so they have a separate limit.
+    // As in etcd, roles do not count against the storage quota, so they have a separate limit.
     let role = |n| ctl(member, &["--keyspace=other", "role", "add", &format!("{n}{value}")]);
     (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("1 MiB for users and roles");
     ok(member, &["--keyspace=other", "role", "delete", &format!("0{value}")]);
@@ -490,7 +490,7 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     let second = responses.message().await.unwrap().unwrap();
     assert!(second.cancel_reason.contains("watcher limit of 1"), "{second:?}");
 
-    // One 100 kB response uses up 100 seconds of the rate limit.
+    // At this rate limit, one 100 kB response uses up the allowance for 100 seconds.
     ok(member, &["keyspace", "limit", "a", "--bytes-per-second=1kB"]);
     ok(member, &["--keyspace=a", "get", "k"]);
     ctl(member, &["--keyspace=a", "get", "k"]).fails("too many requests");
@@ -603,7 +603,8 @@ fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
     ok(member, &["put", "k0", "later"]);
     ok(member, &["snapshot", "save", &other]);
 
-    // A rate limit stalls the restore. If the restore finishes before the limit is set, try again.
+    // Interrupt a restore: stall it with a rate limit, then kill the tool. If the restore finishes
+    // before the limit is set, try again under another name.
     let mut names = (0..20).map(|n| format!("copy-{n}"));
     let name = names.find(|name| {
         let mut tool = Command::new(tools().join("quoratectl"));

@@ -158,9 +158,9 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     started(&ctl, 4);
     assert_ne!(id_of(&ctl, "m3"), lost, "an id was used twice");
 
-    // A member that has joined needs only its data directory. With `--initial-cluster-state=new`,
-    // the flags must list at least one member of its cluster, or the directory might belong to
-    // another cluster.
+    // A member that has already joined restarts from its data directory, whatever
+    // `--initial-cluster` says. The exception is `--initial-cluster-state=new`: then the list must
+    // include a member of the cluster, to rule out a directory from another cluster.
     let first_member = format!("{},m4=http://127.0.0.1:9", cluster.members[0].initial());
     for (state, initial) in [("existing", "m4=http://127.0.0.1:9"), ("new", &*first_member)] {
         let member = &mut cluster.members[fourth];
@@ -242,7 +242,8 @@ fn leaders_move_and_are_removed() {
     let leader_ctl = all[first].ctl();
     started(&leader_ctl, 3);
     let target = id_of(&leader_ctl, &all[next].name);
-    // etcdctl finds the leader among its endpoints by itself; the bare RPC does not.
+    // etcdctl sends MoveLeader to the leader among its endpoints. A direct RPC must be addressed to
+    // the leader by the caller.
     let move_to = |from: &Member, id| {
         runtime().block_on(async { Client::new(&from.client()).move_leader(id).await })
     };
@@ -256,8 +257,8 @@ fn leaders_move_and_are_removed() {
     let target_id = u64::from_str_radix(&target, 16).expect("etcdctl prints ids in hex");
     assert_eq!(move_to(all[next], target_id).expect("to itself is fine").header, None);
 
-    // The leader removes itself, once it has been connected for long enough. etcd may exit before
-    // it responds, so there the request goes to another member.
+    // The leader removes itself, once it has been connected for long enough. An etcd leader may
+    // exit before it responds, so with etcd the request goes to another member.
     let ctl = all[if is_quorate() { next } else { first }].ctl();
     once_healthy(&ctl, &["member", "remove", &target]);
     let status = cluster.members[next].wait_for_exit(WAIT_TIMEOUT);
@@ -307,7 +308,7 @@ fn every_refusal_has_etcds_code_and_text() {
                 assert_eq!(error_of(client.add(bad, false).await), invalid, "{bad:?}");
                 assert_eq!(error_of(client.add(bad, true).await), invalid, "{bad:?}");
             }
-            // etcd's server accepts this URL and then panics.
+            // Skip this check on etcd, which accepts the invalid URL and then panics.
             if is_quorate() {
                 assert_eq!(error_of(client.update(members[0].id, &["nonsense"]).await), invalid);
             }
@@ -419,7 +420,7 @@ fn who_does_not_fit_the_cluster_does_not_join_it() {
 fn a_downgrade_is_checked_kept_and_cancelled() {
     use pb::downgrade_request::DowngradeAction::{Cancel, Enable, Validate};
     if !is_quorate() {
-        // etcd would actually start to downgrade.
+        // Skip this test on etcd, which would actually start to downgrade.
         return;
     }
     let mut cluster = Cluster::start("downgrade", 3, &[]);
@@ -498,7 +499,8 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     let id = id_of(&ctl, "m3");
     let url = format!("http://127.0.0.1:{}", free_port());
     ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
-    // The bootstrap flags no longer yield this member's ID, so it comes from the data directory.
+    // With the new peer URL, the bootstrap flags would yield a different member ID, so the member
+    // must take its ID from the data directory.
     let moved = &mut cluster.members[2];
     moved.kill();
     moved.set_peer_url(&url);
@@ -520,8 +522,8 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     assert!(mixed.log_text().contains("belongs to member"), "{}", mixed.log_text());
 }
 
-/// Containers restart with new addresses, and updating the membership needs a quorum, so the moved
-/// members must form one first.
+/// Containers can restart with new addresses. Updating their peer URLs needs a quorum, so the moved
+/// members must be able to form a quorum before the update.
 #[requires(etcdctl)]
 #[test]
 fn a_majority_that_has_moved_is_a_quorum_still() {
@@ -555,7 +557,7 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
     for n in 0..40 {
         ctl.ok(&["put", &format!("k{n:02}"), "acknowledged"]);
     }
-    // While other members are running, the flag is ignored with a log message.
+    // While other members are running, `--force-new-cluster` is ignored with a log message.
     stop(&mut cluster.members[2]);
     cluster.members[2].add_flag("--force-new-cluster");
     cluster.members[2].start();
@@ -578,7 +580,7 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
         assert_eq!(keys(&cluster.members[at].ctl()), 41);
     }
     started(&ctl, 3);
-    // Leaving the flag on the command line does no harm at the next restart.
+    // Leaving `--force-new-cluster` on the command line does no harm at the next restart.
     stop(&mut cluster.members[2]);
     cluster.members[2].start();
     cluster.members[2].wait_until_serving();

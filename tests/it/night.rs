@@ -182,7 +182,8 @@ fn what_took_long_is_named_and_counted() {
     let mut reader = LogReader { log: &cluster.members[0].log, at: 0 };
     runtime().block_on(async {
         let client = Client::new(&cluster.members[0].client());
-        // The request threshold is rounded up to a millisecond, which a small put may beat.
+        // Use a large value: the slow-request threshold is rounded up to a millisecond, and a small
+        // put may finish faster than that.
         client.put("night/key", &"v".repeat(1_400_000)).await.expect("a put");
         client.all("night/").await.expect("a read");
     });

@@ -159,8 +159,8 @@ impl Hosts {
         let mut command = tool.command();
         command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file);
         if matches!(tool, Tool::Linked("etcdctl")) {
-            // Runbooks pass the connection flags to every command. `--user` has no password here,
-            // which would be needed if the tool connected.
+            // Runbooks pass the connection flags to every command, but a restore must not connect.
+            // `--user` has no password, so an attempt to connect would ask for one.
             command.args([&format!("--endpoints={}", self.hosts[at].client), "--user=root"]);
             command.args(self.pki.as_ref().map_or(Vec::new(), Pki::client_flags));
         }
@@ -212,8 +212,9 @@ impl Tool {
     }
 }
 
-/// A link to the binary under one of etcd's names. It is not in `tools()`, which other tests put on
-/// the `PATH` ahead of the stock tools.
+/// Returns a symlink to Quorate's binary under one of etcd's program names. The link is kept out of
+/// the `tools()` directory, because it would shadow the stock tools in tests that put that
+/// directory first on the `PATH`.
 pub fn linked(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("linked");
     std::fs::create_dir_all(&dir).expect("made");

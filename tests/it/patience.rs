@@ -68,8 +68,8 @@ fn an_authority_that_is_none_is_overlooked() {
             out.push(value.len() as u8);
             out.extend_from_slice(value.as_bytes());
         };
-        // `:method POST` and `:scheme http`. The other names, except `te`, are also indexes into
-        // HPACK's static table.
+        // 0x83 and 0x86 are `:method POST` and `:scheme http` in HPACK's static table. The headers
+        // that follow, except `te`, also take their names from that table.
         let mut headers = vec![0x83, 0x86];
         literal(&mut headers, &[0x41], authority);
         literal(&mut headers, &[0x04], "/etcdserverpb.Maintenance/Status");

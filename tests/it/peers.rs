@@ -96,7 +96,8 @@ fn id_of(roster: &Roster, member: &Member) -> NodeId {
     roster.members.iter().find(is).expect("it is in the cluster").id
 }
 
-/// Returns an identity that claims to be `node` at `port`, with a made-up incarnation.
+/// Returns an identity that claims to be `node` at `port`, with a made-up incarnation (the random
+/// ID of a data directory).
 fn impostor(cluster: ClusterId, node: NodeId, port: u16) -> LocalIdentity {
     LocalIdentity {
         cluster,
@@ -374,7 +375,7 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
     cluster.members[2].start();
     cluster.members[2].wait_for_log(&["a peer rejected this member"]);
-    // After a refusal by only one peer, the member keeps running but serves nothing.
+    // Only one peer has rejected the wiped member so far, so it keeps running but serves nothing.
     assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
     cluster.members[1].start();
     let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);

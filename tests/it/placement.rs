@@ -161,13 +161,14 @@ fn a_member_answers_for_what_it_does_not_have() {
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
-    // The Connection header tries to have the keyspace's name stripped when the request is
-    // forwarded.
+    // A proxy strips the headers that `Connection` lists. Listing the header that carries the
+    // keyspace's name must not remove it when a member forwards the request.
     let host = "t.kv.test\r\nConnection: close, quorate-via-keyspace";
     let (status, json) = post_with_host(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
     assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
-    // The clone goes from the third member to the second, which has the fewest replicas.
+    // The clone is placed on the second member, which has the fewest replicas, so the data is
+    // copied there from the third.
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 

@@ -18,7 +18,7 @@ fn revision(answer: &Value) -> u64 {
     answer["header"]["revision"].as_str().expect("a revision").parse().expect("a number")
 }
 
-/// Writes enough that a replay takes a while, and returns the last revision.
+/// Writes enough that replaying the WAL after a crash takes a while. Returns the last revision.
 fn write(member: &Member, keyspace: &str) -> u64 {
     let put = format!(r#"{{"key":"aw==","value":"{}"}}"#, b64(&"v".repeat(2_000)));
     let web = web(member, keyspace);
@@ -102,7 +102,8 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
     let last = write(&cluster.members[0], "default");
     cluster.members.iter_mut().for_each(Member::kill);
     let member = &mut cluster.members[0];
-    // The second pass checks that a graceful stop does not mark a stale member as current.
+    // The second pass follows a graceful stop. The member has still not caught up since its crash,
+    // so it must still refuse reads.
     for _ in 0..2 {
         if member.is_running() {
             assert!(member.terminate().0.success());

@@ -9,8 +9,9 @@ use tonic::transport::Endpoint;
 
 const KEYS: usize = 400;
 
-/// Opens a range stream and reads until the server treats it as a long read. The flow-control
-/// window is too small for the rest. Also returns the number of keys read.
+/// Opens a range stream and reads until the server treats it as a long read, one whose response is
+/// too large to buffer. The stream then stalls on its small flow-control window. Returns the stream
+/// and the number of keys read.
 async fn stalled_stream(server: &Server) -> (Streaming<pb::RangeStreamResponse>, usize) {
     let endpoint = Endpoint::from_shared(format!("http://{}", server.address)).expect("a URL");
     let channel = endpoint.initial_stream_window_size(16 << 10).connect_lazy();
@@ -32,8 +33,8 @@ fn stalled_range_streams_make_room_for_others_and_continue() {
             server.put(put(&format!("k{n:03}"), &value)).await.expect("a put");
         }
         let mut streams = Vec::new();
-        // The last two streams get a long-read slot only if the server reclaims one from a stalled
-        // stream.
+        // Open two more streams than the limit on concurrent long reads. They proceed only if the
+        // server takes a slot back from a stalled stream.
         let slots = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
         for _ in 0..slots + 2 {
             streams.push(stalled_stream(&server).await);

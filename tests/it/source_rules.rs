@@ -121,8 +121,8 @@ const ASYNC: Ban = Ban {
 };
 const PROTOBUF: Ban =
     Ban { words: &["tonic", "prost"], reason: "gRPC and protobuf types belong in `api`" };
-/// `clippy.toml` bans single functions and types. These bans cover whole modules, and also apply
-/// where that lint is allowed.
+/// Bans on sources of nondeterminism. Unlike `clippy.toml`, which bans individual functions and
+/// types, they cover whole modules, and also apply where Clippy's lint is allowed.
 const NONDETERMINISM: [Ban; 8] = [
     Ban { words: &["Instant", "SystemTime", "tokio::time"], reason: "use io::Clock" },
     Ban { words: &["std::fs", "tokio::fs"], reason: "use io::Disk" },
@@ -240,7 +240,7 @@ fn every_public_function_of_the_server_is_used() {
     for word in all.iter().flat_map(Source::program).flat_map(|(_, code)| code.split(is_gap)) {
         *uses.entry(word).or_default() += 1;
     }
-    // A released function stays public even if the program no longer calls it.
+    // A function that an earlier release exported must stay public, so count it as used.
     let released = [
         include_str!("../compat/interfaces/8451ed1.rs"),
         include_str!("../compat/interfaces/9d62c21.rs"),
@@ -267,7 +267,8 @@ fn every_public_function_of_the_server_is_used() {
 fn released_paths(compat: &str) -> Vec<String> {
     let (_, body) = compat.split_once("pub mod paths {").expect("the module `paths`");
     let mut paths = Vec::new();
-    // The current module that re-exports the enclosing `NAME_items` module.
+    // Inside a module `NAME_items`, this holds `NAME`: the existing module that re-exports its
+    // contents.
     let mut parent = None;
     for line in body.lines().take_while(|line| *line != "}") {
         let Some((indent, rest)) = line.split_once("pub mod ") else { continue };
@@ -284,8 +285,9 @@ fn released_paths(compat: &str) -> Vec<String> {
     paths
 }
 
-/// The `deprecated` lint covers the wrappers and renamed methods in the `compat.rs` files, but not
-/// a current item that is reached through a deprecated module.
+/// Checks that no code uses the module paths kept for earlier releases. The `deprecated` lint
+/// catches the wrappers and renamed methods in the `compat.rs` files, but not a non-deprecated item
+/// that is imported through a deprecated module.
 #[test]
 fn nothing_uses_the_paths_of_earlier_releases() {
     let all = sources(&["src", "cli/src", "sim", "benches"]);

@@ -1,5 +1,6 @@
-//! Starts of real processes on restored, incomplete and foreign directories. The decision table
-//! itself is tested on disks in memory, in `src/startup/tests`.
+//! Tests starting real processes on data directories that are restored, incomplete or belong to
+//! something else. `src/startup/tests` covers the full table of startup decisions on in-memory
+//! disks.
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
@@ -138,7 +139,7 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
 #[requires(etcdctl)]
 #[test]
 fn a_restore_and_a_start_without_data_dir_agree() {
-    // Stock etcdctl writes NAME.etcd.
+    // Without `--data-dir`, stock etcdctl restores into `NAME.etcd`, where the server must find it.
     for tool in [linked("etcdctl"), linked("etcdutl"), PathBuf::from("etcdctl")] {
         let mut cluster = Cluster::prepare("default-dir", 1, &[]);
         let [file] = snapshots(cluster.dir.path(), ["restored"]);
@@ -205,7 +206,8 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     restore(&theirs, second, &right, &[]);
     first.start();
     starts_with_value(second, "right");
-    // The initial state's fingerprint must survive later writes and a restart.
+    // The fingerprint of the restored state, which members compare to detect different restores,
+    // must survive later writes and a restart.
     ok(second, &["put", "later", "v"]);
     first.terminate();
     starts_with_value(first, "right");

@@ -1,4 +1,5 @@
-//! The cluster version as an operator sees it. tests/upgrade/ runs the previous release itself.
+//! Tests the cluster version as an operator sees it. The tests that run the previous release's
+//! binary are in tests/upgrade/.
 
 use crate::harness::{Cluster, Member, http_get};
 use crate::keyspaces::{ctl, ok, tool};

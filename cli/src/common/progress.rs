@@ -25,7 +25,8 @@ pub struct Progress {
 enum Unit {
     Steps,
     Bytes,
-    /// Bytes that this process has read, minus the given count at the start of the operation.
+    /// Progress is the number of bytes that this process has read since the operation started. The
+    /// field is the process's total at that start.
     Reading(u64),
 }
 

@@ -91,8 +91,8 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// Appends the section for `command` and its subcommands. `names` holds the tool's name on the
-/// page, and its name in the examples of the help text.
+/// Appends the section for `command` and its subcommands. `names` is the tool's name to print on
+/// the page, and the name that the help text's examples use, which is replaced by the first.
 fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
     let path = format!("{parent}{}", command.get_name());
     let level = if parent.is_empty() { "##" } else { "###" };
@@ -124,7 +124,8 @@ fn value_name(arg: &Arg) -> String {
 }
 
 fn positional(arg: &Arg) -> String {
-    // Commands that check their own argument count, to match etcdctl's errors, declare a list.
+    // Some commands declare their arguments as an optional list only so that they can check the
+    // count themselves, with etcdctl's errors. Show such a list as required.
     let is_list = matches!(arg.get_action(), clap::ArgAction::Append);
     match value_name(arg) {
         name if arg.is_last_set() => format!("[-- {name}]"),

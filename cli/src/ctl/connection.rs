@@ -386,8 +386,8 @@ impl Connection {
         let name =
             self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
         let Some(name) = name else { return Ok(()) };
-        // Quorate rejects this RPC immediately inside a named keyspace, but not with
-        // `Unimplemented`.
+        // Only a server without keyspaces answers this RPC with `Unimplemented`. Quorate also
+        // rejects it inside a named keyspace, immediately, but with another code.
         let mut client = KeyspacesClient::new(client_channel.clone());
         let list_call = client.list(KeyspaceListRequest { name: name.clone() });
         match tokio::time::timeout(self.wait_limit(), list_call).await {
@@ -419,16 +419,16 @@ impl Connection {
             stated => stated == Scheme::Tls,
         };
         let side = is_tls.then(|| self.side(port)).transpose()?;
-        // Allow a fallback to plaintext only where the user does not expect an authenticated server
-        // on a network: for a local socket, or for --insecure-skip-tls-verify alone, which means
-        // plaintext to etcdctl 3.5 and TLS to 3.6.
+        // Fall back from TLS to plaintext only where the user does not expect to authenticate a
+        // remote server: on a Unix socket, or if --insecure-skip-tls-verify is the only TLS flag.
+        // With that flag alone, etcdctl 3.5 uses plaintext and 3.6 uses TLS.
         let may_be_plain = scheme == Scheme::Unstated
             && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
         // This URI only sets the request headers. The connector decides which address is dialed.
         let mut builder = Endpoint::from_shared(format!("http://{authority}"))
             .map_err(|error| format!("endpoint {endpoint:?}: {error}"))?
-            // A large window keeps streams that are not being read from blocking the other streams.
+            // A large HTTP/2 flow-control window keeps an unread stream from blocking the others.
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
         if !self.keepalive_time.is_zero() {
             let timeout = Some(self.keepalive_timeout).filter(|timeout| !timeout.is_zero());

@@ -56,7 +56,8 @@ impl History {
             ..Default::default()
         };
         watches.add(from(1));
-        // Open the stream before the loop, where each tick would cancel a connection attempt.
+        // Open the stream before the loop. Inside the loop, each tick of the progress timer would
+        // cancel the connection attempt.
         watches.open().await?;
         // The server answers a progress request only after it has sent all past events.
         let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);

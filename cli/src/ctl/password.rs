@@ -6,7 +6,7 @@ use std::io::{self, IsTerminal as _, Write as _};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     Free,
-    /// The password is read from the terminal, if there is one.
+    /// The command needs standard input, so the password is read from the terminal if there is one.
     InUse,
 }
 
@@ -25,7 +25,7 @@ pub fn ask(prompt: &str, input: Input) -> io::Result<String> {
             )),
         };
     }
-    // etcdctl prints its prompt in this case too, and scripts skip that line.
+    // etcdctl prints its prompt even when the password is piped in, and scripts expect that line.
     writeln!(io::stdout(), "{prompt}")?;
     Ok(line.trim_end_matches(['\r', '\n']).to_string())
 }

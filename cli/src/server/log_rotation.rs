@@ -115,7 +115,8 @@ impl RotatingFile {
             Some(folder) if !folder.as_os_str().is_empty() => folder,
             _ => Path::new("."),
         };
-        // While a backup is being compressed, it consists of two files, `X.log` and `X.log.gz`.
+        // Group the rotated files by name: one that is being compressed exists as both `X.log` and
+        // `X.log.gz`.
         let mut backups: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
         for entry in std::fs::read_dir(folder)? {
             let name = entry?.file_name().to_string_lossy().into_owned();

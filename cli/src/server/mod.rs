@@ -131,8 +131,8 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let text = match ended {
         ExitReason::Asked => return Ok(()),
         ExitReason::Removed => {
-            // The operator that removed the member may be about to send SIGTERM. That counts as a
-            // clean exit.
+            // An operator who has just removed this member may be about to send SIGTERM. Wait
+            // briefly for that signal, and treat it as a clean exit.
             biased_select! {
                 _ = terminate.recv() => return Ok(()),
                 () = io.clock.sleep_until(io.clock.now() + REMOVED_WAIT) => {},
@@ -241,11 +241,13 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
-    // The outcome is logged elsewhere. Only a member that is stopping abandons the defragmentation.
+    // Ignore the result: the outcome is logged elsewhere, and the defragmentation is abandoned only
+    // if the member is stopping.
     let _ = handle.defragment().await;
 }
 
-/// Completes on the first SIGTERM or SIGINT after this call, also one that arrives before it is polled.
+/// Returns a future that completes on the first SIGTERM or SIGINT after this call, even if the
+/// signal arrives before the future is polled.
 fn stop_signal() -> Result<impl Future<Output = ()>, String> {
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut interrupt = signal(tokio::signal::unix::SignalKind::interrupt())?;

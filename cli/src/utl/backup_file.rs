@@ -36,7 +36,8 @@ impl WalFlags {
     /// Opens the file and describes it on standard error.
     pub fn open(&self, file: &Path) -> Result<Source, RestoreError> {
         let disk: Arc<dyn Disk> = Arc::new(OsDisk);
-        // An unpacked copy stays readable through the open file after it is deleted.
+        // Decompress the file if necessary. The temporary copy is deleted when this function
+        // returns, but stays readable through the open file handle.
         let readable = UnpackedFile::of(file, None).map_err(RestoreError::NoSource)?;
         let source = backup::open_with(&disk, &readable.path, &readable.wal(self.source()))
             .map_err(|error| RestoreError::NoSource(readable.explain(error)))?;

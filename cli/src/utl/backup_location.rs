@@ -149,8 +149,9 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
         .map_err(text)
 }
 
-/// Selects the cloud providers' environment variables as options for `object_store`. It would also
-/// accept generic names such as `token` and `region`, which mean something else in the environment.
+/// Selects the cloud providers' environment variables as options for `object_store`. Other
+/// variables are dropped, because `object_store` would also take generic names such as `token` and
+/// `region` as options, although they may be set for another purpose.
 fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
     let is_meant = |name: &str| {
         // Azure's managed identities use `IDENTITY_ENDPOINT`, which has no prefix.

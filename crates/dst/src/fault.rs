@@ -40,7 +40,7 @@ crate::faults! {
 }
 
 impl Fault {
-    /// Returns whether the fault affects single messages throughout a run. The other faults are
+    /// Returns whether the fault hits random single messages throughout a run. The other faults are
     /// injected at particular times.
     pub(crate) fn is_continuous(self) -> bool {
         use Fault::*;

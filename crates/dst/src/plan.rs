@@ -25,7 +25,8 @@ pub const GROUPS_MAX: u64 = 64;
 const CLIENTS_MAX: usize = 64;
 const ELECTION_TICKS: u32 = 10;
 
-/// What the user has fixed for all seeds.
+/// The cluster size, number of groups and allowed faults that the user has chosen for all runs.
+/// `None` lets each run draw the value from its seed.
 #[derive(Clone, Debug)]
 pub struct Shape {
     pub members: Option<usize>,
@@ -69,11 +70,11 @@ pub struct Plan {
     pub sync_us: u64,
     pub write_us: u64,
     pub apply_us: u64,
-    /// How long the core collects actions before it ends an iteration. With 0, each action ends
-    /// one.
+    /// How long the core collects actions before it ends an iteration of its loop. With 0, every
+    /// action gets its own iteration.
     pub turn_us: u64,
     pub delay: Delay,
-    /// The end of the phase with faults.
+    /// The virtual time at which fault injection ends.
     pub chaos_us: u64,
     pub faults: BTreeMap<Fault, bool>,
 }
@@ -111,7 +112,8 @@ impl Plan {
         }
     }
 
-    /// Builds the plan of a tape, which the user may have edited.
+    /// Builds a plan from the `plan` lines of a tape, and validates the tape because the user may
+    /// have edited it.
     pub fn of_tape(tape: &Tape, shape: &Shape) -> Result<Plan, String> {
         let plan = Plan::of(&tape.seed()?, shape).with_fields_of(tape)?;
         for (field, value, range) in [
@@ -140,7 +142,8 @@ impl Plan {
         self.tick_us * u64::from(ELECTION_TICKS)
     }
 
-    /// Draws all acts of the run, each with its time and the seed for its details.
+    /// Draws all fault injections of the run, each as its time, the seed for its details, and the
+    /// act itself.
     pub fn acts(&self) -> Vec<(u64, u64, Act)> {
         let rng = &mut self.name.stream("acts");
         let is_act = |fault: &Fault| self.is_on(*fault) && !fault.is_continuous();

@@ -19,7 +19,7 @@ pub struct Summary {
     pub commands: u64,
     /// The number of reads whose clients got an answer.
     pub reads: u64,
-    /// The number of times that a retried command was committed again.
+    /// The number of times that a command was committed again because its client had retried it.
     pub duplicates: u64,
     /// The number of elected leaders.
     pub elections: u64,
@@ -31,7 +31,8 @@ pub struct Summary {
     pub snapshots: u64,
     /// The number of times that a member evicted an idle group from memory.
     pub evictions: u64,
-    /// The number of histories whose search for a linearization hit its step limit.
+    /// The number of linearizability checks (one per group and run) that hit their step limit
+    /// without a result.
     pub undecided: u64,
     pub(crate) faults: Counters<Fault>,
 }
@@ -87,7 +88,7 @@ pub struct Failure {
     pub message: String,
     /// The shrunk run, with one decision per line, for [`Simulation::replay`](crate::Simulation::replay).
     pub tape: String,
-    /// The number of faults and requests on the tape before shrinking.
+    /// The number of faults and requests in the failing run before shrinking.
     pub original_decisions: usize,
     /// The number of faults and requests on `tape`.
     pub decisions: usize,
@@ -111,7 +112,8 @@ impl fmt::Display for Failure {
     }
 }
 
-/// Prints the report, because the tape and the timeline are far too long for `unwrap`'s message.
+/// Prints the same report as `Display`. A derived `Debug` would put the very long tape and timeline
+/// into `unwrap`'s message.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Display::fmt(self, f)

@@ -1,4 +1,5 @@
-//! Runs seeds and tapes, shrinks a failure, and writes its files.
+//! Runs seeds and tapes (recorded runs), shrinks a failing run, and writes its tape and timeline to
+//! files.
 
 #![allow(
     clippy::disallowed_methods,
@@ -18,7 +19,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
-/// Number of key events that a report shows.
+/// Number of key events, such as commits and role changes, that a failure report shows.
 const LAST_EVENTS: usize = 15;
 
 /// Runs each seed, and stops at the first failure.
@@ -73,7 +74,8 @@ fn shrink<M: Machine>(spec: &Spec<M>, original: Outcome) -> Box<Failure> {
     let mut shrinker =
         Shrinker::new(original.tape.clone(), original.end_us, &play, simpler, deadline);
     shrinker.run(|_| {});
-    // A nondeterministic state machine may pass on a tape that has just failed.
+    // A nondeterministic state machine may pass on a tape that has just failed. So try the shrunk
+    // tape up to three times for a traced failure, and then the original.
     let tapes = [&shrinker.best; 3].into_iter().chain([&original.tape]);
     let traced = tapes.filter_map(|tape| run_tape(spec, tape, true).ok()).find(is_alike);
     let shown = traced.as_ref().unwrap_or(&original);
@@ -99,7 +101,7 @@ fn failure(outcome: &Outcome, violation: &Violation) -> Box<Failure> {
     })
 }
 
-/// Returns the HTML timeline of a traced run, or nothing if the run was not traced.
+/// Returns the HTML timeline of a traced run, or an empty string if the run was not traced.
 fn timeline(outcome: &Outcome) -> String {
     if outcome.renderings.timeline.is_empty() {
         return String::new();
@@ -114,7 +116,8 @@ fn timeline(outcome: &Outcome) -> String {
     html::page(&caption, &outcome.renderings.timeline)
 }
 
-/// Runs what the environment variables select. The error is the report for the user.
+/// Runs the seeds or the tape that the `QUORATE_*` environment variables select, or else the
+/// simulation's own seeds. The error is the report for the user.
 pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let trace = variable("QUORATE_TRACE");
@@ -154,7 +157,8 @@ fn write_trace(path: &str, outcome: &Outcome) -> Result<(), String> {
     std::fs::write(path, content).map_err(|error| format!("QUORATE_TRACE: {path}: {error}"))
 }
 
-/// Writes the failure's files, and returns its report with the commands that replay it.
+/// Writes the failure's tape and timeline to files, and returns its report with the commands that
+/// replay it.
 fn report(failure: &Failure) -> String {
     // The test harness names each thread after its test.
     let test = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);

@@ -1,4 +1,4 @@
-//! The builder that combines a workload with what is checked.
+//! The `Simulation` builder, which combines a workload with the checks to run on it.
 
 use crate::checkers::history::{self, Call};
 use crate::kit::linearizability::SearchResult;
@@ -18,7 +18,7 @@ type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync
 type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
 type Model<M> = Box<dyn Fn(&[&Call<M>]) -> SearchResult + Send + Sync>;
 
-/// A simulation with its types erased.
+/// The settings of a `Simulation`, with its state, query and answer types erased.
 pub(crate) struct Spec<M: Machine> {
     pub requests: Requests<M>,
     pub state: Observer<M>,
@@ -45,9 +45,9 @@ where
 {
     /// Creates a simulation of `workload`.
     ///
-    /// `state` copies the state that matters to clients out of a view. The simulator compares these
-    /// copies between replicas, and before and after saving the state. It must not go through
-    /// `MemoryMachine::save`, which is under test.
+    /// `state` copies the state that matters to clients out of the state machine's read-only view.
+    /// The simulator compares these copies between replicas, and before and after saving the state.
+    /// `state` must not use `MemoryMachine::save`, which is under test.
     pub fn new(
         workload: Workload<M, Q, A>,
         state: impl Fn(&M::View) -> S + Send + Sync + 'static,
@@ -165,8 +165,8 @@ where
         runner::run_seeds(&self.spec, self.spec.seeds.clone())
     }
 
-    /// Runs the decisions on a tape, such as [`Failure::tape`], without shrinking. A tape that
-    /// cannot be parsed is a failure of the invariant `tape`.
+    /// Replays a recorded run, such as [`Failure::tape`], without shrinking it. A tape that cannot
+    /// be parsed is reported as a failure whose invariant is `tape`.
     pub fn replay(&self, tape: &str) -> Result<Summary, Box<Failure>> {
         runner::replay(&self.spec, tape)
     }

@@ -50,7 +50,8 @@ pub fn brief(value: &dyn Debug) -> String {
     excerpt(&format!("{value:?}"), 0)
 }
 
-/// Formats two labeled values on a line each. Long values are cut to the place where they differ.
+/// Formats two labeled values on a line each. Long values are truncated to the part around their
+/// first difference.
 pub fn contrast(first: (&str, &Value), second: (&str, &Value)) -> String {
     let (a, b) = (format!("{:?}", first.1), format!("{:?}", second.1));
     let common = a.chars().zip(b.chars()).take_while(|(a, b)| a == b).count();

@@ -7,8 +7,9 @@ use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 use std::marker::PhantomData;
 
-/// A state machine that can be simulated: it has no extension, and its replies can be compared.
-/// Every such [`StateMachine`] implements this trait, including `InMemory<T>`.
+/// A state machine that can be simulated: its `Extension` is `()`, its commands can be serialized,
+/// and its replies can be compared. Every such [`StateMachine`] implements this trait, including
+/// `InMemory<T>`.
 pub trait Machine:
     StateMachine<Extension = (), Command: Serialize + DeserializeOwned, Reply: PartialEq>
 {
@@ -19,8 +20,8 @@ impl<M> Machine for M where
 {
 }
 
-/// A simulated client that is about to send a request. Take all randomness from it, so that the
-/// seed determines the run.
+/// A simulated client that is about to send a request. Request generators must take all their
+/// randomness from it, so that the seed determines the run.
 #[derive(Debug)]
 pub struct Client {
     pub(crate) id: u64,
@@ -36,7 +37,8 @@ impl Client {
     }
 
     /// Returns the request's sequence number. It is at least 1, and grows with each request of this
-    /// client. A group sees gaps, because reads and requests to other groups count too.
+    /// client. One group's state machine sees gaps in the numbers, because reads and requests to
+    /// other groups use numbers too.
     pub fn sequence(&self) -> u64 {
         self.sequence
     }
@@ -120,8 +122,9 @@ impl<M: Machine> Workload<M> {
         Workload { requests, types: PhantomData }
     }
 
-    /// Mixes in reads. `query` generates what a client asks, and `answer` evaluates it on a
-    /// member's view after a read barrier.
+    /// Adds reads to the workload. `query` generates what a client asks. `answer` evaluates the
+    /// query on a member's read-only view of the state machine, after a read barrier (a read-index
+    /// round).
     pub fn reads<Q, A>(
         self,
         query: impl Fn(&mut Client) -> Q + Send + Sync + 'static,
@@ -146,8 +149,9 @@ impl<M: Machine, Q, A> Workload<M, Q, A> {
         self
     }
 
-    /// Makes reads use the member's local view at once, without a read barrier. They are still
-    /// required to be linearizable, so this shows whether a service can do without the barrier.
+    /// Makes reads use the member's local state at once, without a read barrier. The reads are
+    /// still checked for linearizability, so this shows whether a service can do without the
+    /// barrier.
     pub fn without_read_barrier(mut self) -> Self {
         self.requests.has_barrier = false;
         self

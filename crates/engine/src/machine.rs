@@ -29,13 +29,15 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     type Command: Debug + Send;
     /// The result of a command, for the client that proposed it.
     type Reply: Debug + Send;
-    /// What readers on other threads see. It must be cheap to create and to clone.
+    /// A read-only handle to the state, for readers on other threads. It must be cheap to create
+    /// and to clone.
     type View: Clone + Debug + Send + Sync;
-    /// Use `()`, which encodes commands with serde. See [`crate::extension`] for the alternative.
+    /// Hooks that extend the engine. Most state machines use `()`, which only encodes commands with
+    /// serde. See [`crate::extension`] for writing your own.
     type Extension: CoreHooks<Self>;
 
-    /// The numbers of the trees that each group has, in ascending order. They are stored on disk.
-    /// Number 10 is reserved for the engine.
+    /// The IDs of the B+trees that each group has, in ascending order. The IDs are stored on disk.
+    /// ID 10 is reserved for the engine.
     const TREES: &'static [TreeKind] = &[TreeKind(1)];
 
     /// Opens the state from its trees, which are in the order of `TREES`. The trees of a new group

@@ -67,7 +67,7 @@ pub struct InMemory<T> {
 pub struct MemoryView<T>(Arc<RwLock<T>>);
 
 impl<T> MemoryView<T> {
-    /// Calls `read` with the state. No command of the member is applied until it returns.
+    /// Calls `read` with the state. The member applies no commands until `read` returns.
     pub fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
         read(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }

@@ -17,7 +17,8 @@ use crate::{Bounds, Effect, Effects, ReadFor};
 pub struct Apply {
     applied: LogIndex,
     handed_out: LogIndex,
-    /// The entries after `applied`, up to `handed_out`.
+    /// The batches that were emitted but are not yet applied: those after `applied`, up to
+    /// `handed_out`.
     out: Window,
     reading: bool,
 }

@@ -43,8 +43,9 @@ pub fn request_pre_votes(common: &Common, fx: &mut Effects) {
 
 /// Votes for this node and requests the other voters' votes in the current term.
 ///
-/// The requests wait for the disk too. Otherwise a candidate could crash, forget the term, enter it
-/// again with a shorter log, and count votes that were granted to the longer log.
+/// The requests are sent only once the new term and our own vote are durable. Otherwise a candidate
+/// could crash, forget the term, enter it again with a shorter log, and count votes that were
+/// granted to the longer log.
 pub fn request_votes(common: &Common, forced: bool, fx: &mut Effects) {
     let (last_index, last_term) = (common.log.last(), common.log.last_term());
     common.send_once_persisted(common.id(), MessageBody::VoteReply { granted: true }, fx);

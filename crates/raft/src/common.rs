@@ -34,7 +34,7 @@ pub struct Common {
     pub installing: Option<(NodeId, SnapshotMeta)>,
     /// A requested campaign is waiting for a configuration change to be applied.
     pub campaign_wanted: bool,
-    /// Ticks until another large jump in the term is accepted (`gate::ahead`).
+    /// Ticks until another large jump in the term is accepted (see `validate::ahead`).
     pub leap_wait: u32,
     /// The disk has lost acknowledged entries, so this replica no longer takes part in the group.
     /// See "Disks that lose acknowledged writes" in the crate's documentation.
@@ -65,8 +65,8 @@ impl Common {
             log.last_term(),
             boot.hard.term
         );
-        // The commit index on disk is only a hint. Applied entries are certainly committed, and the
-        // commit index cannot go past the end of the log.
+        // The commit index on disk is only a hint, so clamp it: applied entries are certainly
+        // committed, and the commit index cannot go past the end of the log.
         let commit = boot.hard.commit.max(boot.applied).min(boot.last);
         let hard = HardState { commit, ..boot.hard };
         let mut common = Common {
@@ -107,7 +107,7 @@ impl Common {
         in_half(&self.conf.voters) || in_half(&self.conf.voters_outgoing)
     }
 
-    /// Returns the voters of both halves of the configuration, except this node.
+    /// Returns the voters other than this node, from both halves if the configuration is joint.
     pub fn other_voters(&self) -> Vec<NodeId> {
         let mut ids = self.conf.voters.clone();
         ids.extend(&self.conf.voters_outgoing);

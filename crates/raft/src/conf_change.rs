@@ -84,7 +84,8 @@ fn leave(conf: &ConfState) -> Result<ConfState, ConfChangeError> {
     Ok(next)
 }
 
-/// Applies the individual changes, in order, to the incoming half and the learners.
+/// Applies the individual changes, in order, to the voters and learners. The outgoing voters of a
+/// joint configuration stay unchanged.
 fn edit(conf: &mut ConfState, change: &ConfChange) -> Result<(), ConfChangeError> {
     for &(kind, id) in &change.changes {
         if id.is_none() {

@@ -118,8 +118,9 @@ pub fn on_heartbeat(
     if common.installing.is_none() {
         let last = common.log.last();
         if commit > last {
-            // The leader never sends a commit index beyond what we acknowledged as durable, so our
-            // disk has lost entries. Even a heartbeat reply would be unsafe now.
+            // The commit index in a heartbeat never exceeds what we acknowledged as durable, so our
+            // disk has lost entries. Even a heartbeat reply would be unsafe now, because it would
+            // count toward a quorum.
             common.is_older_copy = true;
             fx.push(Effect::Note(Note::OlderCopy { acked: commit, last }));
             return send_forgotten(common, fx);

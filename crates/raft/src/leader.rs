@@ -86,8 +86,9 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, Empty::Never, fx);
-        // This append doubles as a heartbeat if it is the only one in flight to every follower.
-        // Behind earlier appends it might be stuck in a queue.
+        // Postpone the next heartbeat if this append is the only one in flight to each follower,
+        // because it then serves as a heartbeat. An append that follows earlier ones might be stuck
+        // in a queue.
         if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
             self.heartbeat_elapsed = 0;
         }
@@ -180,7 +181,8 @@ impl Leader {
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
             self.abort_transfer(fx);
         }
-        // The new quorum may already have more entries, and new members need a first probe.
+        // A quorum of the new configuration may already hold entries past the commit index, and new
+        // members need a first probe.
         self.maybe_commit(common, fx);
         self.replicate_to_all(common, Empty::ForCommit, fx);
         if !common.is_voter(common.id()) {
@@ -210,8 +212,9 @@ impl Leader {
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
-            // Send a heartbeat now, because an inactive peer is not chosen for a leadership
-            // transfer.
+            // All peers were just marked inactive, and an inactive peer is not chosen for a
+            // leadership transfer. Send a heartbeat now, so that their replies mark them active
+            // again.
             self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
         if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
@@ -232,8 +235,9 @@ impl Leader {
     /// round.
     fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
         self.heartbeat_elapsed = 0;
-        // The heartbeats of the round in flight may have been lost, so queued reads should not wait
-        // for it. Replies to a new round confirm both rounds.
+        // Start a new read-index round for the queued reads, instead of waiting for the round in
+        // flight, whose heartbeats may have been lost. Replies to the new round confirm both
+        // rounds.
         if self.reads.has_waiting() && self.has_committed_in_term(common) {
             self.reads.begin_round(common.commit());
         }
@@ -406,7 +410,8 @@ impl Leader {
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
         let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),
-            // Only a tick releases the snapshot that is pinned for an unreachable follower.
+            // A snapshot pinned for an unreachable follower is released only by a tick, so the
+            // leader must keep ticking until then.
             false => peer.state() != PeerState::Snapshot,
         };
         self.reads.is_empty()
@@ -417,8 +422,9 @@ impl Leader {
             && self.peers.iter().all(is_served)
     }
 
-    /// Returns the state to keep when a leader that is quiet toward all peers is evicted (see
-    /// `EvictedReplica::leader_state`), or `None` if some peer's progress would be lost.
+    /// Returns what an idle leader must keep when its replica is evicted from memory: the index of
+    /// its term's first entry and the context of its newest read round. Returns `None` if some
+    /// peer's progress has state that eviction would lose.
     pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
             |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();

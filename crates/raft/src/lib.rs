@@ -224,9 +224,9 @@ pub struct Config {
     /// Ticks without contact from a leader before a follower campaigns. The actual timeout is drawn
     /// from `election_ticks..2 * election_ticks` at every reset of the timer.
     pub election_ticks: u32,
-    /// Maximum number of ticks between messages from the leader to followers that have been sent
-    /// all entries. The leader sends a heartbeat on every tick while any follower has not, or a
-    /// read is pending.
+    /// Maximum number of ticks between messages from the leader while all followers have been sent
+    /// all entries. While any follower has unsent entries, or a read is pending, the leader sends a
+    /// heartbeat on every tick instead.
     pub heartbeat_ticks: u32,
     /// Run a pre-vote round before incrementing the term (thesis 9.6).
     pub pre_vote: bool,
@@ -235,8 +235,8 @@ pub struct Config {
     pub check_quorum: bool,
     /// Seed for the randomized election timeouts. Must differ between nodes.
     pub seed: u64,
-    /// Encodes the data of an `EntryKind::ConfChange` entry. It is passed in so that this module
-    /// does not depend on `codec`.
+    /// Encodes the data of an `EntryKind::ConfChange` entry. It is passed in so that this crate
+    /// does not depend on the host's encoding.
     pub encode_conf_change: fn(&ConfChange) -> Bytes,
     /// Limits on message sizes, queues and memory.
     pub bounds: Bounds,
@@ -418,14 +418,14 @@ pub enum Input {
     },
     /// A message to the given node was lost in transit.
     Unreachable(NodeId),
-    /// Allows the log to be trimmed, because the store holds the effects of the entries. The
-    /// replica may trim less than is allowed.
+    /// Allows the log to be trimmed, because the state machine has durably stored the result of
+    /// applying the entries. The replica may trim less than is allowed.
     Trim {
         /// Index of the last entry that may be removed.
         index: LogIndex,
     },
-    /// The host quiesces this quiet replica and stops ticking it. The replica frees its cache of
-    /// persisted entries.
+    /// The host quiesces this idle replica (see `Replica::is_quiet`) and stops ticking it. The
+    /// replica frees its cache of persisted entries.
     Rest,
     /// The host wakes this quiesced replica and resumes ticking it.
     Wake {

@@ -191,9 +191,9 @@ impl Log {
         (last_term, last) >= (self.last_term(), self.last)
     }
 
-    /// Returns the last position at or before `index` whose term is at most `term`. This is the
-    /// last position where this log could match a log that has `term` at `index`. The search skips
-    /// a whole term per step.
+    /// Returns the index and term of the last entry at or before `index` whose term is at most
+    /// `term`. This is the last position where this log could match a log that has `term` at
+    /// `index`. The search skips a whole term per step.
     pub fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
         let mut index = index.min(self.last);
         if index <= self.start.0 {

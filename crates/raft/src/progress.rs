@@ -19,12 +19,14 @@ use std::collections::VecDeque;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// `paused` is set after each append, until a reply arrives.
+    /// The leader searches for the last matching entry. `paused` is set after each append, until a
+    /// reply arrives.
     Probe {
         paused: bool,
     },
     Replicate,
-    /// The snapshot offered to the follower, or `None` until the host has pinned one.
+    /// The follower needs a snapshot. Holds the snapshot that was offered, or `None` until the host
+    /// has pinned one.
     Snapshot(Option<SnapshotMeta>),
 }
 
@@ -100,8 +102,8 @@ impl Progress {
         self.is_suspect = true;
     }
 
-    /// Returns the match index and read context that count toward a quorum. Both are zero for a
-    /// suspect follower.
+    /// Returns the match index and read-index context that count toward a quorum. Both are zero
+    /// while `is_suspect` is set.
     pub fn quorum_acks(&self) -> (LogIndex, u64) {
         if self.is_suspect { (LogIndex::ZERO, 0) } else { (self.matched, self.context) }
     }
@@ -110,7 +112,7 @@ impl Progress {
     /// `hint`, where the logs may match. Returns false if the rejection is stale.
     pub fn refuse(&mut self, refused: LogIndex, hint: LogIndex) -> bool {
         let stale = match self.mode {
-            // A later reply has shown that the logs match at this index.
+            // The rejection is stale if a later reply has shown that the logs match at this index.
             Mode::Replicate => refused <= self.matched,
             // Only a rejection of the current probe counts.
             Mode::Probe { .. } => self.next.prev() != refused,

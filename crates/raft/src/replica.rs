@@ -40,7 +40,7 @@ enum State {
     Leader(Box<Leader>),
 }
 
-/// The compact form of a quiet replica that is evicted from memory, without its `Config`. The whole
+/// The compact form of an idle replica that is evicted from memory, without its `Config`. The whole
 /// log is committed and applied, and if the replica is the leader, every member has all entries.
 #[derive(Debug)]
 pub struct EvictedReplica {
@@ -244,8 +244,8 @@ impl Replica {
         if term > self.common.term() {
             match validate::ahead(self.common.term(), term) {
                 Ahead::Step => {}
-                // A leap that is dropped during `leap_wait` is accepted later, when the peer
-                // retries.
+                // Accept a large jump in the term only once `leap_wait` has run out. A message that
+                // is dropped until then is accepted when the peer retries.
                 Ahead::Leap if self.common.leap_wait == 0 => {}
                 _ => return fx.push(Effect::Note(Note::TermLeap { from, term })),
             }
@@ -282,10 +282,10 @@ impl Replica {
                 common.send(from, MessageBody::PreVoteReply { granted: false }, fx);
                 candidate::send_commit(common, from, *last_index, fx);
             }
-            // Paper, figure 2: once the candidate learns our term, it campaigns in a higher one. If
-            // we stayed silent, and do not yet know that it is a voter, both terms could keep
-            // growing side by side indefinitely. The reply is not a rejected vote, because the
-            // candidate may yet ask in our term.
+            // Tell the stale candidate our term, so that it next campaigns in a higher one (paper,
+            // figure 2). If we do not yet know that it is a voter, our own vote requests never
+            // reach it, and without this reply its term could trail ours indefinitely. The reply is
+            // not a vote rejection, because the candidate may still request our vote in our term.
             MessageBody::Vote { last_index, .. } => {
                 common.send(from, term_only_reply(), fx);
                 candidate::send_commit(common, from, *last_index, fx);
@@ -458,8 +458,9 @@ impl Replica {
         self.become_follower(term, NodeId::NONE, fx);
     }
 
-    /// Campaigns now, or as soon as the entries that block a campaign are applied, which is the
-    /// usual case at startup. A message from a leader cancels the pending campaign.
+    /// Campaigns now, or as soon as the committed entries that may hold a configuration change are
+    /// applied. Having to wait is usual at startup. A message from a leader cancels the pending
+    /// campaign.
     fn campaign_soon(&mut self, fx: &mut Effects) {
         self.campaign(Campaign::Usual, fx);
         let common = &mut self.common;
@@ -469,7 +470,8 @@ impl Replica {
 
     fn hurry(&mut self, ticks: u32, fx: &mut Effects) {
         let common = &mut self.common;
-        // A candidate would only restart its election in yet another term.
+        // A candidate ignores the hint, because it would only restart its election in yet another
+        // term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
         if !waits || !common.leader.is_none() || !common.config.pre_vote {
         } else if ticks == 0 {
@@ -576,8 +578,8 @@ impl Replica {
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
-                // No local client waits for these proposals. Pass on only those dropped for
-                // overload, which the host can retry once the load has passed.
+                // No local client waits for these proposals, so suppress `ProposalsDropped`. The
+                // exception is a drop for overload, after which the host can propose them again.
                 let mut refused = false;
                 for effect in mine.drain() {
                     match effect {
@@ -824,8 +826,8 @@ impl Replica {
     /// Returns the compact form of this replica for eviction, or `None` if the replica has state
     /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
     ///
-    /// `voters` is the voter list of the previously evicted replica, which is shared if it is equal
-    /// and replaced otherwise.
+    /// `voters` caches the voter list of the previously evicted replica, to save memory. This
+    /// replica shares that list if its voters are the same, and otherwise replaces it with its own.
     pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)

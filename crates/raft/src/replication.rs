@@ -146,7 +146,8 @@ impl Leader {
             Mode::Replicate => false,
             // The probe found the matching entry, even if the match index did not advance.
             Mode::Probe { .. } => peer.matched == index,
-            // The follower can continue from our log, whether or not it used the snapshot.
+            // Resume streaming once the follower has reached the start of our log, whether or not
+            // it got there through the snapshot.
             Mode::Snapshot(_) => advanced && peer.matched >= common.log.start().0,
         };
         if streams {

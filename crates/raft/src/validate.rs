@@ -16,7 +16,8 @@ const COUNTER_MAX: u64 = 1 << 63;
 /// Maximum distance by which a message's term may be ahead of ours. An isolated node that campaigns
 /// twenty times a second without pre-vote needs seven years to get this far.
 const TERM_AHEAD_MAX: u64 = 1 << 32;
-/// A term at least this far ahead of ours is a leap. Leaps are rate-limited.
+/// A term at least this far ahead of ours is a *leap*, which is accepted at most once per election
+/// timeout.
 const TERM_LEAP: u64 = 1 << 10;
 
 /// Checks that a message is well formed. The error is the reason for dropping it.
@@ -75,7 +76,7 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
     }
 }
 
-/// How plausible a term that is ahead of ours is.
+/// Classifies how plausible it is that a message's term is so far ahead of ours.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ahead {
     /// An ordinary increase, which is always accepted.

@@ -59,13 +59,13 @@ async fn a_directory_or_peer_of_another_owner_is_refused() {
     let in_use = refusal(&configs[0], |_| {}).await.to_string();
     assert!(in_use.contains("in use by another process"), "{in_use}");
 
-    // An empty directory, and a running peer that disagrees with the settings.
+    // A member with an empty data directory is refused if a running peer has different settings.
     let renamed = refusal(&configs[1], |it| it.cluster_name = "other".into()).await;
     assert!(renamed.to_string().contains("a cluster named \"other\""), "{renamed}");
     let longer = refusal(&configs[1], |it| it.peers.push(free_url())).await;
     assert!(longer.to_string().contains("other initial members"), "{longer}");
 
-    // The directory of a cluster with the same name, but other members.
+    // A data directory is refused if its cluster has the same name but different members.
     let lone = dir.config("lone", &urls[1], &urls[1..]);
     start(&lone).await.shutdown().await.unwrap();
     let mixed = refusal(&lone, |it| it.peers = urls.to_vec()).await;
@@ -77,7 +77,8 @@ async fn a_directory_or_peer_of_another_owner_is_refused() {
     let swapped = refusal(&configs[0], |it| it.url = urls[1].clone()).await;
     assert!(matches!(swapped, StartError::OtherMember { .. }), "{swapped}");
 
-    // Quorate's etcd server writes the same store and WAL, but not this file.
+    // Without the `cluster-name` file, the directory looks like that of Quorate's etcd-compatible
+    // server, which writes the same store and WAL.
     std::fs::remove_file(configs[0].data_dir.join("member/cluster-name")).unwrap();
     assert!(matches!(refusal(&configs[0], |_| {}).await, StartError::ForeignDirectory { .. }));
     // etcd's database starts with a page header and bbolt's magic number.

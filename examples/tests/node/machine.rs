@@ -1,4 +1,5 @@
-//! The sharded example's state machine, extended so that tests can see its eviction and make it fail.
+//! Wraps the state machine of the sharded example, so that tests can inject a storage error and can
+//! see whether a group is loaded or has been evicted from memory.
 
 use crate::sharded_kv::{self, Command};
 use quorate_engine::{ApplyContext, GroupId, StateMachine, StorageError, Tree, View};
@@ -8,7 +9,7 @@ use std::sync::Mutex;
 /// Writing this key fails with a storage error.
 pub const POISON: &str = "poisoned-key";
 
-/// The store file and the group of each `Shard` that exists.
+/// The store file path and group ID of each `Shard` that is currently in memory.
 static LOADED: Mutex<Vec<(PathBuf, GroupId)>> = Mutex::new(Vec::new());
 
 pub fn is_loaded(data_dir: &Path, group: GroupId) -> bool {

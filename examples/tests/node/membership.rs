@@ -12,7 +12,8 @@ async fn member_at(node: &Node<Shard>, url: &str) -> Option<Member> {
     members.into_iter().find(|member| member.peer_urls == [url])
 }
 
-/// Removes the member at `url`. An attempt that timed out may have succeeded.
+/// Removes the member at `url`. Accepts `MemberNotFound`, because an earlier attempt that timed out
+/// may have succeeded.
 async fn remove(node: &Node<Shard>, url: &str) {
     let id = member_at(node, url).await.unwrap().id;
     let removed = settle(async || node.remove_member(id).await).await;
@@ -20,7 +21,8 @@ async fn remove(node: &Node<Shard>, url: &str) {
     assert_eq!(member_at(node, url).await, None);
 }
 
-/// Adds a member at `url`. An attempt that timed out may have succeeded.
+/// Adds a member at `url`. Accepts `PeerUrlExists`, because an earlier attempt that timed out may
+/// have succeeded.
 async fn add(node: &Node<Shard>, url: &str, is_learner: bool) -> NodeId {
     let added = settle(async || match is_learner {
         true => node.add_learner(url).await,
@@ -65,7 +67,8 @@ async fn a_learner_catches_up_from_snapshots_and_replaces_the_only_member() {
     assert!(matches!(old.exited().await, Err(ExitError::Removed)));
     assert_eq!(old.read().await.unwrap_err(), Error::Stopped.into());
 
-    // The configured peer is gone and the URL is new, but the data directory has the identity.
+    // Restart the member at a new URL, with a peer list that is out of date. It still rejoins,
+    // because its data directory records its identity.
     new.shutdown().await.unwrap();
     let moved_url = free_url();
     let new = start(&dir.config("new", &moved_url, &urls)).await;
@@ -97,7 +100,7 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     let nodes = [start(&configs[0]).await, start(&configs[1]).await];
     assert!(matches!(wiped.exited().await, Err(ExitError::DataLost)));
 
-    // With its peers up, it does not start at all.
+    // With its peers up, the wiped member does not start at all.
     std::fs::remove_dir_all(&configs[2].data_dir).unwrap();
     let refused = Node::<Shard>::start(configs[2].clone()).await.unwrap_err();
     assert!(matches!(refused, StartError::DataLost { .. }), "{refused}");

@@ -45,7 +45,8 @@ impl Service {
         reply.unwrap_or_else(|| Err(std::io::ErrorKind::UnexpectedEof.into()))
     }
 
-    /// Sends a line, again and again while the member is starting or has no leader.
+    /// Sends a command line to a member and returns the reply. Retries while the member is starting
+    /// or has no leader.
     fn ask(&self, member: usize, line: &str) -> String {
         let deadline = Instant::now() + PATIENCE;
         let is_transient = |reply: &str| {
@@ -93,7 +94,8 @@ fn the_sharded_store_survives_kills() {
     let mut store = Service::start("sharded-kv", env!("CARGO_BIN_EXE_sharded-kv"));
     let put = |store: &Service, member, key| {
         let previous = store.ask(member, &format!("put key-{key} number {key}"));
-        // The previous value is the new one if `ask` had to retry.
+        // If `ask` retried a put that had already been applied, the reported previous value is the
+        // value just written.
         assert!(previous == "none" || previous == format!("value number {key}"), "{previous}");
     };
     (0..60).for_each(|key| put(&store, key % 3, key));

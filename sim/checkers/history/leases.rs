@@ -2,8 +2,8 @@
 //!
 //! A successful grant or keepalive *renews* a lease as of the time at which the call began. The
 //! leader may expire the lease only after its TTL has passed since then, reduced by the plan's
-//! maximum clock drift. Reported remaining TTLs must be consistent with the same renewals. The
-//! final checks (`finale`) verify that leases do expire eventually.
+//! maximum clock drift. Reported remaining TTLs must be consistent with the same renewals.
+//! `World::check_lease_expiry` verifies that leases do expire eventually.
 
 use super::LeaseRules;
 use crate::checkers::invariants::control::control;
@@ -28,7 +28,7 @@ struct Life {
 #[derive(Debug, Default)]
 pub(super) struct Leases {
     pub rules: LeaseRules,
-    /// The latest lifetime of each lease ID.
+    /// The latest lifetime (from grant to revoke) of each lease ID.
     lives: BTreeMap<LeaseId, Life>,
     /// Earlier lifetimes. A retried grant can reuse an ID after the lease has ended.
     past: Vec<(LeaseId, Life)>,
@@ -39,12 +39,13 @@ pub(super) struct Leases {
     renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
 }
 
-/// Maximum number of renewals remembered per lease. A TTL query that began before all of them is
-/// checked against no lower bound.
+/// Maximum number of renewals remembered per lease. If a TTL query began before all remembered
+/// renewals, its result is not checked for being too low.
 const RENEWALS_MAX: usize = 16;
 
 impl Leases {
-    /// Returns the true duration of a TTL on the fastest clock allowed.
+    /// Returns the shortest true time in which a member's clock, at the maximum drift, can count
+    /// off `ttl_seconds`.
     fn shortest_us(&self, ttl_seconds: i64) -> u64 {
         let ttl_us = u64::try_from(ttl_seconds).unwrap_or(0).saturating_mul(SECOND_US);
         let fastest = 1_000_000 + u128::from(self.rules.drift_ppm);
@@ -57,8 +58,8 @@ impl Leases {
     }
 
     /// Records a successful grant or keepalive that began at `began_us`, and checks that the lease
-    /// did not expire within the promised TTL. That happens if a leader renews a lease whose expiry
-    /// it has already proposed.
+    /// did not expire within the promised TTL. The check fails if a leader renews a lease whose
+    /// expiry it has already proposed.
     pub fn record_renewal(
         &mut self,
         now_us: u64,
@@ -265,7 +266,7 @@ pub(super) fn self_check() {
     let behind = |corrupt| index(if corrupt { 3 } else { 2 });
     control("lease-undead", |corrupt| leases.check_alive(g, id, behind(corrupt)));
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
-    // A list may be read at an index before the lease ID was granted again.
+    // A lease list may come from a log index before the lease's ID was reused.
     let mut leases = leases;
     leases.changed(None, index(4), &[], &model);
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));

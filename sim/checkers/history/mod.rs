@@ -163,18 +163,19 @@ pub struct History {
     pub acked_writes: u64,
     pub acked_reads: u64,
     pub failed: u64,
-    /// When the quorum was lost, if it is still lost. Calls that begin later must not succeed; see
-    /// `quorum_lost`.
+    /// When the quorum was lost, if it is still lost. Calls that begin later must not succeed,
+    /// except for serializable reads.
     silence_since_us: Option<u64>,
     /// The groups that have lost their quorum. An empty set means all groups.
     silent: BTreeSet<GroupId>,
-    /// Whether the seed has a quota, which may reject writes with NOSPACE before any alarm is
-    /// committed.
+    /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
+    /// alarm is committed.
     pub quota: bool,
     /// Whether any disk has been full. Its member may then reject any write for lack of space, with
     /// or without an alarm.
     pub full_disk: bool,
-    /// The input for the black-box linearizability checker, in seeds that run it.
+    /// All calls and responses, recorded only in runs that use the black-box linearizability
+    /// checker.
     record: Option<Record>,
     grace_us: u64,
 }
@@ -206,8 +207,8 @@ impl History {
         keyspace.floor =
             Floor { revision: model.revision(), compacted: model.compacted(), ..keyspace.floor };
         keyspace.model = model;
-        // The black-box checker assumes an empty initial state, and no current client saw the
-        // earlier calls.
+        // Skip the black-box check. It assumes an empty initial state, and the calls that produced
+        // the inherited state were not recorded.
         self.record = None;
     }
 
@@ -238,7 +239,8 @@ impl History {
     pub fn quorum_lost(&mut self, now_us: u64) {
         self.quorum_lost_in(now_us, BTreeSet::new());
     }
-    /// Like `quorum_lost`, but only for the groups in `silent`.
+    /// Marks the quorum of the groups in `silent` as lost. Calls to them that begin after `now_us`
+    /// must not succeed, except for serializable reads.
     pub fn quorum_lost_in(&mut self, now_us: u64, silent: BTreeSet<GroupId>) {
         self.silence_since_us = Some(now_us);
         self.silent = silent;
@@ -331,9 +333,9 @@ impl History {
 
     /// Finds the log index of a write whose response does not include one.
     ///
-    /// Returns the first unclaimed entry after the call's `Floor` that has the same command and an
-    /// outcome for which `fits` is true. If there is none, the error lists the entries that match
-    /// in all but the outcome.
+    /// Returns the first entry that has the same command, has an outcome for which `fits` is true,
+    /// is not yet matched to another response, and follows everything acknowledged before the call
+    /// began. If there is none, the error lists the entries that match in all but the outcome.
     pub fn find_index(
         &self,
         call: CallId,

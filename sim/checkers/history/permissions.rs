@@ -1,6 +1,6 @@
 //! Checks auth decisions against the model, at the log index that the member answers from.
 //!
-//! A command is checked at its own index, together with the rest of its response (in `answers`).
+//! A command is checked at its own index, together with the rest of its response (in `responses`).
 //! Decisions that a member makes from its applied state (reads, keepalives, watches, root-only
 //! RPCs) are compared with the model's auth state at that applied index. As in etcd, a lagging
 //! member may still allow something that has since been forbidden, but nothing else. Independently

@@ -1,4 +1,5 @@
-//! Checks each response against the model at its log index, and that index against real-time order.
+//! Checks that each response equals the model's at the response's log index, and that this index
+//! respects the real-time order of calls.
 
 use super::{Answer, Applied, Call, Keyspace, Open, unique_value};
 use crate::checkers::raft::{Checked, broken, ensure};

@@ -30,7 +30,8 @@ use std::collections::BTreeMap;
 
 /// Maximum number of search steps for one key.
 const STEPS_MAX: u64 = 60_000;
-/// Maximum number of unanswered calls on a key that is checked. Each one may double the work.
+/// Maximum number of unanswered calls that a key may have and still be checked. Each such call may
+/// double the work.
 const UNKNOWN_MAX: usize = 40;
 
 /// One call as its client saw it. Times are positions in the global sequence of begin and end
@@ -100,7 +101,7 @@ struct Op {
     began: u64,
     /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
-    /// The possible step sequences of the call, of which one took place.
+    /// The alternative sequences of steps that the call may have performed. Exactly one took place.
     ways: Vec<Vec<Step>>,
 }
 

@@ -10,7 +10,7 @@ use quorate::kv::types::reply::{DeleteRangeReply, RangeReply, Reply, ReplyOp, Tx
 use quorate::kv::types::{ApiError, Command, GroupId, KeyRange};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Number of possible executions of an unanswered txn above which its compares are ignored.
+/// If an unanswered txn has more possible executions than this, its compares are ignored.
 const WAYS_MAX: usize = 8;
 
 /// Returns the operations on each key that can be checked.

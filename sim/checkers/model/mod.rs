@@ -100,8 +100,9 @@ impl Model {
     pub fn has_lease(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
-    /// Returns whether lease `id` exists and is the lease that `leader` referred to. A lease
-    /// granted after the leader's applied index merely reuses the ID.
+    /// Returns whether lease `id` exists and is the one that `leader`, if given, meant in its
+    /// command. A lease granted after that leader's applied index is a different lease with the
+    /// same ID.
     pub fn is_targeted(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
         let was_known = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
         self.leases.get(&id).is_some_and(was_known)

@@ -1,8 +1,8 @@
 //! Auth state of the reference model: users, roles, a revision counter and tokens, in plain maps.
 //!
-//! Permissions are recomputed for each check (in `rights`), following etcd's semantics and using
-//! none of the product's code. A `Users` value is the state at one Raft log index; a lagging member
-//! answers from an older value.
+//! Permissions are recomputed for each check (in `permissions`), following etcd's semantics and
+//! using none of the product's code. A `Users` value is the state at one Raft log index; a lagging
+//! member answers from an older value.
 
 use bytes::Bytes;
 use quorate::kv::types::auth::{AuthCommand, Permission, PermissionKind, ROOT};

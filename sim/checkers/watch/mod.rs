@@ -5,8 +5,9 @@
 //! that it saw. The server side is the product's watch hub, driven as in production by the apply
 //! worker's events and by periodic maintenance.
 //!
-//! `client` makes the watcher's decisions, `judge` checks every message against the committed
-//! events, and `control` has the checker self-tests. `world::watches` delivers the messages.
+//! `watcher` makes the watcher's decisions, `expected_events` checks every message against the
+//! committed events, and `self_test` has the checker self-tests. `world::watches` delivers the
+//! messages.
 
 mod expected_events;
 mod self_test;
@@ -19,7 +20,7 @@ pub use watcher::{Asked, Next, WatchCounts, WatchRequest, Watcher};
 use crate::plan::Seed;
 use quorate_dst::kit::debug_parser::fields_of;
 
-/// The watch parameters that a seed chooses.
+/// The watch parameters of one run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
     /// Number of watchers; 0 in some seeds.
@@ -28,18 +29,18 @@ pub struct WatchPlan {
     pub per_stream: u64,
     /// Mean time between two actions of a watcher.
     pub think_us: u64,
-    /// Size of the hub's buffer for each stream.
+    /// Size of the server's send buffer for each watch stream.
     pub buffer_bytes: usize,
     /// Maximum number of history records read in one catch-up pass.
     pub records: usize,
-    /// Bytes that a stream takes from the hub per message. `window` is the maximum number of such
-    /// messages in flight.
+    /// Size of one message that a stream takes from the server's send buffer. `window` is the
+    /// maximum number of such messages in flight.
     pub take_bytes: usize,
     pub window: usize,
     pub progress_ms: u64,
     /// Mean time that a slow watcher takes to read one message.
     pub slow_us: u64,
-    // Each of these features may be disabled for a whole seed.
+    // Whether watchers use filters. Like the features below, filters may be off for a whole run.
     pub filters: bool,
     pub prev_kv: bool,
     pub past: bool,

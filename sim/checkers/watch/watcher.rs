@@ -18,7 +18,7 @@ use quorate_raft::types::prng::Prng;
 use std::collections::VecDeque;
 use std::fmt;
 
-/// First client-chosen watch ID. The IDs that a hub assigns start at 0 and never reach it.
+/// First client-chosen watch ID. Server-assigned IDs start at 0 and never get this high.
 const CLIENT_WATCH_IDS: i64 = 1_000_000;
 
 /// Identifies a create request on the client side.
@@ -93,7 +93,8 @@ pub struct Watcher {
     pub stream: Option<u64>,
     rng: Prng,
     plan: WatchPlan,
-    /// The number of hot keys, the number of cold keys, and the length of the key stem in bytes.
+    /// The number of hot keys, the number of cold keys, and the length of the filler in each key
+    /// (`Plan::key_stem_bytes`).
     keys: (u64, u64, usize),
     watches: Vec<Option<Watch>>,
     /// Unanswered create requests, each with the expected rejection if it is invalid.
@@ -109,8 +110,8 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // With `GroupMove`, shift the choice by one to include the next group to be created, which
-        // moves between members.
+        // With the `GroupMove` fault, add one to the group ID so that the choice includes the next
+        // group to be created. That group moves between members.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
@@ -207,7 +208,7 @@ impl Watcher {
         Some(self.create_request(at))
     }
 
-    /// Returns a free slot for another watch, unless the stream is at its limit.
+    /// Returns an unused index in `watches`, unless the stream has its maximum number of watches.
     fn free(&mut self) -> Option<usize> {
         if let Some(at) = self.watches.iter().position(Option::is_none) {
             return Some(at);

@@ -83,7 +83,8 @@ impl World {
         }
     }
 
-    /// Delays all messages to and from `member` for `for_us`, as one part of a swizzle.
+    /// Delays all messages to and from `member` for `for_us`. `swizzle` does this to several
+    /// members in turn.
     pub(super) fn clog(&mut self, member: usize, for_us: u64) {
         let until_us = self.now_us + for_us;
         for other in (0..self.slots.len()).filter(|o| *o != member) {
@@ -110,8 +111,9 @@ impl World {
         }
     }
 
-    /// Cuts or restores the member's links, and schedules the next of the `turns` toggles. A cut of
-    /// all links may target a leader instead.
+    /// Cuts the link from `member` to `other` (or to every peer) if `turns` is even, and restores
+    /// it otherwise. Schedules the next toggle until `turns` runs out. Without `other`, a cut hits
+    /// a group's leader instead of `member`, if there is one.
     pub(super) fn flap(&mut self, member: usize, other: Option<usize>, period_us: u64, turns: u64) {
         let group = self.group_by(turns);
         let fresh = turns.is_multiple_of(2);

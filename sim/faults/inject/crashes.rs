@@ -56,8 +56,8 @@ impl World {
         }
     }
 
-    /// Arms a power failure between two effects that rarely follow each other. Choosing by count,
-    /// as `crash_between` does, nearly always hits a common pair.
+    /// Arms a power failure between two effects that rarely follow each other. Crashing after a
+    /// random number of effects, as `crash_between` does, nearly always hits a common pair.
     pub(super) fn crash_rare(&mut self, m: usize, draw: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let Some(pair) = self.report.effects.rare_pair(draw) else { return };
@@ -82,8 +82,8 @@ impl World {
         self.note(|| format!("{m} is to crash between {} and {}", pair.0, pair.1));
     }
 
-    /// Arms one more `crash-rare` on every member at the end of the fault phase, if the seed has
-    /// crashes.
+    /// Arms one more `crash-rare` fault on every member at the end of the fault phase, if this run
+    /// injects crashes.
     pub fn crash_rarely_at_the_end(&mut self) {
         const CRASHES: [Fault; 4] =
             [Fault::Crash, Fault::CrashInWrite, Fault::CrashBetween, Fault::CrashRare];

@@ -93,7 +93,7 @@ impl World {
     }
 
     /// Stops a member after an out-of-space error, and restarts it once there is space. A full disk
-    /// may fail a start. It must never stop a running member, unless an injected fault fails a
+    /// may make startup fail. It must never stop a running member, unless an injected fault fails a
     /// write whose space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         ensure!(

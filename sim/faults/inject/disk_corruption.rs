@@ -28,8 +28,9 @@ const DAMAGES: [Fault; 5] =
     [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
 
 impl World {
-    /// Copies the member's disk, and schedules the damage `wait_us` later. The copy supplies stale
-    /// pages, and comparing with it shows which part of the WAL precedes later writes.
+    /// Copies the member's disk, and schedules the damage `wait_us` later. The copy is the source
+    /// of stale pages. Comparing it with the later disk also shows which part of the WAL is
+    /// followed by newer writes, and so may be damaged.
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
@@ -42,8 +43,8 @@ impl World {
         let slot = &self.slots[m];
         let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);
-        // Damage each member only once, so that the error can be attributed to its fault. `lost`
-        // alone does not ensure this, because it contains no learners.
+        // Damage each member only once, so that an error can be attributed to one fault. Checking
+        // `lost` is not enough, because that set omits learners.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.sabotaged.is_none() && whole;
         fresh && quiet && self.has_quorum_without(&lost)
@@ -105,8 +106,8 @@ impl World {
         match fault {
             Fault::BitRot => {
                 disk.flip_bit(&path, (offset * 8) + rng.below(unit as u64 * 8));
-                // Rot usually hits several locations. Spare the other meta page, because without
-                // both there is no store.
+                // Bit rot usually hits several locations. The extra ones avoid the store's two meta
+                // pages, because the store is lost if both are damaged.
                 chosen.retain(|i| in_log || *i >= META_PAGES);
                 for _ in 1..1u64 << rng.below(ROT_DOUBLINGS) {
                     let Some(more) = pop_any(&mut chosen, &mut rng) else { break };
@@ -212,8 +213,8 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Returns the offset in a WAL file before which all data precedes a later write, or `None` if
-/// nothing was written since `old`.
+/// Returns the first offset at which a WAL file has changed since the copy `old`, or `None` if it
+/// has not. Damage before that offset cannot be mistaken for a torn tail.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

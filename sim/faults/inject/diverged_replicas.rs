@@ -1,9 +1,9 @@
-//! Tests two kinds of diverged replicas in the restored side cluster: one whose state machine
-//! applies an entry differently, and one whose data directory was replaced by a copy that lacks
-//! entries it had acknowledged.
+//! Tests two kinds of diverged replicas in a restored side cluster (`Lab`).
 //!
-//! An alarm must name the first within one election timeout. The second must stop with the reason
-//! within three, and the others continue without it.
+//! If a member's state machine applies an entry differently, an alarm must name that member within
+//! one election timeout. If a member's data directory is replaced by a copy that lacks entries it
+//! had acknowledged, the member must stop with that reason within three election timeouts, and the
+//! others continue without it.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};

@@ -1,5 +1,5 @@
 //! Loses the quorum permanently, and forces one survivor to continue as a cluster of one
-//! (`--convert_directory-new-cluster`). The run then continues under all invariants: clients and watchers
+//! (`--force-new-cluster`). The run then continues under all invariants: clients and watchers
 //! return, new members are added, and the survivor may crash. The final checks verify the result.
 //!
 //! The power may fail while the data directory is being converted. The operator then repeats the
@@ -41,9 +41,10 @@ impl World {
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
             let slot = &self.slots[*m];
-            // The survivor's logs must end at the commit index. A snapshot that was just fetched is
-            // not durable before the next checkpoint. Entries that no member has applied, as after
-            // a recent election, would be applied without the checkers seeing it.
+            // Only a member whose Raft logs end exactly at the commit index may be the survivor.
+            // Shorter logs can result from a just-fetched snapshot, which is not durable until the
+            // next checkpoint. Longer logs, as after a recent election, hold entries that the
+            // survivor would apply without the checkers seeing them.
             let has_all = |live: &Live| {
                 let holds = |group| {
                     let last = live.raft_state(group).map(|raft_state| raft_state.last);
@@ -107,7 +108,7 @@ impl World {
         Ok(())
     }
 
-    /// Converts the data directory as `--convert_directory-new-cluster` does. With `cut`, the power fails after
+    /// Converts the data directory as `--force-new-cluster` does. With `cut`, the power fails after
     /// that many disk operations and the conversion is repeated.
     pub fn convert_directory(&mut self, m: usize, cut: Option<u64>) -> Checked {
         let slot = &self.slots[m];

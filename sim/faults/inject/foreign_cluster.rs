@@ -116,8 +116,8 @@ impl World {
         if let Err(why) = strangers(live, foreign.lab.live(0)) {
             return broken!("foreign-heard", format!("member {member}, foreigner at {at}: {why}"));
         }
-        // The core is a second defense behind the handshake: it must refuse a frame with the wrong
-        // incarnation.
+        // Even if the handshake were bypassed, the core must refuse a frame with the wrong
+        // incarnation (data directory ID).
         let (node, here) = (foreign.setup.node, live.identity().node);
         if live.bound(node).is_some() {
             let message = Message {
@@ -142,8 +142,8 @@ impl World {
         Ok(())
     }
 
-    /// Delivers a frame from the old process's stream to the foreign process, and checks that it
-    /// cannot be taken for the start of a stream.
+    /// Delivers a frame that was in flight to the replaced member to the foreign process instead,
+    /// and checks that the frame cannot be mistaken for the start of a stream.
     pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {
@@ -167,8 +167,8 @@ impl World {
     }
 
     /// Checks that the member refuses another cluster's ID, impostors and impossible terms. As in
-    /// etcd, client requests carry no cluster ID, so the ID comes from a peer, on either kind of
-    /// stream.
+    /// etcd, client requests carry no cluster ID, so the wrong ID is tested only on peer streams,
+    /// of both kinds.
     pub(super) fn check_wrong_identities(&mut self, m: usize) -> Checked {
         let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
         if self.slots[m].wiped {

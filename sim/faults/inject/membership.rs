@@ -25,7 +25,7 @@ use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// First token of the nemesis' own requests. Clients' tokens are far smaller.
+/// First request ID (`Token`) of the nemesis' own requests. Clients use far smaller ones.
 const TOKENS: u64 = 1 << 40;
 /// Maximum number of voters. A larger cluster would only make the run slower.
 const VOTERS_MAX: usize = 7;
@@ -42,7 +42,8 @@ struct Asked {
     tokens: Vec<Token>,
     /// The change's effect on a Raft configuration.
     change: ConfChange,
-    /// `done`: some request succeeded. `unsure`: some request ended with an unknown outcome.
+    /// Whether any of the requests for this change succeeded. `unsure` is set if any ended with an
+    /// unknown outcome.
     done: bool,
     unsure: bool,
     until_us: u64,
@@ -54,8 +55,7 @@ pub struct Roster {
     /// The newest membership that any member has applied.
     pub root: Arc<ClusterState>,
     pub index: LogIndex,
-    /// The root state that members reported after each index, with the first member that reported
-    /// it.
+    /// The root group's state after each log index, with the first member that reported it.
     reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
     asked: Option<Asked>,
     /// New members whose addition was requested. Each needs a slot if its change commits, which may
@@ -103,7 +103,8 @@ impl Roster {
         &self.root
     }
 
-    /// Returns an index of the root group by which `node` had been bound to `incarnation`.
+    /// Returns a log index of the root group at which `incarnation` was already recorded as the
+    /// data directory ID of `node`.
     pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
         let binds = |root: &ClusterState| {
             root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
@@ -124,8 +125,8 @@ impl Roster {
 }
 
 impl World {
-    /// Checks a group's configuration change at `index`. It must not remove a member that was never
-    /// departing, or add a removed one back.
+    /// Checks a group's configuration change at `index`. It may remove only members that the root
+    /// group has marked as departing, and must not add a removed member back.
     pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
         let Roster { root, reported, .. } = &self.chaos.roster;
         if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
@@ -210,8 +211,8 @@ impl World {
             if self.chaos.is_on && self.service.phase.is_none() {
                 self.maybe_crash_at_creation(m);
             }
-            // The new member starts immediately, after a while, or only at the healing. If the
-            // change commits after the healing, the last option no longer applies.
+            // The new member starts almost immediately, after a while, or only once all faults are
+            // healed. The last option exists only during the fault phase.
             let mut rng = self.plan.stream(&format!("join-{m}"));
             let delay = match rng.below(4) {
                 0 if self.chaos.is_on => self.plan.chaos_us * 2,
@@ -420,7 +421,7 @@ impl World {
         }
     }
 
-    /// Carries out an `Act::Members`.
+    /// Injects `fault`, which is a change to the members or groups (`Act::Members`).
     pub(super) fn change_members(&mut self, fault: Fault, draw: u64) {
         self.chaos.roster.rng = Prng::new(draw);
         if fault == Fault::GroupMove {
@@ -617,8 +618,8 @@ impl World {
         }
     }
 
-    /// In seeds with crashes, sometimes crashes a follower of the group, so that it needs a
-    /// snapshot when it returns. Returns the approximate time until then, or 0.
+    /// In runs with crashes, sometimes crashes a follower of the group, so that it needs a Raft
+    /// snapshot when it restarts. Returns the approximate time until the restart, or 0.
     fn maybe_crash_follower(&mut self, group: GroupId) -> u64 {
         let draw = self.chaos.roster.rng.next_u64();
         let others: Vec<usize> =

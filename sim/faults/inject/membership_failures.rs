@@ -46,7 +46,7 @@ impl World {
         } else {
             (&conf.voters_outgoing, &conf.voters)
         };
-        // Take down first the members that are not in the other half.
+        // Prefer to take down members that are not in the other half of the joint configuration.
         let mut order: Vec<(bool, u64, NodeId)> =
             half.iter().map(|id| (other.contains(id), rng.next_u64(), *id)).collect();
         order.sort_unstable();

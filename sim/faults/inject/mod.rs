@@ -1,4 +1,5 @@
-//! Carries out the nemesis' acts, and tracks the liveness that is required meanwhile.
+//! Carries out the fault actions (`Act`) that the nemesis chooses, and tracks which requests the
+//! cluster must still serve meanwhile.
 //!
 //! Each file implements one kind of fault, and begins by saying what the fault does and which
 //! invariants must hold during it.
@@ -53,7 +54,7 @@ pub struct Chaos {
     pub nemesis: Nemesis,
     pub roster: Roster,
     upgrades: upgrade::Upgrades,
-    /// Generator for the details of the latest act and its consequences.
+    /// Random generator for the details of the latest fault action and its consequences.
     pub details: Prng,
     pub is_on: bool,
     /// The time at which the fault phase ends early, or `u64::MAX`.
@@ -64,9 +65,9 @@ pub struct Chaos {
     pub older: BTreeMap<usize, MemDisk>,
     /// The group and target member of the latest leadership transfer request.
     pub transfer: Option<(GroupId, usize)>,
-    /// Copies of messages, by the receiver that must become leader before they arrive.
+    /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
     pub kept: BTreeMap<usize, Vec<Kept>>,
-    /// Time spent in `freeze-all` that has not yet been added to the fault phase.
+    /// Time spent in `freeze-all` by which the fault phase has yet to be extended.
     pub frozen_us: u64,
     /// Total time spent in `freeze-all` during the run.
     pub frozen_in_all_us: u64,
@@ -106,13 +107,15 @@ pub struct Service {
     pub acks: BTreeMap<GroupId, u64>,
     /// The groups that have accepted a write in this period.
     pub wrote: BTreeSet<GroupId>,
-    /// Probe writes by group and value, as (committed, answered). A probe counts as accepted once
-    /// it is committed and its client has any response, even a timeout.
+    /// The liveness check's test writes ("probes") by group and value, as (committed, answered). A
+    /// probe counts as accepted once it is committed and its client has any response, even a
+    /// timeout.
     pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
     pub groups: Vec<GroupId>,
-    /// Groups that got a call after service was due, and early enough to answer it.
+    /// Groups that must have answered a call, because they got one after service should have
+    /// resumed and early enough to answer it.
     pub asked: BTreeSet<GroupId>,
-    /// Groups in `asked` that got a write that only unavailability can fail.
+    /// Groups in `asked` that also got a write that must succeed if the group is available.
     pub asked_write: BTreeSet<GroupId>,
 }
 
@@ -135,9 +138,10 @@ impl World {
         self.carry_out(act)
     }
 
-    /// Carries out a delayed part of an act.
+    /// Carries out a step that an earlier fault action scheduled for later.
     pub fn continue_act(&mut self, act: Act) -> Checked {
-        // Acts that only end a fault always run. No other act may disturb a `Phase`.
+        // Actions that only end a fault always run. All others are skipped during a `Phase`, whose
+        // liveness check they would disturb.
         let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
         if self.chaos.is_on && self.service.phase.is_none() || always {
             return self.carry_out(act);
@@ -158,7 +162,8 @@ impl World {
             | Act::Damage { member, .. }
                 if !self.is_full_member(member) => {}
             Act::OtherMemberDir { of, .. } if !self.is_full_member(of) => {}
-            // The restored cluster is compared with the initial members and groups.
+            // Skip the restore once members or groups have changed, because its checks assume the
+            // initial ones.
             Act::Restored { .. } if !self.has_initial_membership() => {}
             Act::Heal => self.net.heal(),
             Act::Partition { side } => self.partition(side),

@@ -38,7 +38,8 @@ impl World {
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
             (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
             (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
-            // Set a weight as a burst of writes would. The keyspace's leader then lets it decay.
+            // Set the keyspace's load weight, as a burst of writes would. Its leader then lets the
+            // weight decay.
             (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
             (Some(&group), _) => {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }
@@ -47,7 +48,7 @@ impl World {
         self.propose_root_after(1, Fault::GroupMove, ClusterCommand::Place(command));
     }
 
-    /// Creates the first placed keyspace before the faults begin.
+    /// Creates the first keyspace that is replicated on only some members, before the faults begin.
     pub fn place_first(&mut self) {
         let command = ClusterCommand::Place(creation(0, 3));
         self.propose_root_after(2 * self.plan.election_us(), Fault::GroupMove, command);

@@ -140,8 +140,8 @@ impl World {
     }
 
     fn phase_us(&self, phase: Phase, down_us: u64) -> u64 {
-        // Ten election timeouts to serve again, and one call's timeout for a client that is still
-        // waiting for a dead member.
+        // Allow ten election timeouts to serve again, plus one call timeout for a client that is
+        // still waiting for a dead member.
         let serve = self.plan.election_us() * 10 + self.plan.timeout_us + SECOND;
         if phase == Phase::Loss { down_us } else { serve }
     }
@@ -207,7 +207,8 @@ impl World {
         // Check only the groups that existed throughout the phase.
         let groups = self.groups();
         for group in self.service.groups.clone().into_iter().filter(|g| groups.contains(g)) {
-            // With slow clients and many groups, or with a tape, a group may have received no call.
+            // A group may have received no call, with slow clients and many groups or when a
+            // recorded run (a tape) is replayed.
             if !self.service.asked.contains(&group) {
                 continue;
             }

@@ -108,7 +108,7 @@ impl World {
         self.check_restored_content(&lab, &groups, &ends, from)?;
         let mut awaited = groups.clone();
         if is_corrupted("restore-no-service") {
-            // A group that does not exist never gets a leader.
+            // For the self-test, wait for a group that does not exist and so never gets a leader.
             awaited.push(GroupId(u64::MAX));
         }
         match lab.settle(&awaited) {

@@ -53,7 +53,8 @@ impl World {
         self.report.faults.fired(Fault::Inherited);
         let plan = self.plan.clone();
         let mut draws = plan.stream("inherited");
-        // A series covers only the root group, and does not record compactions.
+        // A continuous backup (`From::Series`) covers only the root group, and does not record
+        // compactions.
         let has_series = plan.groups == 1 && auto_compaction::retention_ms(&plan).is_none();
         let from = match draws.below(3) {
             0 => From::Store,
@@ -203,7 +204,7 @@ fn changes(model: &Model, after: i64) -> Changes {
             pair.value = kv.value.clone();
             (pair.create_revision, pair.mod_revision) = (kv.create_revision, kv.mod_revision);
             (pair.version, pair.lease) = (kv.version, kv.lease.0);
-            // For a lease that has ended since, only the ID matters.
+            // A lease that has since ended gets a dummy TTL, because only its ID matters.
             leases.entry(kv.lease).or_insert(1);
         }
         let key = backup::revision_key(revision, sub as i64, is_delete);

@@ -1,9 +1,10 @@
 //! Mixed releases: an operator upgrades members, rolls them back and finalizes, in any order and
 //! during any other fault.
 //!
-//! The previous release is this code with `UpgradeConfig::supported` lowered. What the real binary could not do is
-//! checked from outside: it refuses a newer store format, drops unknown peer messages, and must never apply an entry
-//! or a state of a newer version. tests/upgrade/ runs the real binary.
+//! The previous release is simulated by this code with `UpgradeConfig::supported` lowered. The
+//! simulator adds the real old binary's limits: it refuses a newer store format, drops unknown peer
+//! messages, and must never apply an entry or a Raft snapshot of a newer version. tests/upgrade/
+//! runs the real binary.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, ensure};
@@ -64,7 +65,8 @@ pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
     config
 }
 
-/// The versions that the two meta pages require. Empty if there is no store.
+/// Returns the cluster version that each of the store's two meta pages requires, or nothing if
+/// there is no store.
 fn required_versions(disk: &MemDisk) -> Vec<ClusterVersion> {
     let bytes = disk.contents(STORE).unwrap_or_default();
     let formats = bytes.chunks(META_PAGE_BYTES).take(2).filter_map(format_of);
@@ -84,8 +86,8 @@ impl World {
         self.after(gap_us, Event::Upgrade { refused: None });
     }
 
-    /// Runs the operator's next step. With `refused`, upgrades that member, which was refused as
-    /// too old.
+    /// Runs the operator's next upgrade step. If `refused` names a member that its peers refused as
+    /// too old, the step upgrades that member.
     pub fn upgrade_step(&mut self, refused: Option<usize>) -> Checked {
         if let Some(m) = refused {
             if self.runs(m) == Some(OLD) {
@@ -113,8 +115,8 @@ impl World {
             6 => self.forward_garbage(any, draw as u64),
             7 | 8 => {
                 self.ask_to_finalize(any)?;
-                // Race a rollback against the finalization, which is what the preparation step
-                // guards against.
+                // Race a rollback against the finalization. Members prepare for the new version
+                // before it takes effect, to guard against this race.
                 if what == 8 {
                     self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
                 }
@@ -151,7 +153,8 @@ impl World {
 
     fn ask_to_finalize(&mut self, m: usize) -> Checked {
         if self.runs(m) == Some(NEW) {
-            // The transport keeps all peers connected; here a connection is made only for a message.
+            // Connect to all peers first. The real transport stays connected, but the simulator
+            // connects only when there is a message to send.
             self.dial_all(m)?;
             self.note(|| format!("{m} is asked to finalize the upgrade"));
             self.chaos.upgrades.is_asked = true;
@@ -189,7 +192,8 @@ impl World {
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
         if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
-            // The real old binary treats the newer meta page as damaged, and uses the other.
+            // If only one meta page is upgraded, the real old binary treats it as damaged and uses
+            // the other. Both must therefore describe the same state.
             let disk = Arc::new(disk);
             if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
                 ensure!(
@@ -240,7 +244,7 @@ impl World {
     }
 
     /// Checks the cluster version in `root`, which member `m` has just applied. If `m` is the first
-    /// to apply it, the roster still has the previous state.
+    /// to apply it, `Roster::root` still holds the previous state.
     pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
@@ -272,8 +276,8 @@ impl World {
     pub fn check_prepared(&mut self, m: usize) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
         let is_final = self.chaos.roster.root.version == NEW;
-        // An initial member that has logged nothing treats its cluster as new, and prepares at
-        // startup.
+        // An initial member that has not written to its Raft log yet treats its cluster as new, and
+        // may prepare for the new version at startup.
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);

@@ -14,8 +14,8 @@ use quorate_engine::transport::Refusal;
 use quorate_storage::io::mem_disk::MemDisk;
 
 impl World {
-    /// Replaces a member's disk with an empty one, but only if every other member has recorded its
-    /// incarnation and a quorum keeps its disks.
+    /// Replaces a member's disk with an empty one, but only if a quorum keeps its disks and every
+    /// other member has recorded this member's incarnation (data directory ID).
     pub(super) fn wipe(&mut self, m: usize) -> Checked {
         let lost = |id| {
             self.slots
@@ -25,7 +25,7 @@ impl World {
         let node = self.slots[m].node;
         let confs = self.active_confs();
         let borne = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
-            // A member that the others do not know yet, or are removing, is a different case.
+            // Do not wipe a member that is not in the membership yet, or is being removed.
             && self.chaos.roster.root.members.contains_key(&node)
             && !self.chaos.roster.root.departing().contains(&node);
         if !borne || self.slots[m].live.is_none() {
@@ -33,8 +33,8 @@ impl World {
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
         let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
-        // The binding must be checkpointed. A restarted member knows only what its checkpoints
-        // hold, until a leader tells it that the rest is committed.
+        // Every peer must have checkpointed this member's incarnation. After a restart, a peer
+        // knows only what its checkpoints hold, until a leader tells it that the rest is committed.
         let known = (0..self.slots.len()).filter(|o| *o != m).all(|o| {
             let slot = &self.slots[o];
             slot.wiped
@@ -60,8 +60,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets a member that is not yet bound to its data directory learn the membership from every
-    /// peer that it can reach.
+    /// Lets a member whose data directory ID is not yet recorded in the Raft log learn the
+    /// membership from every peer that it can reach.
     fn discover_members(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
@@ -114,7 +114,8 @@ impl World {
         let (a, b) = (self.slots[from].node, self.slots[to].node);
         match verdicts {
             (None, None) => {
-                // A member that has just joined knows no other member's incarnation yet.
+                // A member that is wiped or has just joined does not know its peers' incarnations,
+                // so it cannot detect a wiped peer.
                 let knows_nothing = |m: usize| self.slots[m].wiped || !self.slots[m].settled;
                 if wiped && knows_nothing(from) && knows_nothing(to) {
                     // Neither member can detect the wipe, and together they are not a quorum, so
@@ -145,8 +146,8 @@ impl World {
                 let unknown =
                     |why: &Option<Refusal>| matches!(why, Some(Refusal::UnknownMember { .. }));
                 if unknown(&here) || unknown(&there) {
-                    // One member has not yet applied the other's addition, and the other cannot
-                    // prove it.
+                    // One member has not yet applied the entry that adds the other, so the refusal
+                    // is valid.
                     return Ok(false);
                 }
                 for (m, why) in [(from, &there), (to, &here)] {
@@ -182,7 +183,7 @@ impl World {
                     );
                 }
                 self.report.faults.mattered(Fault::Wipe);
-                // Likewise, a member stops when its peers say that its ID is bound to another data
+                // A member also stops when its peers report that its ID belongs to another data
                 // directory.
                 for (m, why, by) in [(from, there, b), (to, here, a)] {
                     if let Some(Refusal::IncarnationMismatch { .. }) = why

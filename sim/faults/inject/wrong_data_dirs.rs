@@ -157,11 +157,11 @@ impl World {
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;
-                // A group that was destroyed since the copy is gone from the WAL too. If the copy
-                // was made just after the group's creation, the old store looks like that of a
-                // member that crashed between the group's first checkpoint and its first WAL
-                // record. The group then starts in its initial state, and is destroyed again when
-                // the root group's log is replayed.
+                // A group that was destroyed since the store was copied is gone from the WAL too.
+                // The start may still succeed if the copy was made just after the group's creation,
+                // because that looks like a crash between the group's first checkpoint and its
+                // first WAL record. The group then starts in its initial state, and is destroyed
+                // again when the root group's log is replayed.
                 let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
@@ -174,10 +174,11 @@ impl World {
                     };
                     logs.into_iter().map(end).collect::<Vec<_>>()
                 };
-                // A fetched snapshot reaches the store before the WAL records it, and nothing is
-                // acknowledged in between. With the old store the log therefore ends where it did
-                // before the snapshot, and with the new store the start knows only the snapshot's
-                // term.
+                // Detects groups that were installing a Raft snapshot, for which the two starts may
+                // differ. A snapshot reaches the store before the WAL records it, and nothing is
+                // acknowledged in between. With the old store, the log ends where it did before the
+                // snapshot. With the current store, the log is empty and only the snapshot's term
+                // is known.
                 let fetched = |group: &GroupId, old: &LogShape| {
                     whole.logs.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
@@ -190,8 +191,8 @@ impl World {
                 };
                 let (before, there): (BTreeMap<_, _>, BTreeMap<_, _>) =
                     there.into_iter().partition(|(group, log)| fetched(group, log));
-                // A group that was created since the copy and is still unused is created again when
-                // the root group's log is replayed.
+                // A group that was created after the store was copied, and is still unused, is
+                // created again when the root group's log is replayed.
                 let is_recreated = |group: &GroupId, own: &LogShape| {
                     !mixed.logs.contains_key(group) && is_untouched(&own)
                 };

@@ -115,7 +115,7 @@ fn is(status: &Status, error: &ApiError) -> bool {
     status.message() == errors::row(error).1
 }
 
-/// Treats `error` as success, for errors which mean that an earlier attempt succeeded.
+/// Treats `error` as success. Use it for an error that means an earlier attempt already succeeded.
 pub fn done_or<T>(answer: Result<T, Status>, error: &ApiError) -> Result<(), Status> {
     answer.map(drop).or_else(|status| if is(&status, error) { Ok(()) } else { Err(status) })
 }

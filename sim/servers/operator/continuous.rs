@@ -24,8 +24,8 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// The backup must cover all times from `RECOVERY_US` after one disturbance until `UPLOAD_US`
-/// before the next.
+/// Time that the backup may take to resume after a disturbance. From then until `UPLOAD_US` before
+/// the next disturbance, every point in time must be restorable.
 const RECOVERY_US: u64 = 6 * SECOND;
 const UPLOAD_US: u64 = 4 * SECOND;
 
@@ -114,11 +114,11 @@ struct Process {
 /// A state to restore.
 #[derive(Clone, Debug)]
 pub struct Point {
-    /// The time to restore, or `None` for the newest state of a history.
+    /// The time to restore, or `None` for the newest state of one of the backup's histories.
     at_us: Option<u64>,
     /// Whether the backup was undisturbed around `at_us`, so that the restore must succeed.
     is_covered: bool,
-    /// A random number that selects a history if none covers `at_us`.
+    /// A random number that selects one of the backup's histories if none covers `at_us`.
     choice: usize,
 }
 

@@ -22,7 +22,7 @@ pub struct Writer {
     task: JoinHandle<()>,
 }
 
-/// Writes to keyspace `index` of the newest history until it is stopped.
+/// Keeps writing to keyspace `index` of the running cluster until the writer is stopped.
 async fn write_steadily(
     client: Client,
     histories: Arc<Mutex<Vec<History>>>,
@@ -54,7 +54,8 @@ async fn write_steadily(
             "operator-state",
             "write {number} to {name} is answered at revision {revision} by member {host}"
         );
-        // With two replicas, a member without one relays to either, and the other may lag.
+        // Record the revision only if `host` cannot later serve an older one. With two replicas, a
+        // member that has none relays to either of them, and one may lag.
         if replicas < 2 {
             world.note_served(host, &name, |served| served.revision = revision);
         }
@@ -156,7 +157,8 @@ impl Operator {
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
         let compact = |channel: Channel| client::compact(channel.within(&name), revision);
         self.client.retry_anywhere("compact", compact).await;
-        // A backup that had not reached the compact revision restarts from a new snapshot.
+        // If the compaction overtakes the backup, the backup restarts from a new snapshot and
+        // leaves a gap.
         self.backup.end_coverage();
         self.backup.begin_coverage();
     }

@@ -201,8 +201,8 @@ impl Operator {
         self.recover("a join").await
     }
 
-    /// Ends a disturbance: checks that the cluster has lost nothing, and expects backup coverage
-    /// from now on.
+    /// Runs after a disturbance. Checks that the cluster has lost nothing, and requires every point
+    /// in time from now on to be restorable from the backup.
     pub(super) async fn recover(&mut self, from: &str) -> Checked {
         self.check_cluster(from).await?;
         self.backup.begin_coverage();

@@ -28,7 +28,8 @@ pub struct Span {
 }
 
 impl Span {
-    /// The span of data that a cluster had from its start.
+    /// The `Span` of data that a cluster already held when it started: sent and acknowledged at
+    /// time 0.
     pub const INITIAL: Span = Span { sent_us: 0, acked_us: Some(0) };
 
     pub fn sent(now_us: u64) -> Span {

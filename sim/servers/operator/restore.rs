@@ -317,7 +317,8 @@ impl Operator {
                 self.world.recorder.fired(Fault::Takeover);
                 self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);
-                // The takeover must yield the same state as Quorate's own restore.
+                // A member that takes over etcd's restored data directory must get the same state
+                // as from Quorate's own restore.
                 self.restore(source, &MemDisk::new(1), &config).await?
             }
             _ => self.restore(source, &disk, &config).await?,

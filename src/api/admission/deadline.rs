@@ -12,8 +12,8 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 pub struct Deadline {
-    /// Provides the clock. It belongs to the RPC's own thread, so its reference count is not
-    /// contended.
+    /// Provides the clock. Each client thread has its own `Front`, so cloning it does not contend
+    /// with other threads.
     front: Front,
     at: Mono,
     /// Created only once the RPC has to wait, because most RPCs finish at once or soon.

@@ -88,7 +88,7 @@ impl<B> MeteredBody<B> {
         if received == self.counted {
             return;
         }
-        // If the count shrinks, the difference wraps around and adding it subtracts.
+        // If the count shrinks, `more` wraps around, so `fetch_add` in effect subtracts.
         let more = received.wrapping_sub(self.counted);
         self.load.bytes.fetch_add(more, Relaxed);
         self.counters.bytes_unfinished.fetch_add(more, Relaxed);

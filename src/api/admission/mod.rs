@@ -1,5 +1,5 @@
-//! What a request passes before it is served: authentication, deadlines and limits on requests in
-//! flight.
+//! The checks that a request must pass before it is served: authentication, deadlines and limits on
+//! requests in flight.
 
 pub mod authentication;
 pub(crate) mod deadline;

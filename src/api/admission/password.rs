@@ -12,7 +12,7 @@ const PASSWORD_BYTES_MAX: usize = 72;
 /// Hashes a password with a random salt, and returns the hash in bcrypt's text format.
 pub async fn hash(node: &NodeHandle, password: String, cost: u32) -> Result<Bytes, Status> {
     if password.len() > PASSWORD_BYTES_MAX {
-        // The message is that of the bcrypt library that etcd uses.
+        // Use the same error message as Go's bcrypt library, which etcd uses.
         return Err(Status::unknown("bcrypt: password length exceeds 72 bytes"));
     }
     let salt: [u8; 16] = node.random_bytes();

@@ -80,7 +80,7 @@ pub enum Serves {
     Http,
     /// Only metrics and health checks (`--listen-metrics-urls`).
     Status,
-    /// The requests that a peer port serves to callers that are not members.
+    /// A peer port's HTTP endpoints, for callers that are not cluster members.
     Strangers,
 }
 
@@ -107,7 +107,7 @@ pub struct ConnectionInfo {
     /// The keyspace that the port is dedicated to, if any.
     pub keyspace: Option<String>,
     /// Whether the connection is a tunnel from another member. If so, each request describes the
-    /// client's original connection in its headers (see `relay`).
+    /// client's original connection in its headers (see `routing::forwarding`).
     pub is_relayed: bool,
     pub load: Arc<ConnectionLoad>,
 }
@@ -362,8 +362,8 @@ impl<A: RequestHandler> ClientThread<A> {
             .build()
             .expect("cannot create the client thread's runtime");
         runtime.block_on(async {
-            // This task runs until the runtime is dropped, because the last responses still depend
-            // on it.
+            // The handler's background task runs until the runtime is dropped, because responses
+            // that are sent during shutdown still depend on it.
             tokio::spawn(self.answer.beside());
             let mut accepting = JoinSet::new();
             if let Some((ports, peer_port_http, workers)) = accept {
@@ -579,7 +579,7 @@ impl Stop {
     }
 }
 
-/// Adapts an `RequestHandler` to the service trait that hyper calls.
+/// Adapts a `RequestHandler` to the service trait that hyper calls.
 #[derive(Clone)]
 struct HyperService<A> {
     answer: A,

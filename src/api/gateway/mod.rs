@@ -1,11 +1,11 @@
 //! The JSON gateway, which exposes the RPCs as HTTP POST requests with JSON bodies.
 //!
 //! ```text
-//! POST /v3/kv/put {"key":"Zm9v"}     paths: finds the RPC
+//! POST /v3/kv/put {"key":"Zm9v"}     routes: finds the RPC
 //!   -> a message of its input type   json: converts with the descriptors in `proto`
 //!   -> a gRPC request                request: one gRPC frame per JSON value
 //!   -> Front::rpc                    the same admission, checks and counters as for gRPC
-//!   <- frames, trailers              answer: messages to JSON (writer), errors to HTTP statuses
+//!   <- frames, trailers              response: messages to JSON, errors to HTTP statuses
 //! ```
 //!
 //! One handler serves every path, without code for specific messages. The JSON format is that of

@@ -4,7 +4,7 @@
 //! tonic's own generator instantiates its whole gRPC stack for each pair of request and response
 //! types, on both the client and the server. Here all unary calls share one instance, which
 //! receives bytes and sends any message (`codec`). Typical unary calls on the server bypass even
-//! that instance (`plain`). Streaming RPCs are few, so they keep their concrete types.
+//! that instance (`unary_fast_path`). Streaming RPCs are few, so they keep their concrete types.
 
 pub mod client;
 mod codec;

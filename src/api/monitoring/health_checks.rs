@@ -178,8 +178,8 @@ fn all_checks(page: &str) -> &'static [&'static str] {
 }
 
 async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> {
-    // Catching up fails readiness but not liveness, because a restart would only set the member
-    // back.
+    // A member that is catching up fails readiness but not liveness, because restarting it would
+    // only delay it further.
     if page == "readyz"
         && name.ends_with("_read")
         && let Some(why) = node.catching_up()

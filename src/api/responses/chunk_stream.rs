@@ -29,8 +29,8 @@ where
     suspendable_chunk_stream(node, state, timeouts, |_| None, make)
 }
 
-/// Like `chunk_stream`, but a stalled client is not cut off if `suspend` can release the pages that
-/// `state` pins.
+/// Like `chunk_stream`, but a stalled client is not cut off if the `suspend` callback can release
+/// the store pages that `state` holds.
 pub fn suspendable_chunk_stream<P, R, F, Fut>(
     node: &NodeHandle,
     state: R,

@@ -170,7 +170,8 @@ impl LargeBodySlot {
 /// The parts of a response that have not been sent yet.
 struct Remaining {
     parts: VecDeque<Part>,
-    /// The response's slot among the long reads. It is `None` while the response is suspended.
+    /// The permit that counts this response against the limit on concurrent long reads. It is
+    /// `None` while the response is suspended.
     place: Option<Place>,
 }
 

@@ -2,8 +2,8 @@
 //! long-read worker. A large result is never held in memory as a whole.
 //!
 //! A gRPC message starts with its length, so a large range is scanned twice: once to measure it,
-//! mostly without loading values, and once to encode it as the client reads (`long`). Both scans
-//! see the same state.
+//! mostly without loading values, and once to encode it as the client reads (`large_response`).
+//! Both scans see the same state.
 
 use super::encoding::entry_len;
 use crate::kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};

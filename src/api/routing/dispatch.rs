@@ -3,7 +3,7 @@
 //!
 //! Requests are dispatched with a `match` instead of a router. There are only a few services and
 //! the path identifies the service, so a put pays for nothing else. Requests that are not gRPC go
-//! to `http`.
+//! to `http_endpoints`.
 
 use super::forwarding;
 use super::forwarding::Relay;
@@ -117,7 +117,8 @@ struct RouteCache {
 /// A named keyspace in the routing cache.
 struct CachedKeyspace {
     group: GroupId,
-    /// The keyspace's services, created on first use. They prevent the keyspace from being evicted.
+    /// The keyspace's services, created on first use. While they exist, the keyspace cannot be
+    /// evicted from memory.
     front: Option<Front>,
     is_used: bool,
 }
@@ -233,8 +234,8 @@ impl Front {
         }
     }
 
-    /// Routes a request once the root group has caught up. Until then, the catalogue may be stale
-    /// about which keyspace has the name and where that keyspace is.
+    /// Routes a request once the local replica of the root group has caught up. Until then, its
+    /// catalogue of keyspaces may map the name to the wrong keyspace or to the wrong members.
     fn route_when_current<B>(
         &self,
         name: String,
@@ -257,9 +258,9 @@ impl Front {
         })
     }
 
-    /// Routes a request again after loading the evicted group `evicted`, or, if that is `None`,
-    /// after a read barrier. The barrier finds a keyspace that was just created through another
-    /// member.
+    /// Waits, then routes the request again. If `evicted` is set, it waits for that group to be
+    /// loaded into memory. Otherwise it waits for a read barrier, which reveals a keyspace that was
+    /// just created through another member.
     fn route_after_wait<B>(
         &self,
         name: String,
@@ -307,7 +308,8 @@ impl Front {
         let Setup { http, counters, relay, .. } = &self.0.setup;
         let is_rpc = is_grpc(&request) && via.serves.grpc();
         if !is_rpc && !via.is_secure && http.disallowed_host(&request).is_some() {
-            // The host whitelist applies to all keyspaces, so the request is rejected locally.
+            // The host whitelist applies to all keyspaces, so let the local handler reject the
+            // request instead of forwarding it.
             return self.handle_locally(request, via);
         }
         let in_flight = InFlight::new(&via.load, counters);
@@ -379,8 +381,8 @@ impl Services {
         routes
     }
 
-    /// Periodically drops the cached keyspaces that were not used since the last pass, so that they
-    /// can be evicted.
+    /// Periodically drops the cached routes of keyspaces that were not used since the last pass, so
+    /// that those keyspaces can be evicted from memory.
     async fn prune_routes(&self) {
         loop {
             self.node.sleep_until(self.node.now() + self.node.eviction_delay()).await;
@@ -424,8 +426,8 @@ impl Services {
         }
         let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
         if method == "Snapshot" {
-            // The Snapshot RPC needs the relay to fetch the keyspaces that are hosted on other
-            // members.
+            // The Snapshot RPC needs the relay (this thread's channels to other members) to fetch
+            // the keyspaces that are hosted there.
             request.extensions_mut().insert(self.setup.relay.clone());
         }
         let call = Incoming { request, message_bytes_max };
@@ -808,7 +810,8 @@ impl CountedBody {
                 end => return Poll::Ready(end),
             };
             let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
-            // Small responses are exempt: a write was already rate-limited before it ran.
+            // Small responses, such as those to writes, are not delayed: a write was already
+            // rate-limited before it ran.
             let paced =
                 paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {

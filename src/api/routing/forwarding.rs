@@ -75,8 +75,8 @@ impl RelayChannel {
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_INTERVAL)
             .keep_alive_while_idle(true)
-            // Neither an error that quotes a large request nor many cancelled requests may close
-            // the tunnel, which all clients share.
+            // All clients share the tunnel, so lift two limits that would close it: on header size
+            // (an error may quote a large request), and on the number of reset streams.
             .http2_max_header_list_size(u32::MAX / 8)
             .http2_max_local_error_reset_streams(None);
         RelayChannel::by(
@@ -182,8 +182,8 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
     }
 }
 
-/// Returns whether a request has the headers of a forwarded request. A client that forges them only
-/// gets less: its request is answered from this member alone.
+/// Returns whether a request has the headers of a forwarded request. Forging them gains a client
+/// nothing: its request is then answered from this member alone.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(KEYSPACE)
 }
@@ -194,7 +194,7 @@ pub async fn forward(
     is_grpc: bool,
     in_flight: InFlight,
 ) -> Response<Body> {
-    // Other requests have no path, so they cannot be expressed in HTTP/2.
+    // CONNECT requests and requests without a path cannot be forwarded over HTTP/2.
     let has_path =
         request.method() != http::Method::CONNECT && request.uri().path().starts_with('/');
     if has_path && let Ok(response) = to.call(request).await {

@@ -229,7 +229,8 @@ pub struct Counters {
     /// Number of in-flight requests.
     pub requests_open: AtomicU64,
     pub bytes_unfinished: AtomicU64,
-    /// Overrides the default limit on `bytes_unsent` and on `bytes_unfinished`.
+    /// Overrides the default limit on unsent response bytes, and on partially received request
+    /// bytes.
     buffer_bytes_max: OnceLock<u64>,
     /// Request counts by client API version: first for unary RPCs, then for streams.
     versions: Mutex<[BTreeMap<String, u64>; 2]>,
@@ -248,7 +249,7 @@ const VERSIONS_MAX: usize = 32;
 const VERSION_BYTES_MAX: usize = 16;
 
 impl Counters {
-    /// Creates one shard per client thread.
+    /// Creates one set of counters (a shard) per client thread.
     pub fn shards(threads: usize) -> Arc<[Arc<Counters>]> {
         let checks = Arc::new(Checks::default());
         let shard = || {

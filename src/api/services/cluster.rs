@@ -72,8 +72,8 @@ impl ClusterService {
     /// looks up the blocking keyspaces in its own catalogue.
     async fn explain_refused_removal(&self, id: NodeId) -> Status {
         let (code, text) = errors::row(&ApiError::Unhealthy);
-        // If the barrier fails, the catalogue may lack a keyspace, which only makes the message
-        // less specific.
+        // If the barrier fails, the local list of keyspaces may be stale, which only makes the
+        // error message less specific.
         let _ = self.node.read_barrier().await;
         match Observer::of(&self.node).removal_blockers(id) {
             Some(blockers) => Status::new(code, format!("{text}: {blockers}")),

@@ -31,7 +31,8 @@ pub async fn any_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceV
         node.read_barrier().await?;
     }
     let view = node.view();
-    // The keyspace may have left this member since the barrier, in which case the view is empty.
+    // This member's replica may have been removed since the barrier, in which case the view is
+    // empty and must not be served.
     node.check_served()?;
     Ok(view)
 }

@@ -181,7 +181,7 @@ impl KeepAlive {
             // Use a linearizable view, because a key that the caller may not write could just have
             // been attached to the lease.
             let view = fresh_view(node, false).await?;
-            // Administrators may renew any lease, so their keys need not be looked up.
+            // Administrators may renew any lease, so the lease's keys need not be looked up.
             let is_admin = view.auth().check_admin(caller.as_ref()).is_ok();
             let keys = if is_admin { Vec::new() } else { keys_of(node, &view, lease).await? };
             permits(&view, caller.as_ref(), Need::Write, &keys)?;

@@ -84,7 +84,8 @@ impl Recipe {
     }
 
     pub async fn txn(&self, txn: TxnRequest) -> Result<(TxnReply, i64), Status> {
-        // The leader key comes from the client, so it may be invalid or empty.
+        // In Proclaim and Resign, the election leader's key comes from the client, so it may be
+        // invalid or empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
         let done = self.propose(Command::Txn(txn)).await?;
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
@@ -186,8 +187,8 @@ impl Undo {
 
 impl Drop for Undo {
     fn drop(&mut self) {
-        // Skip the undo if the keyspace was closed here, for example because it moved. The client
-        // retries on another member, and must not lose its key there.
+        // Skip the undo if this member has stopped serving the keyspace, for example because its
+        // replica moved. The client retries on another member, and must not lose its key there.
         if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;

@@ -29,8 +29,8 @@ impl Upgrade for UpgradeService {
         &self,
         _: Request<pb::UpgradeFinalizeRequest>,
     ) -> Result<Response<pb::UpgradeStatusResponse>, Status> {
-        // With a stale membership, the members could prepare for the upgrade although a member with
-        // an older release has been added.
+        // Get the current membership first. Otherwise the upgrade could start without noticing a
+        // newly added member that runs an older release.
         self.node.read_barrier().await?;
         Ok(self.response(&self.node.finalize_upgrade().await?))
     }
@@ -44,8 +44,9 @@ impl UpgradeService {
             let required = match (member.report, member.supported) {
                 (Some(report), _) => Some(report.prepared.max(status.cluster_version)),
                 (None, Some(supported)) if supported <= status.cluster_version => Some(supported),
-                // If the cluster version is the latest that this member supports, no member can
-                // have prepared for a newer one.
+                // The member has not reported which version its data directory requires. If the
+                // cluster version is the latest that this release supports, no directory can
+                // require a newer one.
                 _ => Some(status.cluster_version).filter(|it| *it == ClusterVersion::LATEST),
             };
             pb::UpgradeMember {

@@ -99,7 +99,8 @@ fn a_copy_of_a_running_member_is_a_state_that_existed_or_is_refused() {
         let before = group_ids(2).into_iter().map(|group| old.view(id, group).revision());
         let before: Vec<i64> = before.collect();
         let checkpoints = old.member(id).state.applier.checkpoints();
-        // The slow copies outlast the time for which a member keeps freed pages unused.
+        // Each pair is the number of writes during the copy and the pause after each, in ms. The
+        // slow copies take long enough for the member to reuse freed pages.
         let speeds = [(0, 0), (2, 10), (5, 10), (12, 10), (24, 700)];
         let (mut writes_left, pause_ms) = speeds[draws.below(5) as usize];
         let mut pause = || {

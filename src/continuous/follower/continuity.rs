@@ -1,5 +1,5 @@
-//! Verifies that a server continues the backed-up history of a keyspace, and maintains the anchor
-//! that the next connection uses for this check.
+//! Verifies that a server continues the backed-up history of a keyspace. Also maintains the anchor,
+//! a stored HashKV result that the next connection uses for this check.
 
 use super::{DETAILS_INTERVAL, Follower, PROBE_INTERVAL, Stop, WATCH_IDLE_TIMEOUT};
 use crate::continuous::format::{Anchor, Change, DEFAULT, KeyspaceState};
@@ -9,8 +9,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of revisions after which the anchor is refreshed. A continuity check re-reads all
-/// revisions after the anchor.
+/// Number of revisions after which the anchor (the stored HashKV result) is refreshed. A continuity
+/// check re-reads all revisions after the anchor.
 const ANCHOR_REVISIONS: i64 = 100_000;
 
 impl Follower<'_> {
@@ -39,9 +39,9 @@ impl Follower<'_> {
         })
     }
 
-    /// Resumes the stored chain if the server has the same hash at the anchor and the same
-    /// revisions after it. Returns `Stop::Diverged` if they differ, and `None` if they cannot be
-    /// compared.
+    /// Resumes the backup where it left off, if the server returns the stored HashKV result (the
+    /// anchor) and has the same revisions after it. Returns `Stop::Diverged` if they differ, and
+    /// `None` if they cannot be compared.
     pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
         let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
         let mut watch = self.source.watch(anchor.revision + 1).await?;
@@ -101,8 +101,8 @@ impl Follower<'_> {
         Ok(Some(watch))
     }
 
-    /// Starts a new chain after revision `server_revision`. A restore never combines the new chain with
-    /// earlier records.
+    /// Starts a new chain (an unbroken sequence of base snapshots and changes) after
+    /// `server_revision`. A restore never combines the new chain with earlier records.
     pub(super) async fn begin_chain(
         &self,
         stored: &KeyspaceState,
@@ -139,13 +139,14 @@ impl Follower<'_> {
         Ok(watch)
     }
 
-    /// Refreshes the anchor whenever it is missing or outdated.
+    /// Refreshes the anchor, the stored HashKV result, whenever it is missing or outdated.
     pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
         let clock = &*self.shared.clock;
         loop {
             self.wait(|progress| {
                 let is_outdated = |anchor: Anchor| {
-                    // A server refuses to hash its compact revision once a newer revision exists.
+                    // A server refuses HashKV at its compact revision once a newer revision exists,
+                    // so an anchor at or below that revision must be replaced after the next write.
                     let is_unusable = anchor.revision <= progress.compact_revision;
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
@@ -157,12 +158,12 @@ impl Follower<'_> {
             let permit = self.shared.hash_permits.acquire().await;
             let (began, (revision, digest)) =
                 (clock.now(), self.get(|it| (it.revision, it.digest)));
-            // Ignore a failure. Without an anchor the next reconnect takes a new base, so no data
-            // is lost.
+            // Ignore a failure. Without a stored hash, the next reconnect takes a new base
+            // snapshot, so no data is lost.
             let hash = self.source.hash(revision).await.ok().flatten();
             drop(permit);
-            // For its compact revision, etcd returns a cached hash that reports the previous
-            // compact revision, so detect that case separately.
+            // If `revision` is etcd's compact revision, HashKV returns a cached result that still
+            // reports the previous compact revision. Detect that case with a separate request.
             let is_oldest = self.source.is_oldest(revision).await?;
             self.update(|progress| {
                 if let Some((hash, compact_revision)) = hash {

@@ -46,8 +46,8 @@ impl Shared {
             let began = self.clock.now();
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
-                    // A failed heartbeat is not retried. It only delays coverage, because the next
-                    // segment includes its time span.
+                    // A failed heartbeat is not retried. The newest restorable time only advances
+                    // later, because the next segment includes the heartbeat's time span.
                     written = began;
                     let result = self.location.put(&object, compress(&heartbeat)).await;
                     result.map(|()| {

@@ -119,9 +119,9 @@ impl AuthState {
         self.check_range(caller, Need::Read, &request.range)
     }
 
-    /// Checks that `caller` may run `command`, when it is applied. Commands that members propose
-    /// themselves need no caller. They are recognized by a form that clients cannot send: a lease
-    /// expiry, for example, carries the leader's term.
+    /// Checks at apply time that `caller` may run `command`. Commands that members propose
+    /// themselves need no caller. Clients cannot forge those: a lease expiry, for example, carries
+    /// the leader's term, which a client's revoke never does.
     pub fn check_command(
         &self,
         caller: Option<&Caller>,

@@ -119,8 +119,9 @@ impl AuthState {
         Ok(done)
     }
 
-    /// Issues a token. The proposing member has already verified the password, and uses the auth
-    /// revision in the reply to detect that the password may have changed since.
+    /// Issues a token. The proposing member has already verified the password. It compares the auth
+    /// revision in the reply with the one it verified against, to detect that the password may have
+    /// changed in between.
     fn authenticate(
         &self,
         user: &str,

@@ -26,7 +26,7 @@ use quorate_engine::codec::reader::{DecodeError, Reader};
 use quorate_engine::codec::varint::{put_bool, put_bytes, put_varint, put_zigzag};
 use quorate_raft::types::variants::{Numbered, numbered};
 
-/// The format in which the caller precedes the command.
+/// The format byte of a proposal that has an authenticated caller, encoded before the command.
 const FORMAT_WITH_CALLER: u8 = 2;
 
 const PUT: u8 = 1;
@@ -42,8 +42,8 @@ const LOAD: u8 = 19;
 
 /// Tag of a lease command without a `LeaseLeader`.
 const NO_LEADER: u8 = 0;
-/// Tag of a legacy `LeaseLeader` without an applied index. It decodes as `ALL`, as if the leader
-/// knew every lease.
+/// Tag of a legacy `LeaseLeader` without an applied index. The index decodes as `u64::MAX` (`ALL`),
+/// as if the leader had applied every lease grant.
 const LEADER_LEGACY: u8 = 1;
 const LEADER: u8 = 2;
 const ALL: LogIndex = LogIndex(u64::MAX);

@@ -235,7 +235,8 @@ impl<'a> Write<'a> {
             "a change takes the next revision"
         );
         let prev_kv = match old {
-            // Use the version before this revision, even if this revision already changed the key.
+            // `prev_kv` is the key's version before this main revision, even if this revision
+            // already changed the key.
             Some(old) if self.keyspace.want_prev_kv => {
                 self.keyspace.key_value_at(old.clone(), self.main - 1)?
             }

@@ -90,7 +90,7 @@ impl Keyspace {
     }
 
     /// Advances physical compaction by scanning or removing up to `budget` records. Returns whether
-    /// work remains. Never affects a reply, a feed or a hash.
+    /// work remains. Never affects replies, watch events or hashes.
     pub fn compact_step(&mut self, budget: usize) -> Result<bool, StorageError> {
         if !self.compaction_pending() {
             return Ok(false);
@@ -112,7 +112,8 @@ impl Keyspace {
             left -= 1;
         }
         if let (Some(first), Some(last)) = (first, last) {
-            // This tree only grows at its right edge, so no insert would ever fill the gaps.
+            // Repack the leaves that lost records. The by-revision tree is append-only, so no
+            // insert would ever fill the gaps.
             self.by_rev.pack(&revision_key(first), &revision_key(last));
         }
         if round.is_scanning || !round.obsolete.is_empty() {

@@ -23,7 +23,8 @@ impl Write<'_> {
             let request = RangeRequest { range, ..RangeRequest::default() };
             self.late.push(DeferredRange::new(reads, request));
         } else {
-            // Writing while a view is held would copy tree nodes.
+            // Drop the read view first: while it is held, writes must copy the B+tree nodes that it
+            // shares.
             drop(reads);
             if request.prev_kv {
                 for latest in &live_keys {

@@ -10,7 +10,8 @@ use crate::kv::types::command::{Command, RequestOp};
 use crate::kv::types::{KeyRange, LeaseId, StorageError};
 
 const LEAF_BYTES: u64 = 8 << 10;
-/// Fixed cost of a range: the leaves at its edges and the paths above them.
+/// Fixed cost in bytes of deleting a range: the B+tree leaves at both of its ends, and their
+/// ancestor nodes.
 const RANGE_BYTES: u64 = 3 * LEAF_BYTES;
 
 /// Cost of one key: a tombstone and an index entry, each in a leaf that may be half full.
@@ -32,7 +33,8 @@ pub struct DeleteCost {
     /// counted.
     pub bytes: u64,
     pub keys: u64,
-    /// Number of leading keys whose cost fits in half of the limit.
+    /// Number of keys, counted from the start of the deletion, whose total cost fits in half of the
+    /// limit.
     pub keys_in_half: u64,
 }
 
@@ -75,8 +77,8 @@ impl Deletion {
 struct Counter {
     cost: DeleteCost,
     limit: u64,
-    /// Bytes not yet charged of the tree in which the deleted keys are scattered. Each key is
-    /// charged one leaf of that tree, until the whole tree has been charged.
+    /// The deleted keys are scattered over a second tree, so each key is charged one leaf of that
+    /// tree, up to the tree's total size. This is how many of its bytes have not been charged yet.
     scattered_left: u64,
 }
 
@@ -110,7 +112,8 @@ impl Keyspace {
                 true => key == range.key,
                 false => range.is_from_key() || key < &range.end[..],
             };
-            // Tombstones between live keys are copied with their leaves.
+            // Existing tombstones between the live keys add to the cost, because the leaves that
+            // hold them are rewritten too.
             let mut passed = RANGE_BYTES;
             while !counter.exceeds_limit()
                 && let Some((key, _, live)) = index_cursor.next()?
@@ -144,8 +147,8 @@ impl Keyspace {
         2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
     }
 
-    /// Releases the roots pinned by paginated lists. Pins are only an optimization, and they keep
-    /// pages from being reused.
+    /// Releases the key index snapshots that are pinned to speed up paginated lists. They are only
+    /// an optimization, and they keep pages from being reused.
     pub fn release_pins(&self) {
         self.pins.expire(u64::MAX);
     }

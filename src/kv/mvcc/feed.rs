@@ -98,7 +98,8 @@ impl TreeReader {
         self.is_newest_at(record, self.compact_revision)
     }
 
-    /// Returns the key's version one revision before `record`, unless that revision is compacted.
+    /// Returns the key-value pair as it was one revision before `record`, unless that revision is
+    /// compacted.
     fn prev_kv(&self, record: &Record) -> Result<Option<KeyValue>, StorageError> {
         let before = record.revision.main - 1;
         if before < self.compact_revision || record.parent().is_none() {

@@ -13,7 +13,8 @@ use quorate_storage::types::map::FixedHasher;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 
-/// Number of recent entries whose hashes are all kept, for comparing closely spaced replicas.
+/// Number of most recent entries whose hashes are all kept, for comparing replicas whose applied
+/// indexes are close.
 const RECENT_MAX: usize = 64;
 /// Sampling interval for older hashes: the first hash in each span of this many log indexes is
 /// kept.
@@ -41,7 +42,8 @@ impl HashRing {
         push(&mut self.recent, (index, hash), RECENT_MAX);
     }
 
-    /// Assigns the current hash to `index` of a new Raft log, and drops the hashes of the old log.
+    /// Restarts the ring for a new Raft log after a restore: keeps only the current hash, and
+    /// records it at `index`.
     pub fn rebase(&mut self, index: LogIndex) {
         let hash = self.current();
         self.recent = VecDeque::from([(index, hash)]);
@@ -205,7 +207,8 @@ impl Digest {
         self.number(u64::from(txn.succeeded));
         for reply in &txn.replies {
             match reply {
-                // A deferred range follows from the state, and is read only on the client's member.
+                // A deferred range's result is not hashed. It is determined by the state, and only
+                // the member that serves the client reads it.
                 ReplyOp::Late { revision } => self.number(*revision as u64),
                 ReplyOp::Range { .. } => unreachable!("apply leaves ranges to the reader"),
                 ReplyOp::Put { reply, .. } => self.prev(reply.prev_kv.as_slice()),
@@ -266,7 +269,8 @@ pub struct HashRead {
     view: KeyspaceView,
     at: i64,
     cursor: Option<Cursor>,
-    /// The result of `TreeReader::keep_revision`, computed on first use.
+    /// The revision that selects which old versions are hashed (`TreeReader::keep_revision`).
+    /// Computed on first use.
     keep_at: Option<i64>,
     crc: u32,
 }

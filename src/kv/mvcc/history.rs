@@ -89,8 +89,8 @@ impl KeyspaceView {
     }
 }
 
-/// The value of one history row, not yet encoded. It has no record if the row only marks skipped
-/// revisions.
+/// The value of one history row, not yet encoded. It is `None` for the generated row that marks
+/// revisions skipped by a restore (`--bump-revision`).
 #[derive(Debug)]
 pub struct HistoryValue(Option<Record>);
 

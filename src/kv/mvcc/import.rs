@@ -63,7 +63,8 @@ impl Import {
     /// Starts an import into the trees of `group`, which must be empty. A `compact_revision` of −1
     /// means that the history was never compacted.
     pub fn new(store: &Store, group: GroupId, compact_revision: i64) -> Import {
-        // Seed the hash table with the incarnation, which clients cannot know.
+        // Seed the hash table with the data directory's random ID (its incarnation). Clients cannot
+        // know it, so they cannot choose keys that collide.
         let secret = store.identity().incarnation.0;
         Import {
             store: store.clone(),

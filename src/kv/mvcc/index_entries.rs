@@ -31,7 +31,7 @@ struct Place {
     entry_bytes: u32,
 }
 
-/// The result of `find`, which saves the following `set` a second lookup.
+/// The result of `find`. Passing it to `set` avoids a second lookup of the key.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Lookup {
     hash: u64,

@@ -31,7 +31,8 @@ pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS,
 
 /// Format version of the encoded `State`. Any other version is rejected.
 const STATE_FORMAT: u64 = 1;
-/// Largest META tree that `opens_quickly` accepts. It holds about a hundred users.
+/// Maximum size of the META tree for a keyspace to count as fast to open (`opens_quickly`). This is
+/// enough for about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
 
 /// The keyspace's counters: all replicated state that has no tree entry of its own, plus the
@@ -128,7 +129,8 @@ pub struct Keyspace {
     pub(super) want_prev_kv: bool,
     /// The current round of physical compaction.
     pub(super) round: Option<CompactionRound>,
-    /// Number of versions written or removed since the keyspace was opened. Used to expire pins.
+    /// Number of versions written or removed since the keyspace was opened. Measures the age of the
+    /// tree roots pinned for paginated lists (`Pins`).
     pub(super) changes: u64,
     /// The applied index and compaction progress when `state` was last written to the META tree.
     /// Used to detect that it needs writing again.
@@ -366,7 +368,8 @@ impl Keyspace {
         self.stored_progress == Some(self.progress())
     }
 
-    /// Notes that a checkpoint has made the views pinned so far hold on to free pages.
+    /// Records that a checkpoint has completed, and releases the roots pinned for paginated lists
+    /// that are too many checkpoints old. They keep freed pages from being reused.
     pub(crate) fn age_pins(&mut self) {
         self.pins.age();
     }

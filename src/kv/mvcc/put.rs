@@ -66,8 +66,8 @@ impl Write<'_> {
 
     pub(super) fn detach(&mut self, lease: LeaseId, key: &[u8]) -> Result<(), StorageError> {
         if !lease.is_none() {
-            // A Raft snapshot contains both the key and its attachment, so a mismatch is reported
-            // as corruption instead of being asserted.
+            // The key and its lease attachment may have come from a peer's Raft snapshot, so a
+            // missing attachment is reported as corruption instead of being asserted.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
                 let expected = format!("a record that attaches the key to lease {lease}");
                 return Err(StorageError::corrupt("keyspace", 0, expected, "none"));

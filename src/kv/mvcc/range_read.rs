@@ -79,7 +79,7 @@ pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<us
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     View(KeyspaceView),
-    /// An earlier revision whose root is pinned.
+    /// An earlier revision, read from the key index root that was pinned for a paginated list.
     Pinned(TreeReader),
     /// The state in the middle of a txn, which does not correspond to any revision.
     State(TreeReader),
@@ -98,7 +98,8 @@ impl Source {
 #[derive(Debug)]
 pub struct RangeRead {
     source: Source,
-    /// Looks up values that are not inline. Keys written together have their values in one leaf.
+    /// Looks up the values that are stored only in the by-revision tree. Keys that were written
+    /// together have their values in the same leaf.
     values: Finder,
     request: RangeRequest,
     walk: Walk,
@@ -114,13 +115,15 @@ pub struct RangeRead {
     live: i64,
     /// The last live key of the walk, after which a resumed read continues.
     last: Option<Record>,
-    /// Live keys that were counted before the read was resumed. They are outside `request.range`.
+    /// Number of live keys counted before the read was suspended. Suspending narrows
+    /// `request.range`, so they are no longer inside it.
     live_before: i64,
     sorter: Option<Sorter>,
     stage: Stage,
 }
 
-/// A paused range read that holds no pages. It resumes at the same revision in a later view.
+/// A paused range read that keeps no store pages from being reused. It resumes at the same revision
+/// in a later `KeyspaceView`.
 #[derive(Debug)]
 pub struct SuspendedRead {
     /// The request, narrowed to the remaining keys and fixed at the revision being read.
@@ -225,7 +228,8 @@ impl RangeRead {
             } else if key > &request.range.key[..] {
                 request.range.end = Bytes::copy_from_slice(key);
             } else {
-                // No key is left. Setting the range end to "\0" would select all keys instead.
+                // No key is left, so finish here. Narrowing the range could set its end to "\0",
+                // which would mean that it has no upper bound.
                 stage = Stage::Done(Totals { more: self.passed > self.limit, count: self.live });
             }
         }

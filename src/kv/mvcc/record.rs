@@ -174,7 +174,7 @@ impl Record {
         }
     }
 
-    /// Returns the ancestors of this record that its successor also points to.
+    /// Returns those of this record's ancestor pointers that the key's next version inherits.
     fn inherited(&self, compact: i64) -> Vec<Revision> {
         let skip = self.parts.depth.trailing_zeros() as usize;
         self.ancestors().skip(skip).take_while(|a| a.main > compact).collect()

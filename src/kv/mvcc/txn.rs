@@ -142,7 +142,8 @@ impl TreeReader {
         match request.revision {
             0 => Ok(()),
             r if r > self.revision => Err(ApiError::FutureRevision),
-            // The compact revision is -1 before the first compaction, so -1 is accepted until then.
+            // The compact revision is -1 before the first compaction, so a request for revision -1
+            // is accepted until then.
             r if r < self.compact_revision => Err(ApiError::Compacted),
             _ => Ok(()),
         }
@@ -248,8 +249,8 @@ impl TxnRead {
 impl Write<'_> {
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, ReadError> {
         let plan = {
-            // Drop these views before the first write, which would otherwise have to copy their
-            // nodes.
+            // These read views must be dropped before the first write, which would otherwise have
+            // to copy the B+tree nodes that they share.
             let reads = self.keyspace.reads(self.visible_revision());
             let leases = self.keyspace.leases.view();
             let plan = reads.plan(txn)?;

@@ -1,4 +1,5 @@
-//! Immutable views of a keyspace for readers, and the roots pinned for paginated lists.
+//! Immutable read snapshots (views) of a keyspace, and the old roots of the key index that are kept
+//! (pinned) to speed up paginated lists.
 
 use super::alarm::{Alarms, list};
 use super::apply::ReadError;
@@ -28,9 +29,10 @@ const PIN_AGE_CHANGES_MAX: u64 = 4096;
 /// per second.
 const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
 
-/// Roots of the by-key tree, pinned by ranges that hit their limit. The following pages of the list
-/// are read at the same revision, and the pin makes them as cheap as reads at the latest revision.
-/// Without a pin, they get the same result by following ancestor pointers.
+/// Old roots of the by-key tree, each kept (pinned) because a range hit its limit. A paginating
+/// client requests the rest of the list at the same revision, and the pinned root makes those reads
+/// as cheap as reads at the latest revision. Without a pin, they get the same result by following
+/// ancestor pointers.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<VecDeque<Pin>>);
 
@@ -61,8 +63,9 @@ impl Pins {
         }
         pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
     }
-    /// Releases pins that are too many changes old. The writer calls this and must not wait for
-    /// readers, so if the lock is held, expiry is left to the next view.
+    /// Releases the pins that are older than `PIN_AGE_CHANGES_MAX` changes. The writer calls this
+    /// and must not wait for readers, so if the lock is held, the pins stay until the writer takes
+    /// its next view.
     pub fn expire(&self, changes: u64) {
         if let Ok(mut pins) = self.0.try_lock() {
             pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);

@@ -2,8 +2,8 @@
 
 pub use quorate_engine::types::limits::*;
 
-/// Maximum bytes of one client thread's unfinished requests, and separately of its unsent
-/// responses.
+/// Maximum bytes of partially received requests on one client thread. The same limit applies
+/// separately to the thread's unsent responses.
 pub const CLIENT_BUFFER_BYTES_MAX: usize = 128 << 20;
 /// Bytes by which a gRPC message may exceed the maximum request size, as in etcd.
 pub const GRPC_OVERHEAD_BYTES: usize = 512 * 1024;
@@ -13,7 +13,8 @@ pub const TXN_OPS_DEFAULT: usize = 128;
 pub const TXN_DEPTH_MAX: usize = 32;
 /// etcd's largest TTL, in seconds.
 pub const LEASE_TTL_SECONDS_MAX: i64 = 9_000_000_000;
-/// Maximum event bytes buffered for one watcher before it falls back to reading the event feed.
+/// Maximum event bytes buffered for one watch stream. Beyond it, the stream's watchers become
+/// unsynced and catch up from the stored history.
 pub const WATCHER_BUFFER_BYTES_MAX: usize = 4 << 20;
 /// Maximum concurrent reads whose responses are too large to buffer. Each pins a view of the store
 /// and holds one chunk in memory.
@@ -23,15 +24,17 @@ pub const LONG_READS_WAITING_MAX: usize = 1_024;
 /// Maximum total memory for sorting ranges by a field other than the key. This is enough to sort
 /// 1.6 million keys by a numeric field.
 pub const ORDER_BYTES_MAX: usize = 64 << 20;
-/// Maximum unsent bytes on all watch streams together. Beyond it, watchers read the event feed.
+/// Maximum unsent bytes on all watch streams together. Beyond it, watchers become unsynced and
+/// catch up from the stored history.
 pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
 /// Maximum watchers on one stream. Each change is delivered to all matching watchers before the
-/// next.
+/// next change, so many watchers delay later changes.
 pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
 /// A watcher whose key and range end total at most this size does not count toward
 /// `WATCH_KEYS_BYTES_MAX`.
 pub const WATCH_KEY_BYTES_FREE: usize = 4 << 10;
-/// Maximum total size of the large keys that one member's watchers watch.
+/// Maximum total size of the watched keys and range ends on one member. Only watchers above
+/// `WATCH_KEY_BYTES_FREE` count.
 pub const WATCH_KEYS_BYTES_MAX: usize = 64 << 20;
 /// Maximum watchers on one member. Each takes about half a kilobyte.
 pub const WATCHERS_MAX: usize = 262_144;

@@ -32,8 +32,8 @@ pub struct Version {
 pub struct End {
     /// The compaction revision, or a negative number if the keyspace was never compacted.
     pub compact_revision: i64,
-    /// Number of revisions to skip after the latest one, which then counts as compacted (etcdutl's
-    /// `--bump-revision`).
+    /// Number of revisions to skip after the latest one (etcdutl's `--bump-revision`). The history
+    /// then counts as compacted up to the new revision.
     pub skip_revisions: i64,
     /// Users and roles, as `AuthState::rows` returns them.
     pub users: Vec<(Bytes, Bytes)>,

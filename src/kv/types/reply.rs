@@ -117,7 +117,7 @@ pub enum Reply {
     /// Users or roles were changed.
     Auth,
     /// A successful authentication. `token` is empty if the serving member signs the token itself.
-    /// The password must have been checked at `auth_revision`.
+    /// The result is valid only if the password was verified at auth revision `auth_revision`.
     Authenticated {
         token: String,
         auth_revision: u64,

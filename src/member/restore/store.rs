@@ -121,7 +121,8 @@ impl StoreSource {
             )
         }));
         let (mut entries, mut undecided) = (0, 0);
-        // In ascending order, because the default keyspace's log creates and destroys the others.
+        // Replay the groups in ascending order, root group first, because its log creates and
+        // destroys the other groups.
         let mut next = Some(GroupId::ROOT);
         while let Some(group) = next {
             let before = self.meta(group).clone();
@@ -232,7 +233,7 @@ impl StoreSource {
         &self.applier
     }
 
-    /// Explains why `view` returns `None` for a keyspace in the catalogue.
+    /// Returns the reason why this source lacks the data of `listed`, a keyspace of its cluster.
     pub(crate) fn why_missing(&self, listed: &CatalogueEntry) -> String {
         if listed.keyspace.phase == Phase::Loading {
             return "the keyspace's restore had not finished".into();
@@ -250,7 +251,8 @@ impl RestoreSource for StoreSource {
         let groups: Vec<GroupId> = self.views().map(|(group, _)| group).collect();
         let mut keyspaces = Vec::new();
         for group in groups {
-            // Pin the trees as for a Raft snapshot, which merges the write buffer into them.
+            // Pin the group's B-trees, as when sending a Raft snapshot. Pinning first merges the
+            // buffered writes into the trees.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {

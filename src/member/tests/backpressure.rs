@@ -7,14 +7,15 @@ use quorate_engine::core::action::Token;
 
 const ROOT: GroupId = GroupId::ROOT;
 
-/// Reports to the member's core that its store is this far behind the WAL.
+/// Reports to the member's core that `unsaved_bytes` of applied data are not yet checkpointed.
 fn set_unsaved_bytes(cluster: &mut Cluster, id: NodeId, unsaved_bytes: u64) {
     let mut pressure = cluster.member(id).state.applier.pressure();
     pressure.unsaved_bytes = unsaved_bytes;
     cluster.tell(id, Action::Space { pressure });
 }
 
-/// A cluster in which no checkpoint is pending, so that nothing replaces the reported pressure.
+/// Runs the cluster until no checkpoint is pending, because a checkpoint would overwrite the
+/// backlog that a test reports. Returns the cluster and its leader.
 fn idle(mut cluster: Cluster) -> (Cluster, NodeId) {
     cluster.run(6_000);
     let leader = cluster.leader(ROOT).unwrap();

@@ -26,7 +26,7 @@ fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, Ap
     })
 }
 
-/// Long keys with short values: their tombstones are as large as they are.
+/// Returns a 1 kB key. With a short value, deleting it writes a tombstone as large as the put.
 fn key(n: u64) -> String {
     format!("k{n:06}{}", "x".repeat(1_000))
 }
@@ -82,7 +82,8 @@ fn alarmed(cluster: &Cluster, id: NodeId) -> Vec<NodeId> {
     alarms.into_iter().map(|(member, _)| member).collect()
 }
 
-/// Deletes `count` keys as the errors advise. Returns how often a deletion was refused.
+/// Deletes `count` keys, in batches of the size that the `DeleteTooLarge` errors suggest. Returns
+/// how often a deletion was refused.
 fn follow_the_advice(cluster: &mut Cluster, id: NodeId, count: u64) -> u64 {
     let (mut from, mut batch, mut refused) = (0, count, 0);
     while from < count {
@@ -286,7 +287,7 @@ fn a_batch_that_finds_no_room_waits_for_it() {
     let mut cluster = Cluster::settled(1, 1, small_reserve);
     let id = cluster.ids()[0];
     cluster.write(id, ROOT, "first", "v").unwrap();
-    // The member has not noticed the full disk yet, and has no spare segment.
+    // The member has not noticed the full disk yet, and has no spare WAL segment.
     fill(&cluster, id, 0);
     let token = cluster.put(id, ROOT, "large", &"v".repeat(1 << 20));
     cluster.run(2_000);

@@ -421,8 +421,8 @@ fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     assert_eq!(members.len(), 2);
 }
 
-/// The two members that never start are a minority in each half of the joint configuration,
-/// although they are half of all its members.
+/// The two members that never start are half of all members in the joint configuration, but a
+/// minority in both its old and its new voter set, so a quorum remains.
 #[test]
 fn writes_go_on_while_a_member_that_never_started_is_replaced_by_another() {
     let mut cluster = Cluster::settled(3, 1, |config| config.core.strict_reconfig = false);
@@ -562,8 +562,9 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
     });
     let checkpoints = cluster.member(id).state.applier.checkpoints() - before;
     assert!(checkpoints > 1, "{checkpoints} checkpoints for the whole tree");
-    // Dirty pages consist of those frozen by a checkpoint and those changed since. Each set may
-    // exceed the limit by one compaction step, which is 100 records in as many leaves.
+    // The dirty pages are those that a running checkpoint is writing, plus those changed since it
+    // began. Each set may exceed the limit by one compaction step, which changes 100 records in 100
+    // leaves.
     let step = 100 * 5_000;
     assert!(most < 2 * (CACHE_BYTES as u64 + step), "{most} bytes of nodes that are not saved");
     assert_eq!(cluster.value(id, ROOT, "k0007").as_deref(), Some(value.as_bytes()));

@@ -87,8 +87,8 @@ fn a_disarmed_alarm_stays_off_until_the_next_write() {
     cluster.crash(full);
     cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
     cluster.start(full).expect("it starts");
-    // The full member refuses a write from its own client. It learns of a write through the leader
-    // from the Raft log.
+    // The full member refuses a write from its own client, but a write through the leader succeeds
+    // and reaches the full member through the Raft log. Both raise the alarm again.
     for (asked, is_accepted) in [(full, false), (leader, true)] {
         cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
         disarm(&mut cluster, leader);

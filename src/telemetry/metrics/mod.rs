@@ -38,7 +38,7 @@ pub struct Metrics {
     pub defragment: Histogram,
     /// 1 while a requested defragmentation is running.
     pub defragments: AtomicU64,
-    /// When the oldest entry that the store file lacks was applied.
+    /// When the oldest entry that is not yet checkpointed to the store file was applied.
     behind_since: Mutex<Option<Mono>>,
     disk_report: Mutex<DiskReport>,
     pub proposals_failed: AtomicU64,
@@ -203,7 +203,8 @@ impl Metrics {
         *lock(&self.behind_since) = since;
     }
 
-    /// Adds the age of the store file at `now`.
+    /// Adds to `page` the gauge for how long the oldest applied write has been waiting for a
+    /// checkpoint.
     pub fn file_age(&self, page: &mut Page, now: Mono) {
         let age = lock(&self.behind_since).map_or(Duration::ZERO, |since| now.since(since));
         page.one(

@@ -4,7 +4,8 @@
 use super::Outcome;
 
 pub struct Difference {
-    /// The `area` argument of `compare` that this difference applies to.
+    /// The category of inputs in which this difference occurs, such as "configuration" or
+    /// "certificates". It must equal the `area` that the test passes to `compare`.
     area: &'static str,
     /// The difference applies to the inputs whose names contain one of these strings.
     forms: &'static [&'static str],

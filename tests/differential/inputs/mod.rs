@@ -92,8 +92,9 @@ pub fn prng() -> Prng {
     Prng::new(crate::number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1))
 }
 
-/// Runs `try_form` on the named inputs, and fails if any difference is not listed as intended for
-/// `area`. By default it tests a seeded sample of `quick` inputs.
+/// Runs `try_form` on each input in `forms`, and fails if etcd and Quorate differ in a way that
+/// `intended` does not list for the category `area`. By default only a seeded random sample of
+/// `quick` inputs is tested.
 pub fn compare<F: Send>(
     area: &str,
     mut forms: Vec<(String, F)>,

@@ -57,8 +57,8 @@ const DURATIONS: &[&str] = &[
 const EDGES: &[&str] = &["0", "-1"];
 const TIME_EDGES: &[&str] = &["0", "-1s", "-1"];
 
-/// Entries of (setting, `Input::since`, values). Each value is tested as a flag, as an environment
-/// variable and in a file.
+/// Entries of (setting name, oldest etcd 3.x minor version to compare with, values). Each value is
+/// tested as a flag, as an environment variable and in a file.
 const SETTINGS: &[(&str, u32, &[&str])] = &[
     ("max-txn-ops", 5, INTEGERS),
     (
@@ -142,8 +142,8 @@ const SETTINGS: &[(&str, u32, &[&str])] = &[
     ),
 ];
 
-/// Entries of (`Input::since`, space-separated arguments). A word of the form `ETCD_X=y` sets an
-/// environment variable.
+/// Entries of (oldest etcd 3.x minor version to compare with, space-separated arguments). A word of
+/// the form `ETCD_X=y` sets an environment variable.
 const LINES: &[(u32, &str)] = &[
     (5, "--"),
     (5, "-- --name=a"),

@@ -145,8 +145,9 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
     script("continuous-bases", "127.3.62", commands);
 }
 
-/// A script that rolls back and recreates a cluster. Each new cluster reaches the revision of the
-/// old history, and the rolled-back one repeats its last write.
+/// A script that backs up a cluster, a rolled-back copy of it and a newly created cluster, and
+/// checks that the backup keeps three separate histories. To make them hard to tell apart, the
+/// later clusters reach the first one's revision, and the rolled-back copy repeats its last write.
 const HISTORIES: &str = r#"
     histories() { test "$(ls kept | wc -l)" = $1; }
     up one; ctl put a 0; down; cp -a one image
@@ -287,8 +288,9 @@ fn one_keyspace_is_restored_into_a_running_cluster() {
     script("continuous-tenant", "127.3.69", commands);
 }
 
-/// The fixture was written by the first release: `a`=1 and keyspace `team` with `who`=first, a snapshot; then
-/// `a`=2, `leased`=x and `who`=second at 10:10:05; then `b`=1 and a delete of `a` at 10:10:07.
+/// Restores and extends a backup that the first release wrote. The backup starts with a snapshot
+/// that holds `a`=1, and `who`=first in the keyspace `team`. The changes `a`=2, `leased`=x and
+/// `who`=second follow at 10:10:05, and `b`=1 and a delete of `a` at 10:10:07.
 #[requires(etcdctl)]
 #[test]
 fn format_1_is_restored_and_added_to() {
@@ -330,7 +332,8 @@ fn etcd_is_followed_without_writing_to_its_log() {
     script("continuous-etcd", "127.3.71", &format!("server={}\n{commands}", etcd.display()));
 }
 
-/// The backlog exceeds the backup process's buffer, and HTTP/2's default window on each watch.
+/// The backup must catch up on a backlog of changes that is larger than its own buffer, and larger
+/// than HTTP/2's default flow-control window on each watch.
 #[requires(etcdctl)]
 #[test]
 fn a_large_backlog_in_several_keyspaces_is_caught_up() {

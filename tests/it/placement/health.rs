@@ -1,5 +1,6 @@
-//! A keyspace that has lost replicas or its quorum is named by `keyspace list`, `diagnose`, `/metrics` and a refused
-//! `member remove`, at any member and during any outage.
+//! Tests that `keyspace list`, `diagnose`, `/metrics` and the error of a refused `member remove`
+//! all name the keyspaces that have lost replicas or their quorum. This must work on any member and
+//! during any outage.
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get};
 use crate::keyspaces::{ctl, ok};
@@ -23,7 +24,8 @@ fn ctl_until(
     }
 }
 
-/// Waits until `keyspace list` shows exactly these names and phases, in rows of eight columns.
+/// Waits until `keyspace list` shows exactly the `expected` keyspaces, each given as its name and
+/// its state. Also asserts that every row has eight columns.
 #[track_caller]
 fn lists(member: &Member, flags: &[&str], expected: &[&str]) -> CommandOutput {
     ctl_until(member, &[flags, &["keyspace", "list"]].concat(), |ran| {
@@ -96,7 +98,8 @@ fn a_member_without_a_replica_names_what_is_lost() {
     assert_eq!(metric(first, "quorate_keyspaces{state=\"healthy\"}"), Some(1));
     ctl(first, &remove).fails("keyspaces \"pair\", \"single\", and those replicas have no quorum");
 
-    // This removal would cost the cluster its quorum. That is etcd's own refusal, whatever the member hosts.
+    // This removal would cost the cluster its quorum, so it fails with etcd's standard error,
+    // regardless of which keyspaces the member hosts.
     let refused = ctl(first, &["member", "remove", &member_id(first, "m2")]);
     assert_eq!(refused.stderr.trim(), "Error: etcdserver: unhealthy cluster");
 
@@ -167,7 +170,7 @@ fn an_evicted_keyspace_is_reported_without_loading_it() {
     create_on(first, "idle", "m2");
     create_on(first, "pair", "m2,m3");
     let deadline = Instant::now() + WAIT_TIMEOUT * 2;
-    // Only the default keyspace is left in memory.
+    // Wait until the idle keyspaces are evicted, so that only the default keyspace is in memory.
     while metric(second, "quorate_keyspaces_unfolded") != Some(1) {
         assert!(Instant::now() < deadline, "the keyspaces are not evicted");
         std::thread::sleep(Duration::from_millis(200));

@@ -1,4 +1,5 @@
-//! One snapshot holds every keyspace wherever it is placed, and the tools read store files with their WAL.
+//! Tests that one snapshot file holds every keyspace, whichever members host it, and that the
+//! offline tools read a store file together with its WAL.
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT};
 use crate::keyspaces::{ctl, ok, post_with_host, tool};
@@ -39,7 +40,8 @@ fn has_value(at: &Member, flags: &[&str], key: &str, value: &str) {
     eventually(&format!("{get:?} is {value}"), || ctl(at, &get).stdout.trim() == value);
 }
 
-/// Restores each member of a cluster that is not started yet, and returns the last tool's result.
+/// Runs `snapshot restore` for each member of a cluster that is not started yet, and returns the
+/// output of the last run.
 fn restore(cluster: &Cluster, file: &str, flags: &[&str]) -> CommandOutput {
     let initial = cluster.members.iter().map(Member::initial).collect::<Vec<_>>().join(",");
     let restore = |member: &Member| {
@@ -162,7 +164,8 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     has_value(first, &["--keyspace=alone"], "who", "alone");
     ctl(first, &["--keyspace=lost", "get", "who"]).fails("keyspace not found");
 
-    // The replication factor is kept while the cluster is too small for it.
+    // The keyspace keeps its replication factor of 2, although one member can hold only one
+    // replica.
     assert_eq!(replicas(first, &[], "alone"), ("2".into(), 1));
     let ports = (crate::harness::free_port(), crate::harness::free_port());
     let initial = format!("{},m2=http://127.0.0.1:{}", first.initial(), ports.1);
@@ -227,8 +230,8 @@ fn every_tool_reads_a_store_file_with_its_wal() {
     ok(member, &["keyspace", "create", "t", "--quota=50MB"]);
     ok(member, &["--keyspace=t", "put", "k", "first"]);
     ok(member, &["put", "k", "old"]);
-    // Pair an old checkpoint with a newer WAL, as after a crash. Saving a copy makes this
-    // independent of checkpoint timing.
+    // Simulate a crash by combining an old store file with a newer WAL. Copying the store file now,
+    // and putting it back later, makes the test independent of checkpoint timing.
     member.terminate();
     let (db, wal) = (member.data_dir.join("member/snap/db"), member.data_dir.join("member/wal"));
     let checkpoint = std::fs::read(&db).expect("a store");

@@ -80,7 +80,8 @@ fn expected(past: &History, request: &pb::RangeRequest) -> pb::RangeResponse {
         (request.min_create_revision, request.max_create_revision),
     ];
     if request.sort_order() == SortOrder::None && bounds == [(0, 0); 2] && limit > 0 {
-        // In this case etcd takes `limit + 1` pairs in key order before it sorts.
+        // With a limit but no sort order or revision filter, etcd takes the first `limit + 1` pairs
+        // in key order before it sorts.
         kvs.truncate(limit + 1);
     }
     let within =
@@ -126,8 +127,9 @@ fn everything() -> Vec<pb::RangeRequest> {
                             max_mod_revision: max_mod,
                             min_create_revision: min_create,
                             max_create_revision: max_create,
-                            // Over the whole list, each flag meets every other option, because 7
-                            // and 11 divide none of the lengths above.
+                            // Derive the boolean options from the request's index. 7 and 11 divide
+                            // none of the loop lengths above, so each flag is combined with every
+                            // value of every other option.
                             serializable: flags % 2 == 0,
                             keys_only: flags % 7 < 3,
                             count_only: flags % 11 == 0,
@@ -254,7 +256,8 @@ fn long_answers_are_whole() {
     });
 }
 
-/// No key is lost at any result size, including where a read moves from one code path to the next.
+/// No key is lost at any result size, including the sizes at which the server switches to a
+/// different way of reading the range.
 #[test]
 fn no_length_loses_a_key() {
     const KEYS: usize = 2_600;

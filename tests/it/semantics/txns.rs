@@ -203,10 +203,11 @@ fn operations_are_counted_level_by_level() {
         assert_eq!(text(server.txn(request).await), TOO_MANY);
         let other = pb::TxnRequest { failure: list(reads(5)), ..Default::default() };
         assert_eq!(text(server.txn(other).await), TOO_MANY);
-        // A nested txn may use only the part of the limit that its parent has not used.
+        // A nested txn may have only as many operations as `--max-txn-ops` minus its parent's
+        // count.
         server.txn(txn([Op::RequestTxn(txn(reads(3)))])).await.expect("one and three");
         assert_eq!(text(server.txn(txn([Op::RequestTxn(txn(reads(4)))])).await), TOO_MANY);
-        // Each nested txn gets that remainder in full, regardless of its siblings.
+        // Sibling nested txns do not share that remaining allowance: each may use all of it.
         let twice = txn([Op::RequestTxn(txn(reads(2))), Op::RequestTxn(txn(reads(2)))]);
         server.txn(twice).await.expect("two and two");
     });

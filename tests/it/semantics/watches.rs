@@ -140,8 +140,8 @@ fn where_a_watch_starts() {
         let revisions: Vec<i64> =
             received.events.iter().map(|e| e.kv.as_ref().expect("a pair").mod_revision).collect();
         assert_eq!(revisions, [3, 4, 5]);
-        // A watch before the compact revision is created, then canceled with no header revision and
-        // no reason.
+        // A watch that starts before the compact revision is first reported as created, and then as
+        // canceled, with no header revision and no cancel reason.
         let (mut compacted, made) = WatchStream::start(&server, on("k", "", 2)).await;
         assert!(made.created && !made.canceled);
         let gone = compacted.next().await;
@@ -329,7 +329,8 @@ fn from_now_on_is_behind_every_write_that_was_answered() {
             let written = server.set("k", &round.to_string()).await;
             let made = stream.create(on("k", "", 0)).await;
             assert!(revision_of(&made.header) >= written, "made before {written}: {made:?}");
-            // If the watch delivered that write, the event would precede the cancel response.
+            // The watch must not deliver the earlier put. If it did, the event would arrive before
+            // the cancel response.
             let gone = stream.cancel(made.watch_id).await;
             assert!(gone.canceled && gone.events.is_empty(), "{gone:?}");
         }

@@ -65,7 +65,7 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
     until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
     member.kill();
     member.start();
-    // Not `wait_until_serving`: the alarm makes `/health` fail.
+    // Poll with a read, because `wait_until_serving` uses `/health`, which fails during the alarm.
     until("it is back", || async { client.all("none").await.is_ok() }).await;
 
     let (mut from, mut batch, mut refusals) = (0, KEYS, 0);

@@ -37,7 +37,7 @@ fn expected(refusal: &str) -> Result<&str, &str> {
     if refusal == OK { Ok(BOTH_VERSIONS) } else { Err(refusal) }
 }
 
-/// Forms whose names contain one of these are in every sample.
+/// Test cases whose names contain one of these strings always run, even when only a sample does.
 const REGRESSIONS: [&str; 11] = [
     "signed by a pinned leaf",
     "root with a past validity",
@@ -52,8 +52,8 @@ const REGRESSIONS: [&str; 11] = [
     "ES512 with P-521, priv-key alone",
 ];
 
-/// Each form starts a member, so by default only a sample is tried, without the large RSA keys
-/// that take long to generate. `QUORATE_INPUTS=all` tries every form.
+/// Selects the test cases to run. Each case starts a member, so the default is a sample that omits
+/// the large RSA keys, which are slow to generate. `QUORATE_INPUTS=all` selects every case.
 fn sample<F>(forms: &[F], name: fn(&F) -> &str) -> impl Iterator<Item = &F> {
     let is_all = std::env::var("QUORATE_INPUTS").is_ok_and(|value| value == "all");
     let is_chosen = move |(index, form): &(usize, &F)| {
@@ -120,7 +120,8 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
     let mut server = Server::with_tls(quorate(), "");
     server.set_file("trusted-ca-file", Spec::ca("root").self_signed_pem());
     server.start().expect("it starts");
-    // The CA must outlive two handshakes. On a slow machine it gets more time.
+    // The CA certificate must not expire before two handshakes have completed. If a slow machine
+    // misses that, retry with a longer lifetime (in seconds).
     for lifetime in [2, 8, 32] {
         let end = SystemTime::now() + Duration::from_secs(lifetime);
         let text = chrono::DateTime::<chrono::Utc>::from(end).format("%Y%m%d%H%M%SZ").to_string();
@@ -148,7 +149,8 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
 fn key_exchange_works_on_p521() {
     let mut server = Server::with_tls(quorate(), "");
     server.start().expect("it starts");
-    // In TLS 1.2 the list must also have the curve of the server's certificate.
+    // In TLS 1.2, the client's list of groups must also include the curve of the server's
+    // certificate.
     assert_eq!(server.openssl_versions("-groups P-521:P-256").as_deref(), Some(BOTH_VERSIONS));
     assert_eq!(server.openssl_versions("-groups P-521").as_deref(), Some("1.3"));
 }
@@ -203,7 +205,8 @@ fn members_and_the_tool_work_with_the_auto_tls_files_of_etcd() {
     }
 }
 
-/// A certificate is parsed before the client has proven anything.
+/// The server parses a client's certificate before authenticating the client, so malformed input
+/// must never cause a panic.
 #[requires(openssl)]
 #[test]
 fn damaged_certificates_and_keys_cause_no_panic() {

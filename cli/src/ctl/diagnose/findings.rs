@@ -46,7 +46,8 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     // leader.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // A member that its peers reject also looks disconnected, which would be the wrong diagnosis.
+    // Skip members that their peers reject for having started from different data. They would look
+    // disconnected, which is the wrong diagnosis.
     let others = survey.endpoints.iter().filter(|report| !is_refused(report));
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
@@ -94,8 +95,8 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
             peers.join(", ")
         ));
     }
-    // A rejected member has not published its client URLs, so often only its peers' metrics reveal
-    // it.
+    // A member that its peers reject has not published its client URLs, so the survey often cannot
+    // reach it. Find such members in their peers' metrics instead.
     for id in led.into_iter().flat_map(mismatched_peers).collect::<BTreeSet<u64>>() {
         let own_series = format!("\netcd_server_id{{server_id=\"{id:x}\"}}");
         if !refused.iter().any(|report| report.metrics.contains(&own_series)) {
@@ -185,7 +186,8 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
     let mut found = Vec::new();
     let voters = survey.members.iter().filter(|member| !member.is_learner).count();
     let down = voters.saturating_sub(statuses(survey).filter(|(_, it)| !it.is_learner).count());
-    // Restarting members, or recovering from the loss of a majority, does not resolve a mismatch.
+    // If members started from different data, do not report the missing leader: its remedies
+    // (restarting members, or recovering from a lost majority) would not help.
     let lacks_leader = !has_leader && !survey.endpoints.iter().any(is_refused);
     if lacks_leader && down * 2 >= voters && voters > 0 {
         found.push(Finding::new(

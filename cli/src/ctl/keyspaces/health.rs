@@ -48,8 +48,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
     }
 }
 
-/// Prints warnings about a stale list and about unhealthy keyspaces, which the list's columns
-/// cannot show.
+/// Prints the warnings that the columns of `keyspace list` cannot show: that the list of keyspaces
+/// may be out of date because no quorum confirmed it, and which keyspaces are unhealthy.
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
@@ -133,8 +133,8 @@ enum Cause {
 #[derive(Default)]
 struct Group {
     names: Vec<String>,
-    /// Number of keyspaces in the group. It exceeds the length of `names` if `/metrics` has reached
-    /// its label limit.
+    /// Number of keyspaces with this state and cause. It can exceed the length of `names`, because
+    /// `/metrics` names only a limited number of keyspaces.
     count: usize,
 }
 

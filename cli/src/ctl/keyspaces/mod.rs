@@ -174,8 +174,8 @@ fn history(text: &str) -> Result<History, String> {
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::common::go_duration::nanos(text).map(by_time),
     };
-    // Reject `0s` and `0revisions`. They look like "keep nothing", but 0 selects the members'
-    // setting, which may keep everything.
+    // Reject `0s` and `0revisions`. They look like "keep nothing", but 0 means following the
+    // server's `--auto-compaction-retention`, which may keep everything.
     let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     parsed.ok_or_else(|| {
         "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
@@ -399,8 +399,8 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     auth::enable(&mut users).await?;
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
-        // With the cluster's usual endpoints, an etcd client would reach the default keyspace, so
-        // print none.
+        // The keyspace has no URLs of its own. Do not print the cluster's usual endpoints, because
+        // an etcd client would reach the default keyspace through them.
         true => say!(
             "# This keyspace has no client URLs of its own (see the server flag \
              --keyspace-domain). To connect, set these variables and run quorate ctl with the \

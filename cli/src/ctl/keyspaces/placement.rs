@@ -63,7 +63,7 @@ struct Cluster {
 impl PlacementCommand {
     pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<ClientChannel>) -> CommandResult {
         let mut cluster = Cluster { client, member_list: pb::SitesResponse::default() };
-        // `placement` must work without a quorum.
+        // Skip this refresh for `keyspace placement`, which must work without a quorum.
         if !matches!(self, PlacementCommand::Placement { .. }) {
             cluster.update_members(0, None, None).await?;
         }
@@ -93,8 +93,8 @@ impl PlacementCommand {
 }
 
 impl Cluster {
-    /// Refreshes the member list, after setting the zone or drain state of `member` unless that ID
-    /// is 0.
+    /// Refreshes the cached member list. If `member` is not 0, first sets that member's zone or
+    /// drain state.
     async fn update_members(
         &mut self,
         member: u64,

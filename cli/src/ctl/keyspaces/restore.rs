@@ -95,7 +95,8 @@ impl NewKeyspace {
         let file = temporary("clone");
         let done = async {
             snapshot::fetch(ctl.connection.any_stream().await?, Some(source), &file).await?;
-            // Exports of older members do not record the settings.
+            // Fetch the source keyspace's settings separately, because an export from an older
+            // release does not record them.
             let list = pb::KeyspaceListRequest { name: source.into() };
             let listed = match source {
                 DEFAULT_KEYSPACE => None,
@@ -225,7 +226,8 @@ impl NewKeyspace {
     }
 
     /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
-    /// determines the chunks, and its hash is the load ID.
+    /// determines the chunks. Its hash is the load ID, by which the server recognizes a rerun of
+    /// the same restore.
     async fn create(
         &self,
         ctl: &Ctl,
@@ -253,8 +255,8 @@ impl NewKeyspace {
             Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
         };
         if created.phase() != pb::KeyspacePhase::Loading {
-            // The keyspace may have been modified since the earlier restore, so reporting success
-            // would wrongly suggest that it matches the backup.
+            // An earlier command has completed this restore. Clients may have modified the keyspace
+            // since then, so reporting success would wrongly suggest that it matches the backup.
             return Err(format!(
                 "keyspace {} was already restored from this source by an earlier command, so this \
                  command changed nothing",

@@ -139,8 +139,9 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     Ok(typed)
 }
 
-/// Sets the flags of a nested map. `within` is the path of `settings` inside that map: empty, or
-/// keys that are each followed by a dot.
+/// Sets the flags for `settings`, which is all or part of one of the nested maps in `MAPS`.
+/// `within` is the dotted path of `settings` inside that map, with a trailing dot, or empty at the
+/// map's top level.
 fn set_nested(
     typed: &mut RawFlags,
     map: &(&str, &[(&str, &str)]),
@@ -200,7 +201,8 @@ fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut
             let unit = if flag.value.is_duration() { "ns" } else { "" };
             Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
         }
-        // etcd rejects a quoted number, so there is no octal rule to match. Parse it as decimal.
+        // Parse a quoted number as decimal, even with a leading zero. etcd rejects quoted numbers,
+        // so there is no need to match its octal syntax.
         Node::Text(text) if flag.value.is_integer() => {
             Some(text.parse::<i128>().map_or_else(|_| text.clone(), |it| it.to_string()))
         }

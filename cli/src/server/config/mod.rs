@@ -43,7 +43,7 @@ const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
 /// etcd's minimum interval between watch progress notifications. More frequent ones would only be
 /// noise.
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
-/// No gRPC message is longer, so a higher `--max-request-bytes` changes nothing.
+/// The maximum length of a gRPC message. A higher `--max-request-bytes` has no further effect.
 const REQUEST_BYTES_MAX: usize = u32::MAX as usize;
 /// etcd's default value of `--initial-cluster`.
 const INITIAL_CLUSTER_DEFAULT: &str = "default=http://localhost:2380";
@@ -210,7 +210,8 @@ impl Config {
             Some("") if discovery.is_some() => vec![this_member],
             Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
             Some(text) => parse_cluster(text).unwrap_or_else(|error| {
-                // etcd reads the flag only for a member without data.
+                // Like etcd, reject an invalid `--initial-cluster` only if the member has no data
+                // yet.
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
                 match dirs.any(|dir| dir.join("member/snap/db").exists()) {
                     true => flags.warnings.push(format!(

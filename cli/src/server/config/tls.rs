@@ -10,7 +10,8 @@ pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
         ..common_tls_options(flags, "")
     };
-    // Reported even if TLS is not in use. Peers share these two flags, so one check is enough.
+    // Invalid TLS versions are reported even if TLS is not in use. The two version flags also apply
+    // to peer connections, so checking them here is enough.
     if let Err(why) = suites::versions(&options) {
         flags.add_error(format!("--tls-min-version, --tls-max-version: {why}"));
     }

@@ -73,8 +73,8 @@ enum Error {
 }
 
 fn parse_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // The parser panics on a tag that is followed by a comma (`[!a, b]`). The configuration is read
-    // before any thread starts, so no other panic can be silenced here.
+    // Catch and silence the parser's panic on a tag that is followed by a comma (`[!a, b]`). The
+    // panic hook is global, but no other thread has started yet, so no other panic is hidden.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let outcome = panic::catch_unwind(|| build_1_1(text));
@@ -246,7 +246,8 @@ impl Builder {
         let bytes = children.iter().map(|child| child.bytes).sum();
         let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
         if children.iter().any(|child| matches!(&*child.node, Node::Plain(key) if key == "<<")) {
-            // A merge copies keys, so nested merges cost more than their size.
+            // A merge key (`<<`) copies entries instead of sharing them, so nested merges cost more
+            // than their size. Count the copies towards the limits.
             self.count(nodes, bytes, 0)?;
         }
         let children: Vec<Rc<Node>> = children.into_iter().map(|child| child.node).collect();
@@ -260,8 +261,8 @@ impl Builder {
     }
 }
 
-/// Builds a map from alternating keys and values. As in etcd, a merge key overrides the keys before
-/// it, and the first of its maps takes priority.
+/// Builds a map from alternating keys and values. As in etcd, a merge key (`<<`) overrides the keys
+/// before it. If it merges several maps, the first one takes priority.
 fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
     let mut map = BTreeMap::new();
     for [key, value] in children.as_chunks().0 {

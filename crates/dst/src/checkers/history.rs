@@ -20,8 +20,8 @@ pub enum Request<M: Machine> {
     Read(Value),
 }
 
-/// One request of a client, including its retries. Times are positions in the sequence of all
-/// beginnings, commits and ends.
+/// One request of a client, including its retries. Its times are logical: they come from a counter
+/// that advances whenever a call begins, commits or ends.
 pub struct Call<M: Machine> {
     pub client: usize,
     pub group: GroupId,
@@ -33,7 +33,8 @@ pub struct Call<M: Machine> {
     pub committed: Option<(u64, LogIndex)>,
     /// The index at which the command changed the state or gave the client its reply.
     pub took_effect: Option<LogIndex>,
-    /// The group's newest acknowledged command when this call began: its index and its call.
+    /// The log index and call number of the group's newest acknowledged command when this call
+    /// began. A read must see at least that command.
     pub floor: Option<(LogIndex, usize)>,
 }
 
@@ -49,7 +50,8 @@ impl<M: Machine> Call<M> {
 type Apply<'a, T, C> = &'a dyn Fn(&mut T, &C) -> Value;
 type Read<'a, T> = &'a dyn Fn(&T, &Value) -> Value;
 
-/// A call with its meaning in a model whose state is `T`.
+/// A call together with the functions that run it on the user's sequential model, whose state is
+/// `T`.
 struct Modeled<'a, M: Machine, T> {
     call: &'a Call<M>,
     ended: u64,
@@ -75,7 +77,8 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
         (self.call.began, Some(self.ended))
     }
 
-    /// An unanswered command may also have been ignored, as older than its client's next one.
+    /// An unanswered command has two possible outcomes: it was applied, or the state machine
+    /// ignored it because it had already applied a later command of the same client.
     fn ways(&self) -> usize {
         if self.call.end.is_some() { 1 } else { 2 }
     }
@@ -100,7 +103,8 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
     }
 }
 
-/// Searches for an order of one group's calls that the model explains.
+/// Searches for a sequential order of one group's calls in which the model gives the responses that
+/// the clients saw.
 pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
     calls: &[&Call<M>],
     initial: T,

@@ -17,8 +17,8 @@ use quorate_engine::{ApplyContext, GroupId, StorageError};
 use quorate_storage::btree::{Store, Tree};
 use std::rc::Rc;
 
-/// Number of replays that must agree before `apply` counts as deterministic. A hash map of two
-/// keys has the same order in every second replay.
+/// Number of replays that must agree before `apply` counts as deterministic. Many are needed,
+/// because a hash map with two keys iterates in the same order in half of all replays.
 const DIAGNOSIS_REPLAYS: usize = 24;
 
 /// A committed command, with the reference machine's reply and its state afterward.
@@ -33,7 +33,7 @@ struct Step<M: Machine> {
 pub struct Reference<'a, M: Machine> {
     spec: &'a Spec<M>,
     group: GroupId,
-    /// Supplies empty trees. It is never checkpointed.
+    /// Supplies the empty B-trees on which state machines are opened. It is never checkpointed.
     store: Store,
     machine: M,
     twin: M,
@@ -117,7 +117,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         Ok((before, state))
     }
 
-    /// Does to the twin what a restart or a Raft snapshot does to a replica.
+    /// Flushes the twin state machine and reopens it from its trees, as a restart or a Raft
+    /// snapshot does to a replica.
     fn reopen_twin(&mut self) -> Checked {
         self.twin.flush().map_err(|error| failed("flush", &error))?;
         let take = |tree: &mut Tree| {
@@ -170,8 +171,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         )))
     }
 
-    /// Checks that reopening does not change the answer to `query`, which may depend on state that
-    /// the simulation's `state` function leaves out.
+    /// Checks that the reopened twin answers `query` as the reference machine does. The answer may
+    /// depend on state that the simulation's `state` function leaves out.
     pub fn check_query(&self, query: &Value) -> Checked {
         let (expected, found) = (self.answer(&self.machine, query), self.answer(&self.twin, query));
         if expected == found {
@@ -189,8 +190,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         (reads.answer)(&machine.view(), query)
     }
 
-    /// Returns the answer to `query` in the state after the command at `floor`, unless that state
-    /// or a later one gives `answer`.
+    /// Checks whether a read's `answer` is stale. Returns `None` if the state at log index `floor`,
+    /// or any later state, gives that answer to `query`. Otherwise returns the answer expected at
+    /// `floor`.
     pub fn contradiction(
         &self,
         query: &Value,

@@ -1,7 +1,8 @@
-//! Parses values from their `Debug` text, so that a tape can be read, edited and compared.
+//! Parses values from their `Debug` text, so that a tape (a run's recorded decisions) can be plain
+//! text that people read, edit and compare.
 //!
 //! `Field::read` is the inverse of `Debug`. `field_of!` implements it for enums without data, and
-//! `fields_of!` for structs. Acts are parsed with `parts` and `field`.
+//! `fields_of!` for structs. Acts (fault injections) are parsed with `parts` and `field`.
 
 use std::collections::BTreeMap;
 

@@ -6,7 +6,8 @@
 
 use std::collections::BTreeMap;
 
-/// The faults that the network injects by itself, as named in a simulator's list.
+/// The faults that the simulated network injects by itself. Each simulator maps them to variants of
+/// its own fault enum.
 pub trait LinkFault: Copy + Ord {
     /// Single messages are lost.
     const DROP: Self;
@@ -66,7 +67,7 @@ macro_rules! faults {
 }
 pub use faults;
 
-/// How often one fault fired and mattered.
+/// How often one fault was injected, and how often it had an observable effect.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Count {
     /// How often the fault was injected.
@@ -102,7 +103,7 @@ impl<F: Copy + Ord> Counters<F> {
             sum.mattered += count.mattered;
         }
     }
-    /// Returns the number of faults that fired.
+    /// Returns the total number of injections of all faults.
     pub fn total(&self) -> u64 {
         self.0.values().map(|c| c.fired).sum()
     }

@@ -40,7 +40,8 @@ impl Endpoint {
         }
     }
 
-    /// Adds the members that a peer reported to the peer book, as `transport::roster` does.
+    /// Adds the unknown members in `root`, a peer's view of the cluster, to the peer book, as
+    /// `transport::roster` does.
     pub fn heard_of(&mut self, root: &ClusterState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
@@ -49,7 +50,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the second hello for `to`, with its proof for the nonce `drawn` that `to` chose.
+    /// Returns the handshake's second hello for `to`. It carries this endpoint's proof of identity,
+    /// computed over the nonce `drawn` that `to` chose.
     fn proven_hello(&self, to: &Endpoint, nonce: u64, drawn: u64) -> Hello {
         let hello = self.identity.hello(to.identity.node, StreamKind::Messages, nonce);
         let hello = Hello { protocol_version: self.supported.0, ..hello };
@@ -60,7 +62,8 @@ impl Endpoint {
 
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn shake_hands(a: &mut Endpoint, b: &mut Endpoint) -> (Option<Refusal>, Option<Refusal>) {
-    // Each member finds the other at the expected address, whether or not it then accepts it.
+    // Each member pins the other's directory mark (a hash that identifies its data directory) as
+    // found at the expected address, whether or not it then accepts that peer.
     a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
     b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
     let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);

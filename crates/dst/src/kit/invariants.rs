@@ -39,8 +39,8 @@ pub fn is_rule_disabled(rule: &'static str) -> bool {
     DISABLED_RULE.get() == rule
 }
 
-/// Runs a self-test with one invariant disabled. The corrupted observation must then pass that
-/// invariant, which proves that this invariant had detected it.
+/// Calls `run` with the invariant `rule` disabled. Self-tests use this to prove that it was this
+/// invariant that detected a corrupted observation.
 pub fn with_rule_disabled<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     let before = DISABLED_RULE.replace(rule);
     let result = run();

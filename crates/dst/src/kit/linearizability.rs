@@ -13,10 +13,10 @@ pub trait Operation {
     /// Returns the times at which the call began and ended. A call without an end may take effect
     /// at any later time, or never.
     fn interval(&self) -> (u64, Option<u64>);
-    /// Returns the number of ways in which the call may have taken effect.
+    /// Returns the number of alternative outcomes that the search must try for this call.
     fn ways(&self) -> usize;
-    /// Returns the state after the call took effect in way `way`, or `None` if that contradicts
-    /// what the client saw.
+    /// Returns the state after running the call on `state` with outcome number `way`, or `None` if
+    /// that contradicts what the client saw.
     fn run(&self, way: usize, state: &Self::State) -> Option<Self::State>;
     /// Describes the call as a candidate for the next step in `state`, for a failure report.
     fn describe(&self, state: &Self::State) -> String;
@@ -170,8 +170,8 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
     SearchResult::Order
 }
 
-/// Describes the answered calls that begin before the list entry `end`. One of them had to come
-/// next.
+/// Describes, for a failure report, the answered calls that begin before the list entry `end`. A
+/// valid order would have had to continue with one of them.
 fn candidates<O: Operation>(ops: &[O], list: &List, end: usize, state: &O::State) -> String {
     let mut names = Vec::new();
     let mut at = list.entries[HEAD].next;

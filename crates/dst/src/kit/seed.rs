@@ -1,17 +1,18 @@
-//! Seeds: a number, plus optional reseeded streams and a crash point.
+//! The seed of a run: a number, optionally with reseeded random streams and a crash point.
 //!
+//! Each purpose, such as `nemesis` or `noise`, has its own random stream, derived from the number.
 //! `123` is seed 123. `123/nemesis:7` is the same seed, except that every stream whose purpose
 //! begins with `nemesis` uses its seventh variant. This gives a replayable variation of an
 //! interesting run. `123@1.4711.0.4.23.Random` is seed 123 with a crash between two given effects,
-//! and a mode for which unsynced writes survive.
+//! and a mode that decides which unsynced writes survive.
 
 use super::debug_parser::Field;
 use quorate_raft::types::prng::Prng;
 use std::fmt;
 use std::str::FromStr;
 
-/// Derives the seed for one position, such as a time or a round, from a purpose's `key`. Decisions
-/// seeded this way are independent, so adding or removing one shifts no other.
+/// Mixes `key` (from `Seed::key`) with a position, such as a time or a round, into a new seed.
+/// Decisions that are seeded this way are independent, so adding or removing one changes no other.
 pub fn at(key: u64, place: u64) -> u64 {
     let mixed =
         (key ^ place.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xd6e8_feb8_6659_fd93);
@@ -23,7 +24,8 @@ pub fn at(key: u64, place: u64) -> u64 {
 pub struct Seed<P = String> {
     /// The number from which all streams are derived.
     pub number: u64,
-    /// The reseeded streams, as a prefix of the purpose and a variant number.
+    /// The reseeded random streams. Each pair is a prefix that selects streams by their purpose,
+    /// and the variant number that they use.
     pub reseeded: Vec<(String, u64)>,
     /// An additional crash to inject.
     pub point: Option<P>,
@@ -60,7 +62,8 @@ impl<P> Seed<P> {
     pub fn stream(&self, purpose: &str) -> Prng {
         Prng::stream(self.word(purpose), purpose)
     }
-    /// Returns the key of `purpose`, which `at` mixes with a time or position.
+    /// Returns a random number specific to `purpose`, from which `at` derives a seed for each time
+    /// or position.
     pub fn key(&self, purpose: &str) -> u64 {
         self.stream(purpose).next_u64()
     }

@@ -1,9 +1,10 @@
-//! The shrinker, which removes decisions from a failing tape while it still fails in the same way.
+//! The shrinker, which removes decisions from a failing tape (a run's recorded decisions) as long
+//! as the run still fails in the same way.
 //!
 //! It uses delta debugging, from coarse to fine. It tries to drop everything after the failure,
 //! then whole kinds of decisions, clients and links. It then tries a smaller cluster; dropping
-//! halves, quarters and single decisions; shorter times; dropping parts with the noise stream
-//! reseeded; and dropping pairs of decisions.
+//! halves, quarters and single decisions; shorter times; dropping parts while reseeding the noise
+//! (the random delays that a tape does not record); and dropping pairs of decisions.
 //!
 //! Candidates run on all cores. The first failing candidate in order is accepted, so the result
 //! does not depend on the number of cores.
@@ -18,8 +19,9 @@ use std::time::Instant;
 /// Number of candidate tapes that `drop_pairs` builds at a time.
 const PAIRS_AT_ONCE: usize = 16;
 
-/// Number of noise seeds tried for each dropped part. The parts are halves, quarters and so on,
-/// down to `1 / PARTS_MAX` of the tape.
+/// Number of noise seeds (seeds for the random delays) that `drop_under_other_noise` tries for each
+/// part that it drops. The parts are halves, quarters and so on, down to `1 / PARTS_MAX` of the
+/// tape.
 const NOISES_PER_PART: u64 = 12;
 const PARTS_MAX: usize = 16;
 
@@ -42,7 +44,7 @@ pub struct Shrinker<'a> {
     workers: usize,
     /// Number of tapes that were run.
     pub runs: u64,
-    /// Number of noise seeds used so far.
+    /// Number of noise seeds that `drop_under_other_noise` has used so far.
     noises: u64,
 }
 
@@ -110,10 +112,10 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Tries to drop a part of the tape while reseeding the noise stream, which decides what the
-    /// tape does not (delays and ordering). In a chain of elections each step depends on the
-    /// previous one, so none can be dropped, but with different noise a shorter chain often fails
-    /// too.
+    /// Tries to drop a part of the tape while reseeding the noise stream, which decides the delays
+    /// and orderings that the tape does not record. This helps with a chain of elections: each step
+    /// depends on the previous one, so none can be dropped alone, but with different noise a
+    /// shorter chain often fails too.
     fn drop_under_other_noise(&mut self) -> bool {
         let events = self.best.events();
         let mut parts = 2;
@@ -161,7 +163,8 @@ impl<'a> Shrinker<'a> {
         any
     }
 
-    /// Returns the best tape without the events in `gone`, which are positions in time order.
+    /// Returns the best tape without the events in `gone`. Events are the decisions other than plan
+    /// fields, and `gone` numbers them in time order.
     fn without_events(&self, gone: &[usize]) -> Tape {
         let events = self.best.0.iter().enumerate().filter(|(_, d)| time_of(d).is_some());
         let mut in_time: Vec<(Option<u64>, usize)> =
@@ -254,7 +257,8 @@ impl<'a> Shrinker<'a> {
                 });
                 let tapes = tapes.collect();
                 match self.take(tapes) {
-                    // The chunks before the hit are needed, and those after it are still untried.
+                    // The chunks before the dropped one are needed to fail, and those after it are
+                    // still untried, so continue from its position.
                     Some(hit) => from = starts[hit],
                     None => from += size * self.workers,
                 }

@@ -1,9 +1,10 @@
 //! Tapes: all decisions of a run, one per line, which can be read, edited, shrunk and replayed.
 //!
-//! A tape lists the decisions that a seed would draw: the plan's fields, the nemesis' acts, the
-//! clients' calls, and the faults of single messages. Each decision has its own time, location and
-//! seed for its details, so removing one shifts no other. A missing act or call does not happen,
-//! and a message without a line arrives after its normal delay.
+//! A tape lists the decisions that a seed would draw: the fields of the plan (the run's
+//! parameters), the *acts* (fault injections) of the nemesis, the clients' calls, and the faults of
+//! single messages. Each decision has its own time, location and seed for its details, so removing
+//! one changes no other. A missing act or call does not happen, and a message without a line
+//! arrives after its normal delay.
 //!
 //! Everything else, such as normal delays and disk latencies, is *noise*. Noise is derived from the
 //! seed, time and location, so it stays the same wherever nothing else has changed. A complete tape
@@ -57,7 +58,7 @@ pub type SendTime = (u64, u32);
 /// One line of a tape.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// A field of the plan has this value.
+    /// Sets one field of the plan, which holds the run's parameters.
     Plan {
         /// The field's name.
         field: String,
@@ -110,7 +111,8 @@ pub struct CallDecision {
 pub struct Tape(pub Vec<Decision>);
 
 impl Tape {
-    /// Returns the number of acts, calls and message faults, which is what a reader has to follow.
+    /// Returns the number of fault injections, calls and message faults. Plan fields do not count,
+    /// so this measures how much a person must follow to understand the run.
     pub fn events(&self) -> usize {
         self.0.iter().filter(|d| !matches!(d, Decision::Plan { .. })).count()
     }
@@ -221,7 +223,7 @@ fn named<'w>(words: &mut impl Iterator<Item = &'w str>, name: &str) -> Option<u6
 /// A tape prepared for replay, with one queue for the nemesis and one for each client and link.
 #[derive(Clone, Debug)]
 pub struct Script<A> {
-    /// Each act with its time and the seed for its details.
+    /// Each fault injection, as its time, the seed for its details, and the act itself.
     pub acts: VecDeque<(u64, u64, A)>,
     /// The calls of each client.
     pub calls: BTreeMap<usize, VecDeque<CallDecision>>,
@@ -230,7 +232,8 @@ pub struct Script<A> {
 }
 
 impl<A: Field> Script<A> {
-    /// Builds the queues. Unknown acts are skipped, so that a tape survives changes to the code.
+    /// Builds the queues. Fault injections that cannot be parsed are skipped, so that a tape
+    /// survives changes to the code.
     pub fn new(tape: &Tape) -> Script<A> {
         let mut script =
             Script { acts: VecDeque::new(), calls: BTreeMap::new(), fates: BTreeMap::new() };
@@ -257,7 +260,7 @@ impl<A: Field> Script<A> {
 /// The source of message faults: drawn and optionally recorded, or replayed from a tape.
 #[derive(Debug)]
 pub enum Fates {
-    /// Faults are drawn from the seed, and recorded if there is a list.
+    /// Faults are drawn from the seed. If this is `Some`, they are also recorded in it for a tape.
     Drawn(Option<Vec<Decision>>),
     /// Faults come from a tape.
     Scripted(BTreeMap<Link, VecDeque<(SendTime, Fate)>>),
@@ -308,7 +311,7 @@ macro_rules! plan {
                     value: format!("{:?}", self.$field),
                 },)*]
             }
-            /// Overwrites the fields that `tape` states.
+            /// Overwrites the fields for which `tape` has a `plan` line.
             fn with_fields_of(mut self, tape: &$crate::kit::tape::Tape) -> Result<Plan, String> {
                 for (field, value) in tape.plan_fields() {
                     let wrong = || format!("a plan has no field {field} that could be {value}");

@@ -1,5 +1,5 @@
-//! An in-memory state machine in which a bug can be planted. The commands select the bug, so that
-//! the engine is compiled for one type only.
+//! An in-memory state machine in which a bug can be planted. Each command names the bug to exhibit,
+//! so that the generic engine is compiled for only one state machine type.
 
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "the planted bugs")]
 

@@ -36,7 +36,7 @@ fn a_correct_machine_passes() {
 #[ignore = "takes minutes"]
 fn many_seeds_pass_and_inject_every_fault() {
     let summary = simulation(Bug::None).seeds(0..200).run();
-    // The network draws a heavy tail for every message, and does not count it.
+    // `HeavyTail` affects every message's delay, so the network does not count its injections.
     for fault in Fault::ALL.iter().filter(|fault| **fault != Fault::HeavyTail) {
         assert!(summary.injected(*fault) > 0, "{fault:?} was never injected");
     }

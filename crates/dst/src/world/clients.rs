@@ -47,9 +47,9 @@ pub enum ClientEvent {
 /// One transmission of a call.
 pub struct Attempt {
     pub call: usize,
-    /// The seed of the attempt's own decisions.
+    /// Seeds the attempt's random decisions: whether its response is lost, and where a retry goes.
     word: u64,
-    /// The error by which the engine promised that this attempt has no effect.
+    /// The error that the attempt failed with, if that error guarantees that it has no effect.
     pub refusal: Option<Error>,
 }
 
@@ -71,9 +71,9 @@ pub struct Clients<M: Machine> {
     script: Option<BTreeMap<usize, VecDeque<CallDecision>>>,
     pub calls: Vec<Call<M>>,
     pub attempts: BTreeMap<u64, Attempt>,
-    /// The groups of the final reads, by token.
+    /// The group of each pending read of the final checks, by the read's token.
     pub final_reads: BTreeMap<u64, GroupId>,
-    /// Each group's newest acknowledged command: its index and its call.
+    /// The log index and call number of each group's newest acknowledged command.
     pub acknowledged: BTreeMap<GroupId, (LogIndex, usize)>,
     /// The groups that have acknowledged a command since the faults ended.
     pub served: BTreeSet<GroupId>,
@@ -102,7 +102,7 @@ impl<M: Machine> Clients<M> {
         self.tokens
     }
 
-    /// Returns the next position in the history's order of events.
+    /// Advances and returns the logical clock that orders the events of the history.
     pub fn next_time(&mut self) -> u64 {
         self.time += 1;
         self.time
@@ -207,7 +207,8 @@ impl<M: Machine> World<'_, M> {
         self.send_attempt(self.clients.calls.len() - 1, to, word);
     }
 
-    /// Sends a call to member `m`, or to a member that has its group if `m` does not.
+    /// Sends call `number` to member `m`, or to a member that hosts the call's group if `m` does
+    /// not.
     fn send_attempt(&mut self, number: usize, m: usize, word: u64) {
         let token = self.clients.unused_token();
         let call = &self.clients.calls[number];
@@ -226,7 +227,7 @@ impl<M: Machine> World<'_, M> {
         (state.token, state.is_waiting) = (Some(token), true);
         let delay_us = self.client_delay_us();
         self.input_after(delay_us, m, Input::Request(token));
-        // A member that is down refuses the connection at once.
+        // A member that is down refuses the connection, which is modeled as a timeout of one tick.
         let timeout_us = match self.phase {
             _ if self.members[m].live.is_none() || self.members[m].is_wiped => self.plan.tick_us,
             Phase::Faults => self.plan.timeout_us,

@@ -9,7 +9,7 @@ use quorate_engine::GroupId;
 use quorate_engine::core::action::{Action, Token};
 use quorate_engine::types::LogIndex;
 
-/// Virtual time within which a cluster without faults must serve.
+/// Virtual time within which the cluster must serve requests again once the faults have ended.
 const LIVENESS_US: u64 = 60 * SECOND;
 
 impl<M: Machine> World<'_, M> {
@@ -19,7 +19,8 @@ impl<M: Machine> World<'_, M> {
         self.note(|| "final check: all members lose power".to_owned());
         (0..self.members.len()).for_each(|m| self.crash(m, MS));
         self.read_everything_back()?;
-        // Some real time has passed since the commands were first applied, which exposes a clock.
+        // Replay the commands now that some real time has passed since they were first applied.
+        // This exposes an `apply` that reads the real clock.
         self.references.values().try_for_each(|reference| reference.replay())?;
         self.groups().into_iter().try_for_each(|group| self.check_linearizability(group))
     }
@@ -66,7 +67,8 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Returns the replicas that should exist now and have not been read back.
+    /// Returns the replicas, as (member, group), that should exist and have not yet served a read
+    /// since the final power failure.
     fn unread_replicas(&self) -> Vec<(usize, GroupId)> {
         let root = &self.operator.root;
         let departing = root.departing();
@@ -106,7 +108,8 @@ impl<M: Machine> World<'_, M> {
         }
     }
 
-    /// Checks a replica that has passed a read barrier after the final power failure.
+    /// Checks that a replica has all acknowledged writes and the expected state. Called when it has
+    /// passed a read barrier after the final power failure.
     pub(super) fn read_back(&mut self, m: usize, group: GroupId) -> Checked {
         let Some((applied, _)) = self.view(m, group)? else { return Ok(()) };
         let acknowledged = self.clients.acknowledged.get(&group).map_or(LogIndex::ZERO, |it| it.0);

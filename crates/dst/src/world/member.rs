@@ -25,7 +25,8 @@ use quorate_storage::wal::{Record, Wal};
 use std::sync::Arc;
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
-/// Time for a worker's result to reach the core's thread. It is fixed, which preserves their order.
+/// Time for a worker's result to reach the core's thread. It is constant, so that results arrive in
+/// order.
 pub const HAND_OVER_US: u64 = 20;
 
 /// One member: its disk, its current process, and the faults that affect it.
@@ -47,11 +48,11 @@ pub struct Member<M: Machine> {
     pub held: Vec<(u64, Frame)>,
 }
 
-/// A crash or disk fault that is waiting for its moment.
+/// A crash or disk fault that will strike at a later effect or disk operation.
 #[derive(Clone, Copy)]
 pub struct Armed {
     pub fault: Fault,
-    /// For `Fault::CrashBetween`, the number of effects that are still performed.
+    /// For `Fault::CrashBetween`, the number of effects that the member performs before it crashes.
     pub effects_left: u64,
     pub down_us: u64,
 }
@@ -104,7 +105,8 @@ impl<M: Machine> Member<M> {
         self.live.is_some() && self.process == process
     }
 
-    /// Returns how a process with this member's IDs introduces itself as a member of `cluster`.
+    /// Returns a handshake endpoint with this member's ID and incarnation that claims to belong to
+    /// `cluster`.
     pub fn endpoint(&self, cluster: ClusterId) -> Endpoint {
         let identity = LocalIdentity {
             cluster,
@@ -168,7 +170,8 @@ impl<M: Machine> World<'_, M> {
             armed: None,
         });
         if !member.is_wiped {
-            // A fork has only what is synced, which must be all that the member starts from.
+            // Read the logs from a fork of the disk, which holds only synced data. The member must
+            // not start from anything that is not durable.
             let durable = Wal::open(Arc::new(member.disk.fork()), &wal_path, wal_options);
             let (_, logs) = durable.map_err(|error| failed(error.into()))?;
             let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
@@ -191,7 +194,8 @@ impl<M: Machine> World<'_, M> {
         }
     }
 
-    /// Ends the member's process, and keeps whatever its disk and page cache hold.
+    /// Kills the member's process without a power loss, so its disk and page cache keep their
+    /// contents.
     pub(super) fn stop(&mut self, m: usize) {
         let member = &mut self.members[m];
         member.disk.kill_process();
@@ -336,7 +340,8 @@ impl<M: Machine> World<'_, M> {
             Effect::Refuse(peer, _) => self.disconnect(m, peer),
             Effect::Report(event) => self.on_log_event(m, &event)?,
             Effect::Stop(reason) => self.stops_itself(m, reason)?,
-            // Readers take their view from the applier when they need it.
+            // These need no action here. In particular, simulated reads fetch the state machine's
+            // view directly from the applier.
             Effect::View { .. } | Effect::Pressure(_) | Effect::Wake(_) => {}
             Effect::Extension(never) => match never {},
         }
@@ -360,7 +365,8 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Handles a member that stops by itself, and checks that it had a reason.
+    /// Handles a member that stops by itself, which is allowed only if it was removed or its disk
+    /// was wiped.
     pub(super) fn stops_itself(&mut self, m: usize, reason: StopReason) -> Checked {
         let member = &self.members[m];
         let is_removed = self.operator.root.removed.contains(&member.node);

@@ -14,7 +14,8 @@ use quorate_engine::types::Incarnation;
 use quorate_engine::{GroupId, NodeId};
 use std::rc::Rc;
 
-/// Maximum number of copies that are held for one member until it becomes leader.
+/// Maximum number of `turn-replay` message copies that are held for one member until it becomes
+/// leader.
 const HELD_MAX: usize = 64;
 
 /// One copy of a message in flight.
@@ -25,7 +26,8 @@ pub struct Frame {
     /// The receiver's process when the frame was sent.
     process: u64,
     stream: u64,
-    /// Whether this is a late copy, which arrives even after its connection has closed.
+    /// Whether this is a `late-replay` or `turn-replay` copy, which arrives even after its
+    /// connection has closed.
     is_late: bool,
     trace_id: u64,
     message: Rc<NodeMessage>,
@@ -46,7 +48,8 @@ impl<M: Machine> World<'_, M> {
             self.action_after(200, from, Action::Unreachable { peer });
         }
         let Some(message) = kept else { return Ok(()) };
-        // The receiver gets what the wire format preserves.
+        // Encode and decode the message, so that the receiver gets only what the wire format
+        // preserves.
         let mut bytes = BytesMut::new();
         message.encode(&mut bytes);
         self.trace.bytes(&bytes);
@@ -87,7 +90,8 @@ impl<M: Machine> World<'_, M> {
         self.trace.record_fate(trace_id, self.now_us, fate);
     }
 
-    /// Delivers the held copies about `group` to member `m`, which has just become its leader.
+    /// Delivers the `turn-replay` message copies for `group` that were held for member `m`, which
+    /// has just become the group's leader.
     pub(super) fn release_held(&mut self, m: usize, group: GroupId) {
         let is_about = |(_, frame): &mut (u64, Frame)| match &*frame.message {
             NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
@@ -105,7 +109,8 @@ impl<M: Machine> World<'_, M> {
         let fate = match self.net.arrives(from, to, frame.stream) {
             _ if member.live.is_none() => Fate::Down,
             Err(fault) if !is_late || !self.net.open(from, to) => Fate::Lost(fault.name()),
-            // Late copies could pose as a live leader, so they end with the other faults.
+            // Drop replayed copies once the faults have ended, because an old message could make a
+            // former leader look alive.
             _ if is_late && self.phase != Phase::Faults => Fate::Reset,
             _ if (!is_late || member.is_wiped) && frame.process != member.process => Fate::Reset,
             _ => Fate::Arrived,
@@ -169,12 +174,14 @@ impl<M: Machine> World<'_, M> {
         Ok(true)
     }
 
-    /// Reports to member `m` that member `by` refused it, and checks that there was a reason.
+    /// Reports to member `m` that member `by` refused its handshake, and checks that the refusal
+    /// was justified.
     fn refused(&mut self, m: usize, by: usize, refusal: Option<Refusal>) -> Checked {
         let (node, peer) = (self.members[m].node, self.members[by].node);
         let is_wiped = self.members[m].is_wiped;
         match refusal {
-            // One member may not have applied the other's addition yet.
+            // An unknown member is expected: the refusing member may not have applied its addition
+            // yet.
             None | Some(Refusal::UnknownMember { .. }) => {}
             Some(Refusal::RemovedMember { .. }) if self.operator.root.removed.contains(&node) => {
                 let agreed = self.live(m).endpoint.book.refused_by(node, peer);
@@ -194,8 +201,8 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// If another cluster's member has the address of `at`, checks that it and `m` refuse each
-    /// other.
+    /// If a member of another cluster is using the address of member `at`, checks that this foreign
+    /// member and member `m` refuse each other.
     pub(super) fn meet_foreign(&mut self, m: usize, at: usize) -> Checked {
         let [member, other] =
             self.members.get_disjoint_mut([m, at]).expect("two different members");

@@ -1,4 +1,5 @@
-//! The event loop: one queue, one clock, and whole members.
+//! The simulation's event loop, which runs all members of the cluster from one event queue and one
+//! virtual clock.
 //!
 //! Everything that takes time in production is a separate event here: a message's arrival, a WAL
 //! write, its sync, an apply job, and each step of a checkpoint or snapshot. The clock advances
@@ -85,8 +86,8 @@ struct World<'a, M: Machine> {
     phase: Phase,
     now_us: u64,
     queue: EventQueue<Event<M>>,
-    /// The source of latencies. It is reseeded at each event from the time, so that removing a
-    /// decision from a tape changes little else.
+    /// The generator of random latencies. It is reseeded from the virtual time at each event, so
+    /// that removing one decision from a tape changes little else in the run.
     noise: Prng,
     noise_key: u64,
     members: Vec<Member<M>>,
@@ -100,7 +101,7 @@ struct World<'a, M: Machine> {
     reference_store: Store,
     /// The replicas, as member and group, that were read back after the final power failure.
     read_back: BTreeSet<(usize, GroupId)>,
-    /// The acts and calls so far, for the run's tape.
+    /// The fault injections and calls so far, recorded for the run's tape.
     decisions: Vec<Decision>,
     trace: Trace,
     summary: Summary,

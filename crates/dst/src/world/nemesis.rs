@@ -17,7 +17,8 @@ use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
 const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
 
 impl<M: Machine> World<'_, M> {
-    /// Carries out an act. `word` seeds its details.
+    /// Injects the fault that `act` describes. `word` seeds its details, such as which links are
+    /// cut.
     pub(super) fn inject(&mut self, word: u64, act: Act) -> Checked {
         let text = format!("{act:?}");
         self.decisions.push(Decision::Act { at_us: self.now_us, word, text });
@@ -88,7 +89,7 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Returns the directed links that `selects` selects.
+    /// Returns the directed links, as (sender, receiver), for which `selects` is true.
     fn links(&self, selects: impl Fn(usize, usize) -> bool) -> Vec<(usize, usize)> {
         let n = self.members.len();
         let all = (0..n).flat_map(|a| (0..n).map(move |b| (a, b)));

@@ -22,18 +22,21 @@ use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Maximum number of additions that a run requests. The network has links for all of them.
+/// Maximum number of members that a run asks to add. The network has links for all of them.
 const ADDITIONS_MAX: usize = 4;
-/// Number of different groups of each kind that a run may create.
+/// Maximum number of groups that a run creates with `Fault::CreateGroup`, and also with
+/// `Fault::MoveGroup`.
 const CREATED_MAX: u64 = 2;
 
-/// The simulator's view of the cluster, and what it has asked for.
+/// The simulated operator: what it knows about the cluster, and which changes it has requested.
 #[derive(Default)]
 pub struct Operator {
-    /// The newest root state that any member has applied, and its index.
+    /// The newest cluster state that any member has applied in the root group. `index` is its log
+    /// index.
     pub root: Arc<ClusterState>,
     index: LogIndex,
-    /// For each member, an index of the root group by which its data directory was registered.
+    /// For each member, an index in the root group's log at which the member's incarnation (the ID
+    /// of its data directory) had been recorded.
     bound_at: BTreeMap<NodeId, LogIndex>,
     additions: usize,
     /// The members whose removal was requested. A request may commit long after its timeout.
@@ -43,7 +46,8 @@ pub struct Operator {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// Requests the operation `fault` from the running member `m`. Returns whether it applied.
+    /// Asks the running member `m` to perform the administrative operation `fault`. Returns false
+    /// if the operation is not possible now.
     pub(super) fn operate(
         &mut self,
         fault: Fault,
@@ -108,7 +112,8 @@ impl<M: Machine> World<'_, M> {
         true
     }
 
-    /// Registers the new groups and members in a root state that a member has applied.
+    /// Starts tracking the groups and members that are new in `root`, the cluster state that a
+    /// member has applied at `index`.
     pub(super) fn on_root(&mut self, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
         if index <= self.operator.index {
             return Ok(());
@@ -162,7 +167,8 @@ impl Operator {
         Some(MembershipChange::Remove { id })
     }
 
-    /// Creates a placed group, or pins an existing one to other members.
+    /// Returns a command that creates a group with replicas on only some members, or pins such a
+    /// group to other members.
     fn placement(&self, rng: &mut Prng) -> PlaceCommand {
         let voters = self.staying_voters();
         let pins: Members = (0..3).map(|_| pick(rng, &voters)).collect();

@@ -62,7 +62,7 @@ impl<M: Machine> World<'_, M> {
         if let Some(group) = self.clients.final_reads.remove(&token) {
             return if answer.is_ok() { self.read_back(m, group) } else { Ok(()) };
         }
-        // The operator does not wait for its answers.
+        // An unknown token belongs to an administrative operation, whose answer is ignored.
         let Some(attempt) = self.clients.attempts.get_mut(&token) else { return Ok(()) };
         match answer {
             Ok(AnswerOf::Applied { response, index, .. }) => {
@@ -80,8 +80,9 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Returns member `m`'s applied index and view of `group`, which is loaded if it was evicted.
-    /// Returns `None` if the member has no replica, or has stopped at an injected fault.
+    /// Returns the applied index and the state machine's read-only view of member `m`'s replica of
+    /// `group`, loading the replica if it was evicted. Returns `None` if the member has no replica,
+    /// or has stopped at an injected fault.
     pub(super) fn view(
         &mut self,
         m: usize,
@@ -94,7 +95,7 @@ impl<M: Machine> World<'_, M> {
         }
     }
 
-    /// Answers a read from member `m`'s view, and checks that the answer is not stale.
+    /// Answers a read from member `m`'s local state, and checks that the answer is not stale.
     pub(super) fn serve_read(&mut self, m: usize, token: u64) -> Checked {
         let number = self.clients.attempts[&token].call;
         let group = self.clients.calls[number].group;

@@ -1,5 +1,5 @@
-//! Reports the world's state to the trace. This code only reads the world, and runs only when the
-//! event log is recorded.
+//! Reports the simulated cluster's state to the trace. This code changes nothing in the simulation,
+//! and runs only when the event log is recorded.
 
 use super::World;
 use super::workers::Worker;
@@ -25,7 +25,7 @@ pub fn describer<M: Machine>() -> Describer {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// Records the lasting faults that are active now. Each gets a bar in the timeline.
+    /// Records the faults with a duration that are active now. Each gets a bar in the timeline.
     pub(super) fn trace_faults(&mut self) {
         if !self.trace.is_on() {
             return;

@@ -80,7 +80,8 @@ impl<M: Machine> World<'_, M> {
                 Err(error) => self.storage_error(m, &error)?,
             },
         }
-        // The power may have failed in an operation whose error the engine tolerates.
+        // An injected power failure may have hit a disk operation whose error the engine tolerates.
+        // The member must crash in that case too.
         if self.members[m].disk.is_off() {
             let down_us = self.live(m).armed.map_or(MS, |armed| armed.down_us);
             self.crash(m, down_us);
@@ -143,7 +144,7 @@ impl<M: Machine> World<'_, M> {
     /// reference machine.
     pub(super) fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         ensure!(!self.members[m].is_wiped, "wiped-applies", "member {m} was wiped and applies");
-        // A replica that is being dropped has no status.
+        // A replica that is being dropped has no term, so use the maximum as an upper bound.
         let soft = self.live(m).engine.core.soft(job.group);
         let term = soft.map_or(Term(u64::MAX), |soft| soft.term);
         for entry in self.safety.on_apply(self.members[m].node, job.group, term, &job.entries)? {
@@ -156,7 +157,8 @@ impl<M: Machine> World<'_, M> {
     /// Checks a replica that has applied a batch. `before` was its applied index.
     fn on_applied(&mut self, m: usize, batch: &AppliedBatch<M>, before: LogIndex) -> Checked {
         let node = self.members[m].node;
-        // Changes that were applied earlier are skipped, and get no new verdict.
+        // The applier skips configuration changes that it applied earlier, so their results are not
+        // new decisions to accept or reject.
         for (index, change) in batch.confs.iter().filter(|(index, _)| *index > before) {
             self.safety.confs.on_verdict(node, batch.group, *index, change.as_ref())?;
         }

@@ -30,7 +30,7 @@ pub enum Outcome<R> {
     /// A reply that the core sends after it has acted on the change, so that the client finds the
     /// change in effect.
     Followed(R),
-    /// The reply to a root command, which the core sends.
+    /// The reply to a cluster command in the root group. The core sends this reply.
     Root(ClusterReply),
     /// The reply has already been sent.
     Answered,
@@ -45,7 +45,8 @@ pub enum Outcome<R> {
     Departing,
     /// A reply that is held back until the group's background compaction is complete.
     AfterCompaction(R),
-    /// The reply is being held back for a compaction, however long that takes.
+    /// A notice that the reply will follow when a compaction finishes, so the request must not time
+    /// out.
     Compacting,
 }
 
@@ -62,8 +63,8 @@ pub struct Pressure {
     pub dirty_bytes: u64,
     /// Size of all tree nodes in memory, clean and dirty.
     pub cache_bytes: u64,
-    /// Space available to the store as of the last check: free disk space, free pages and the
-    /// reserve file.
+    /// Bytes available to the store as of the last check: free disk space, free pages, and the
+    /// reserve file, which sets disk space aside for checkpoints.
     pub free_bytes: u64,
 }
 
@@ -73,8 +74,8 @@ pub struct Pressure {
 pub struct AppliedBatch<M: StateMachine> {
     /// The group whose entries were applied.
     pub group: GroupId,
-    /// Index of the last entry processed. It is the group's applied index unless the entries were
-    /// skipped.
+    /// Index of the last entry processed. This equals the group's applied index, unless the entries
+    /// were skipped as already applied.
     pub index: LogIndex,
     /// Term of the entry at `index`.
     pub term: Term,
@@ -89,7 +90,7 @@ pub struct AppliedBatch<M: StateMachine> {
     pub confs: Vec<(LogIndex, Option<ConfChange>)>,
     /// All active alarms, if they changed.
     pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
-    /// The root state, if it changed.
+    /// The cluster's membership and catalogue of groups, if they changed.
     pub root: Option<Arc<ClusterState>>,
     /// The state after the last entry.
     pub view: M::View,

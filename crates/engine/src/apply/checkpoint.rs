@@ -34,7 +34,8 @@ pub struct CheckpointPolicy {
     pub slack_bytes: u64,
     /// A checkpointed group is evicted after this many milliseconds without use.
     pub fold_ms: u64,
-    /// Maximum size of a large group's overwrite buffer (`btree::Buffered`).
+    /// Maximum bytes of overwrites that a large group buffers before merging them into its tree
+    /// (`btree::Buffered`).
     pub buffer_bytes: u64,
 }
 
@@ -50,7 +51,7 @@ impl Default for CheckpointPolicy {
     }
 }
 
-/// A checkpoint this small is cheap no matter how often it is written.
+/// A checkpoint that writes at most this many bytes is cheap, no matter how often it runs.
 const CHEAP_BYTES: u64 = 1 << 20;
 /// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
@@ -83,23 +84,25 @@ impl Causes {
 /// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
 pub(super) struct Running {
-    /// The bytes that were not yet checkpointed when it began. The next fields are the same for the
-    /// other counters.
+    /// The value of `Applier::unsaved_bytes` when the checkpoint began. The next three fields
+    /// likewise record the applier's other counters at that time.
     bytes: u64,
     entries: u64,
     background_steps: u64,
     dirty: Causes,
     /// How many leading items of `Applier::pending_snapshots` the checkpoint covers.
     pending_snapshots: usize,
-    /// The value of `Eviction::left` when the checkpoint began.
+    /// The groups that were evicted or destroyed between the start of the previous checkpoint and
+    /// the start of this one.
     left: BTreeSet<GroupId>,
 }
 
 /// The result of a finished checkpoint, to be reported to the core.
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
-    /// For each group in either of the two checkpoints, the applied index that both contain
-    /// (`Action::CheckpointDone`). An evicted group is listed only once after its eviction.
+    /// For each group in either of the store's two checkpoints, the applied index that both cover,
+    /// up to which its Raft log may be trimmed (`Action::CheckpointDone`). An evicted group is
+    /// listed by the next checkpoint, but not by later ones.
     pub held: Vec<(GroupId, LogIndex)>,
     /// Installed Raft snapshots that are now durable. Report each with `Action::SnapshotDurable`,
     /// before `held`.
@@ -108,7 +111,8 @@ pub struct CheckpointOutcome {
     pub written: Causes,
 }
 
-/// Returns the root group's index in `CheckpointOutcome::held`, or zero if it is absent.
+/// Returns the root group's checkpointed log index from `held` (see `CheckpointOutcome::held`), or
+/// zero if the root group is not listed.
 pub fn root_held(held: &[(GroupId, LogIndex)]) -> LogIndex {
     held.iter().find(|(group, _)| *group == GroupId::ROOT).map_or(LogIndex::ZERO, |root| root.1)
 }
@@ -158,15 +162,17 @@ impl<M: StateMachine> Applier<M> {
                 && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
     }
 
-    /// Returns whether a checkpoint would write little more than the WAL has since the last one. If
-    /// so, it may as well run early, which shortens the replay at startup. Scattered changes in a
-    /// large store are better checkpointed together, because each costs a page.
+    /// Returns whether a checkpoint would write at most about twice the entry bytes applied since
+    /// the last one. If so, it may as well run early, which shortens the replay at startup.
+    /// Scattered changes in a large store are better checkpointed together, because each costs a
+    /// page.
     pub fn is_checkpoint_cheap(&self) -> bool {
         self.store.sizes().dirty_bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
     }
 
-    /// Returns whether there are changes to checkpoint. The dirty size cannot tell, because it
-    /// includes nodes that only old views hold, which a checkpoint would not clean.
+    /// Returns whether there are changes to checkpoint. The store's dirty byte count cannot answer
+    /// this: it includes tree nodes that only old read snapshots hold, which a checkpoint would not
+    /// write.
     fn has_changes_to_checkpoint(&self) -> bool {
         self.unsaved_entries > 0 || self.pending_background_steps > 0
     }
@@ -176,16 +182,18 @@ impl<M: StateMachine> Applier<M> {
         self.unsaved_entries
     }
 
-    /// Returns whether apply jobs should wait for the running checkpoint, as compaction does. Its
-    /// unwritten pages stay in memory, and new changes would add to them. While the driver waits,
-    /// Raft stops handing out entries and a leader refuses proposals, so memory stays bounded.
+    /// Returns whether apply jobs and compaction should pause until the running checkpoint ends.
+    /// The checkpoint's unwritten pages stay in memory, and new changes would add to them. During
+    /// the pause, Raft stops handing out entries and a leader refuses proposals, so memory stays
+    /// bounded.
     pub fn is_overfull(&self) -> bool {
         let is_full = || self.store.sizes().dirty_bytes >= self.cache_bytes_max;
         self.is_far_ahead() || self.running.is_some() && is_full()
     }
 
-    /// The part of `is_overfull` that depends only on the applier. The dirty size also depends on
-    /// the checkpoint's thread.
+    /// Returns whether four times `tail_bytes` of entries are not yet checkpointed while a
+    /// checkpoint runs. Unlike the dirty byte count in `is_overfull`, this does not depend on the
+    /// progress of the checkpoint's thread.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
@@ -204,8 +212,9 @@ impl<M: StateMachine> Applier<M> {
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 
-    /// Returns how many bytes of freed pages may stay unused, so that a concurrent copy of the file
-    /// stays valid. The limit is below the threshold for defragmentation.
+    /// Returns how many bytes of freed pages may be withheld from reuse, so that a backup that is
+    /// copying the store file gets a valid copy. The limit is low enough not to trigger
+    /// defragmentation.
     pub fn copy_window_bytes(&self) -> u64 {
         if self.defragmentation.is_some() || self.is_short_of_space() {
             return 0;
@@ -226,8 +235,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(self.begin_checkpoint_with(trees))
     }
 
-    /// Raises the store format, so that a binary without `version` refuses the data directory. The next
-    /// checkpoints are empty ones, until both meta pages have the format (`Store::raise_format`).
+    /// Raises the store format, so that a binary that does not support `version` refuses the data
+    /// directory. The next checkpoints write only a meta page, until both meta pages have the new
+    /// format (`Store::raise_format`).
     pub fn prepare_version(&mut self, version: ClusterVersion) {
         self.store.raise_format(version.store_format());
     }
@@ -312,7 +322,8 @@ impl<M: StateMachine> Applier<M> {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
                 }
-                // The group may have been destroyed by now.
+                // Only the newer checkpoint has this group. The group may have been destroyed
+                // since.
                 (Some(_), None) => held.push((group, LogIndex::ZERO)),
                 (None, None) => {}
             }
@@ -322,8 +333,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
-    /// Requests a checkpoint if a replica that has moved away is still in either checkpoint. It
-    /// counts as deleted only when it is in neither.
+    /// Requests a checkpoint if a replica that has moved to another member is still in either of
+    /// the store's two checkpoints. The replica counts as deleted only when it is in neither.
     pub(super) fn checkpoint_if_replica_left(&mut self) {
         let mut left = self.root.catalogue.left_by(self.store.identity().node);
         self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);

@@ -8,10 +8,10 @@
 //!              them to the lowest free pages and truncate the empty tail; then settle again
 //! ```
 //!
-//! It always terminates, however heavy the writes are, because it runs a limited number of rounds
-//! and each visits every node once. It never blocks other work for longer than one step. A crash in
-//! the middle leaves an ordinary store. Pages that a reader still uses stay in place until the next
-//! defragmentation.
+//! Defragmentation always terminates, however heavy the writes are, because it runs a limited
+//! number of rounds and each visits every tree node once. It never blocks other work for longer
+//! than one step. A crash in the middle leaves an ordinary store. Pages that a reader still uses
+//! stay in place until the next defragmentation.
 //!
 //! A file that is much larger than its contents is defragmented automatically.
 
@@ -29,10 +29,10 @@ const STEP_PAGES_MAX: u64 = 128;
 /// few puts.
 const AUTOMATIC_STEP_PAGES_MAX: u64 = 8;
 /// Maximum number of rounds. The first moves nearly everything, and another follows only if the
-/// last one gained enough.
+/// previous one shrank the file enough (see `GAIN_DIVISOR`).
 const ROUNDS_MAX: u32 = 4;
-/// A round gained enough if it shrank the file by more than 1/`GAIN_DIVISOR`. A file is fully packed if at
-/// most 1/`GAIN_DIVISOR` of it is free.
+/// Another round is worthwhile if the last one shrank the file by more than 1/`GAIN_DIVISOR`. A
+/// file counts as fully packed if at most 1/`GAIN_DIVISOR` of it is free.
 const GAIN_DIVISOR: u64 = 16;
 
 /// The result of a finished defragmentation.
@@ -101,8 +101,8 @@ impl<M: StateMachine> Applier<M> {
         });
     }
 
-    /// Begins an automatic defragmentation if `is_too_long` says so and checkpoints have enough
-    /// disk space.
+    /// Begins an automatic defragmentation if the file is much larger than its contents
+    /// (`is_too_long`) and no checkpoint is waiting for disk space.
     pub fn defragment_if_worth_it(&mut self) {
         if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
             self.begin_defragmentation(false);
@@ -172,7 +172,8 @@ impl<M: StateMachine> Applier<M> {
                 }
                 running.rounds += 1;
                 running.round_bytes = sizes.file_bytes;
-                // Leave some space for the ancestors of the moved nodes, which are rewritten too.
+                // Leave some space for the ancestors of the moved tree nodes, which are rewritten
+                // too.
                 let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / GAIN_DIVISOR);
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
@@ -187,8 +188,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(None)
     }
 
-    /// Enters the settling phase. Pages that are free now can be reused or truncated once two
-    /// checkpoints that begin after this call are durable.
+    /// Enters the settling phase, which waits for two more checkpoints. Pages that are free now can
+    /// be reused or truncated once two checkpoints that begin after this call are durable.
     fn settle(&mut self) -> Phase {
         self.checkpoint_wanted = true;
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
@@ -216,7 +217,7 @@ impl<M: StateMachine> Applier<M> {
                 let from = relocate(&mut state.machine, offset, from, step_pages)?;
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
             }
-            // The membership's tree comes last.
+            // All groups are done. The tree with the cluster's state is moved last.
             None => {
                 self.root_tree.relocate(offset, b"", usize::MAX)?;
                 self.count_background_step(1, dirty, |by| &mut by.defragmentation);
@@ -237,7 +238,7 @@ pub fn relocate<M: StateMachine>(
     (at, key): (usize, Vec<u8>),
     budget: usize,
 ) -> Result<Option<(usize, Vec<u8>)>, StorageError> {
-    // Retained views would keep the old pages in use.
+    // Read snapshots that the state machine has cached would keep the old pages in use.
     M::Extension::release_views(machine);
     let Some(tree) = machine.trees().into_iter().nth(at) else { return Ok(None) };
     let next = tree.relocate(offset, &key, budget)?;

@@ -152,7 +152,8 @@ fn root_change<R>(
                 .as_ref()
                 .is_some_and(|(_, departing)| *departing == member_change)
             {
-                // The refused change is the one that members were departing for, so they stay.
+                // The refused change was the last step of removing the departing members, so cancel
+                // their departure.
                 Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
             }
             return Ok(Err(error));

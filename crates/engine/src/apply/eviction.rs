@@ -14,19 +14,19 @@ use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// After this many eviction rounds without a checkpoint, a group that needs only a checkpoint to be
-/// evicted requests one.
+/// After this many eviction rounds without a checkpoint, one is requested if an unused group cannot
+/// be evicted until its changes are checkpointed.
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     /// The evicted groups.
     pub evicted: BTreeSet<GroupId>,
-    /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint frees the
-    /// logs of the evicted groups, and the trees of the destroyed ones.
+    /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint lets the
+    /// evicted groups' Raft logs be trimmed, and frees the destroyed groups' trees.
     pub left: BTreeSet<GroupId>,
-    /// The groups that the current round has yet to examine. `due_ms` is the start of the next
-    /// round.
+    /// The groups that the current eviction round has yet to examine. `due_ms` is when the next
+    /// round starts.
     round: Vec<GroupId>,
     due_ms: u64,
     /// Number of rounds since the last checkpoint began.
@@ -75,8 +75,9 @@ impl<M: StateMachine> Applier<M> {
                 self.groups.remove(&group);
                 self.eviction.evicted.insert(group);
                 self.eviction.left.insert(group);
-                // Count this as a change, because the group's log is needed until both checkpoints
-                // contain all of its state.
+                // If the older checkpoint is behind, count a pending change so that another
+                // checkpoint runs. The group's Raft log is needed until both checkpoints contain
+                // all of its state.
                 self.pending_background_steps += u64::from(newest != older);
             }
         }

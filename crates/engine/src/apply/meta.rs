@@ -21,16 +21,17 @@ pub struct GroupMeta {
     pub term: Term,
     /// The group's configuration at `applied`.
     pub conf: ConfState,
-    /// The latest state that did not come from this node's own log: an installed Raft snapshot, or
-    /// the group's initial state. If `applied` is still at this point and the log does not reach
-    /// it, the node stopped before writing the log's new start, and startup writes it. In any other
-    /// case, a log that ends before `applied` has lost entries.
+    /// Index and term of the latest state that did not come from this node's own log: an installed
+    /// Raft snapshot, or the group's initial state. If `applied` equals this index and the log ends
+    /// before it, the node stopped before recording the log's new start in the WAL, and startup
+    /// records it. In any other case, a log that ends before `applied` has lost entries.
     pub installed: (LogIndex, Term),
 }
 
 impl GroupMeta {
-    /// Returns the metadata of a group that `node` has just found in the catalogue. An initial
-    /// voter starts at `BOOT_INDEX`, and any other member starts empty.
+    /// Returns the initial metadata for `node`'s new replica of a group in the catalogue. A replica
+    /// that has existed since the group's creation starts at `BOOT_INDEX`. Any other starts empty
+    /// and needs a Raft snapshot.
     pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();

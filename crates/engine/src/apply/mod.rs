@@ -6,8 +6,9 @@
 //! A `StorageError` stops the member, and no request of that batch is answered. An entry that
 //! cannot be decoded is such an error, because another release may be able to apply it.
 //!
-//! The applier knows nothing of leaders, clocks or waiting clients. It filters results by this
-//! process's `origin` only to avoid keeping replies that no local client needs.
+//! The applier knows nothing of leaders, clocks or waiting clients. It keeps only the results of
+//! entries that this process proposed (identified by `origin`), because no local client needs the
+//! others.
 
 mod batch;
 pub mod checkpoint;
@@ -195,7 +196,8 @@ impl<M: StateMachine> Applier<M> {
     pub fn store(&self) -> &Store {
         &self.store
     }
-    /// Returns the root state as of the root group's applied index.
+    /// Returns the cluster's membership and catalogue of groups, as of the root group's applied
+    /// index.
     pub fn root(&self) -> Arc<ClusterState> {
         self.root.clone()
     }
@@ -235,8 +237,8 @@ impl<M: StateMachine> Applier<M> {
     /// Applies one job, or only a prefix of it if it dirties too much memory. The batch's `index`
     /// is the last entry processed. Returns `None` if the group no longer exists.
     ///
-    /// The jobs of one group must come in log order, and a job must never end before the previous
-    /// one.
+    /// The jobs of one group must come in log order: a job's last index must never be lower than
+    /// the previous job's.
     pub fn apply(
         &mut self,
         group: GroupId,
@@ -303,8 +305,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
     }
 
-    /// Builds a batch from the effects of the entries after `before`, and the group's current
-    /// state.
+    /// Builds the `AppliedBatch` for the entries after index `before`, from their collected results
+    /// and the group's current state.
     fn batch(&self, group: GroupId, built: BatchBuilder<M>, before: LogIndex) -> AppliedBatch<M> {
         let state = self.groups.get(&group).expect("only groups of this store are asked for");
         let mut batch = AppliedBatch {
@@ -357,9 +359,9 @@ impl<M: StateMachine> Applier<M> {
     /// Accounts for one step of compaction or defragmentation. `dirty` is the store's dirty size
     /// before the step.
     ///
-    /// Such work is checkpointed often. That costs no extra writes, because each page changes only
-    /// once, and the freed pages are reused for the next steps. One checkpoint at the end would
-    /// grow the file by the size of all changed pages.
+    /// Background work is checkpointed often. That costs no extra writes, because each page changes
+    /// only once, and the freed pages are reused for the next steps. A single checkpoint at the end
+    /// would grow the file by the size of all changed pages.
     fn count_background_step(
         &mut self,
         background_steps: u64,
@@ -433,7 +435,8 @@ impl<M: StateMachine> Applier<M> {
         std::mem::take(&mut self.begun)
     }
 
-    /// Replaces the root state with the one in a Raft snapshot of the root group.
+    /// Replaces the cluster's membership and catalogue with those in a Raft snapshot of the root
+    /// group.
     fn replace_root(&mut self, trees: &mut BTreeMap<TreeKind, Tree>) -> Result<(), StorageError> {
         let tree = trees.remove(&TreeKind(ROOT_TREE)).ok_or_else(|| {
             StorageError::corrupt(&self.path, 0, "the membership tree", "no such tree")
@@ -519,7 +522,7 @@ impl<M: StateMachine> Applier<M> {
             term: state.meta.term,
             conf: state.meta.conf.clone(),
         };
-        // The IDs start at a random number, so that a fetch from before a restart never matches a
+        // Pin IDs start at a random number, so that a fetch from before a restart never matches a
         // new pin.
         let id = self.next_pin;
         self.next_pin = self.next_pin.wrapping_add(2);
@@ -527,7 +530,8 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Lets a state machine's trees drop the nodes that a finished checkpoint has written.
+/// Lets a state machine's trees release the in-memory tree nodes that a finished checkpoint has
+/// written.
 pub fn adopt_checkpoint<M: StateMachine>(machine: &mut M, done: &CheckpointDone) {
     machine.trees().into_iter().for_each(|tree| tree.adopt(done));
     M::Extension::on_checkpoint(machine);

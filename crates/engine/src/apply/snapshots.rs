@@ -24,10 +24,10 @@
 //!   follower.
 //!
 //! The follower sets the pace. Only one chunk is in flight, so a slow follower costs the leader a
-//! pinned view but no memory. The leader releases a view after `PIN_IDLE_MS` without a fetch, and
-//! always after `PIN_AGE_MS`. A later fetch gets `SnapshotGone`, the follower refuses the snapshot,
-//! and the leader starts over. Each chunk carries a checksum computed where it was read. Each view
-//! has a unique ID, so chunks of two views never mix.
+//! pinned snapshot but no memory. The leader releases the snapshot after `PIN_IDLE_MS` without a
+//! fetch, and always after `PIN_AGE_MS`. A later fetch gets `SnapshotGone`, the follower refuses
+//! the snapshot, and the leader starts over. Each chunk carries a checksum computed where it was
+//! read. Each pinned snapshot has a unique ID, so chunks of two snapshots never mix.
 
 use crate::StateMachine;
 use crate::codec::checksum::crc32;
@@ -84,7 +84,8 @@ impl SnapshotServer {
         SnapshotServer { offered: BTreeMap::new(), now_ms: 0, chunk_bytes }
     }
 
-    /// Makes a snapshot available for fetching, subject to `PINS_PER_GROUP_MAX`.
+    /// Makes a snapshot available for fetching. If the group already has `PINS_PER_GROUP_MAX`
+    /// pinned snapshots, the least recently used one is released.
     pub fn offer(&mut self, pin: Pin) {
         let of_group: Vec<(u64, u64)> = self
             .offered
@@ -258,7 +259,7 @@ struct Loading {
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
-    /// The state machine's trees, and those of them that no snapshot may contain.
+    /// The kinds of the state machine's trees. `local_trees` are the ones that snapshots must omit.
     trees: &'static [TreeKind],
     local_trees: &'static [TreeKind],
     loading: BTreeMap<GroupId, Loading>,
@@ -275,8 +276,8 @@ impl Installer {
         }
     }
 
-    /// Reserves disk space for a chunk, and returns the number of bytes missing. Pass the chunk to
-    /// `step` only if that is 0.
+    /// Reserves disk space for a chunk, and returns how many more bytes the disk would need. Pass
+    /// the chunk to `step` only if the result is 0.
     pub fn reserve(&self, chunk: &SnapshotChunk) -> Result<u64, StorageError> {
         if !self.loading.contains_key(&chunk.group) {
             return Ok(0);

@@ -18,21 +18,23 @@ use std::collections::BTreeMap;
 /// `StoreSpace::reserved_bytes` is rounded down to a multiple of this, so that it rarely changes.
 const RESERVED_STEP_BYTES: u64 = 256 << 10;
 
-/// What the core must know about the store's space besides `Pressure`.
+/// The disk space that the store needs in addition to its current usage (`Pressure`).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoreSpace {
     /// Disk space that the state machines may need without warning (`ApplyHooks::reserved_bytes`).
     pub reserved_bytes: u64,
-    /// Disk space missing for a checkpoint that is held back, or 0 if none is held back.
+    /// Additional bytes of disk space that a postponed checkpoint needs, or 0 if none is postponed.
     pub missing_bytes: u64,
 }
 
 /// The disk space settings that the core passes to the applier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpacePolicy {
-    /// `CoreConfig::disk_reserve_bytes`. A quarter of it is kept in the reserve file.
+    /// The disk space to keep free (`CoreConfig::disk_reserve_bytes`). A quarter of it is set aside
+    /// in the reserve file, which is shrunk when a checkpoint needs the space.
     pub reserve_bytes: u64,
-    /// The store or the WAL is short of space: checkpoints come early and release what they can.
+    /// Whether the store or the WAL is short of disk space. If so, checkpoints run early and free
+    /// as much space as they can.
     pub is_short: bool,
 }
 
@@ -41,7 +43,8 @@ pub(super) struct Space {
     pub policy: SpacePolicy,
     pub reserve_file_bytes: u64,
     missing_bytes: u64,
-    /// Whether an empty checkpoint would free WAL entries and pages.
+    /// Whether an empty checkpoint, which writes only a meta page, would free WAL entries and pages
+    /// by replacing the older checkpoint.
     pub wants_release: bool,
     /// The `ApplyHooks::reserved_bytes` of each group, including evicted groups. Zeros are omitted.
     reserved: BTreeMap<GroupId, u64>,
@@ -93,7 +96,8 @@ impl<M: StateMachine> Applier<M> {
         self.space.policy.is_short || self.is_held_back()
     }
 
-    /// Whether an empty checkpoint should begin.
+    /// Returns whether an empty checkpoint (only a meta page) should begin, to free space or to
+    /// raise the store format.
     pub fn is_empty_checkpoint_due(&self) -> bool {
         (self.space.wants_release || self.store.is_raising_format()) && self.running.is_none()
     }
@@ -123,8 +127,8 @@ impl<M: StateMachine> Applier<M> {
         }
         self.measure_disk();
         if missing > 0 {
-            // Subtract the remaining reserve file, which will be used once the rest of the space is
-            // free.
+            // Do not count what the reserve file still holds as missing: the checkpoint will use
+            // that space once the rest has been freed.
             self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
             self.checkpoint_wanted = true;
             return Ok(CheckpointAttempt::HeldBack);
@@ -134,7 +138,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(CheckpointAttempt::Begun(self.begin_checkpoint_with(trees)))
     }
 
-    /// Restores the reserve file to its full size if that leaves the disk half of the reserve.
+    /// Grows the reserve file back to its full size, provided that at least half of `reserve_bytes`
+    /// stays free on the disk.
     pub fn refill_reserve_file(&mut self) -> Result<(), StorageError> {
         let reserve = self.space.policy.reserve_bytes;
         let lacking = (reserve / 4).saturating_sub(self.space.reserve_file_bytes);

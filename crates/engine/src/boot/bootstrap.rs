@@ -11,7 +11,8 @@
 //! have acknowledged writes in a WAL whose volume is not mounted, and a restored one has never run
 //! but holds all the data.
 //!
-//! The caller draws a new incarnation for every attempt; an incomplete one never published its own.
+//! The caller generates a new incarnation (the data directory's random ID) for every attempt. That
+//! is safe because an incomplete bootstrap never published its incarnation to the cluster.
 
 use super::{BootConfig, BootError, Bootstrap, init_store, init_wal};
 use crate::StateMachine;
@@ -25,8 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// The first segment is small because no client is served before it has been filled with zeros and
-/// copied. The next one is prepared while the member serves.
+/// Size of the WAL's first segment. It is small because no client is served until this segment has
+/// been zero-filled, and then copied by WAL recovery. The next segment is prepared while the member
+/// serves.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Returns the store file's temporary path during a bootstrap.
@@ -69,8 +71,8 @@ pub(super) fn run<M: StateMachine>(
     let snap_dir = path.parent().expect("the store is in a directory");
     disk.create_dir_all(snap_dir)?;
     if disk.exists(&path)? {
-        // Remove the WAL first, and durably: without the store, nothing would prove that the WAL is
-        // a leftover.
+        // Remove the WAL first, and durably. If a crash left the WAL without `db.bootstrapping`,
+        // nothing would prove that the WAL is a leftover.
         if disk.exists(&wal_path)? {
             Wal::remove(&**disk, &wal_path)?;
         }

@@ -14,7 +14,7 @@ use std::fmt;
 /// A member's core and workers. Every field is `Send`, and the fields share only the store's pages,
 /// so the runtime can move them to separate threads.
 pub struct Engine<M: StateMachine> {
-    /// Makes the member's decisions.
+    /// The Raft replicas and request handling of all groups. It does no I/O.
     pub core: Core<M>,
     /// Writes and reads the WAL.
     pub log: WalWorker,
@@ -26,7 +26,7 @@ pub struct Engine<M: StateMachine> {
     pub lock: Box<dyn DiskLock>,
 }
 
-/// Prints only a summary, because the full state is megabytes of nodes and pages.
+/// Prints only a summary, because the full state runs to megabytes.
 impl<M: StateMachine> fmt::Debug for Engine<M> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let groups: Vec<GroupId> = self.core.group_ids().collect();
@@ -38,7 +38,8 @@ impl<M: StateMachine> fmt::Debug for Engine<M> {
 }
 
 impl<M: StateMachine> Engine<M> {
-    /// Routes an effect to the core or a worker. Returns the effect if it is for the outside world.
+    /// Routes an effect to the core or a worker. Any other effect, such as a message to a peer or a
+    /// response to a client, is returned to the caller.
     pub fn take(&mut self, effect: Effect<M>) -> Option<Effect<M>> {
         match effect {
             Effect::Core(action) => self.core.handle(action),

@@ -58,8 +58,8 @@ pub fn caught_up<M: StateMachine>(
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
-            // A sole voter has already begun a new term in memory, and that entry is not in the
-            // WAL.
+            // Stop when the WAL has no more entries, even before `end`. A sole voter has already
+            // appended the first entry of a new term, but only in memory.
             if entries.is_empty() {
                 break;
             }
@@ -71,8 +71,8 @@ pub fn caught_up<M: StateMachine>(
 }
 
 /// Makes this member the only member of its cluster. It is idempotent. A crash leaves either the
-/// old or the new membership: the checkpoint is the commit point, and `boot` repairs the log's
-/// start.
+/// old or the new membership: the checkpoint is the commit point, and if the WAL records that
+/// follow it are lost, `boot` writes each Raft log's new start.
 pub fn stand_alone<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
@@ -84,7 +84,7 @@ pub fn stand_alone<M: StateMachine>(
     if !member.state.applier.root().members.contains_key(&node) {
         return Err(BootError::NotAMember { path, node });
     }
-    // The replayed tail may have changed the configuration. The change below overrides it.
+    // The entries just applied may have changed the membership; `stand_alone` below overrides that.
     log_dropped_groups(&member.state.applier);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;

@@ -69,7 +69,8 @@ pub struct BootConfig<M: StateMachine> {
     pub data_dir: PathBuf,
     /// A separate directory for the WAL.
     pub wal_dir: Option<PathBuf>,
-    /// `core.incarnation` is used only for bootstrapping. An existing data directory keeps its own.
+    /// The core's settings. `core.incarnation`, the data directory's random ID, is used only for
+    /// bootstrapping: an existing data directory keeps its own.
     pub core: CoreConfig,
     /// The settings of the state machine's extension.
     pub extension: ConfigOf<M>,
@@ -276,9 +277,9 @@ pub enum BootError {
     },
 }
 
-/// Returns the identity of a data directory and the root state in its last checkpoint, which is
-/// empty for a member that had yet to join. Returns `None` if the directory was not completely
-/// bootstrapped.
+/// Returns the IDs that own a data directory, and the membership and catalogue in its last
+/// checkpoint. Those are empty if the member had not joined yet. Returns `None` if the directory
+/// was not completely bootstrapped.
 pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -307,7 +308,7 @@ pub fn lock_existing(
     disk.exists(&path)?.then(|| disk.lock(&path)).transpose()
 }
 
-/// Returns the WAL directory of the last start on this data directory, if it had one.
+/// Returns the separate WAL directory that the last start used, or `None` if it used the default.
 pub fn last_wal_dir(disk: &dyn Disk, data_dir: &Path) -> Result<Option<PathBuf>, StorageError> {
     Ok(side_file::read(disk, &data_dir.join(WAL_DIR_FILE))?.map(PathBuf::from))
 }
@@ -372,7 +373,8 @@ fn examine<M: StateMachine>(
     if disk.exists(&store_path)? {
         return Recovery::plan(disk, config).map(Some);
     }
-    // A WAL that is not left over from a bootstrap has lost its store or belongs to another member.
+    // There is no store. Bootstrap only if there is no WAL either, or just the WAL of an incomplete
+    // bootstrap. Any other WAL has lost its store or belongs to another member.
     let is_vacant = !Wal::exists(&**disk, &wal_path)?
         || bootstrap::is_leftover_wal(disk, &config.data_dir, &wal_path)?;
     match is_vacant && !matches!(config.bootstrap, Bootstrap::Never) {
@@ -461,7 +463,8 @@ struct Recovery {
     wal: Scan,
     /// The replicas of the groups in the store.
     replicas: Vec<(GroupId, quorate_raft::Boot)>,
-    /// The Raft logs of groups that are not yet, or no longer, in a checkpoint.
+    /// The Raft logs in the WAL whose groups are not in the store's checkpoint: they were created
+    /// after it, or were destroyed or moved away.
     orphans: BTreeMap<GroupId, GroupLog>,
     /// Records that a crash prevented from being written, and that recovery appends to the WAL.
     amends: Vec<Record>,
@@ -522,8 +525,8 @@ impl Recovery {
         let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-                // A log that starts after `cleared` belongs to a replica that has since moved back
-                // here.
+                // `cleared` is the group's log position at which this member had left the group. A
+                // log that starts later belongs to a new replica that has since moved back here.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
             if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
@@ -542,8 +545,9 @@ impl Recovery {
     ) -> Result<Engine<M>, BootError> {
         let Recovery { wal, replicas, orphans, amends } = self;
         let path = config.store_path();
-        // A bootstrap or restore may have been killed right after it renamed the store. If a power
-        // failure undid that rename, a member that has run would look like an unfinished one.
+        // Make the rename of the store to `db` durable: a bootstrap or restore may have been killed
+        // right after it. If a power failure undid the rename later, a member that has run would
+        // look like an unfinished bootstrap or restore.
         disk.sync_dir(path.parent().expect("the store is in a directory"))?;
         if !wal.has_space() {
             Store::release_unused_space(&*disk, &path)?;
@@ -599,14 +603,16 @@ impl Recovery {
 }
 
 /// Returns whether this is an initial member of a new or restored cluster that has no log entries
-/// yet. Such a member has no earlier release to roll back to.
+/// yet. Such a member has no earlier release to roll back to, so it can prepare for the newest
+/// cluster version at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
         && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
 }
 
-/// Records the WAL directory, so that a later start with another value can say where the WAL is.
+/// Records the WAL directory, so that a later start with a different `wal_dir` can report where the
+/// WAL really is.
 fn record_wal_dir<M: StateMachine>(
     disk: &dyn Disk,
     config: &BootConfig<M>,

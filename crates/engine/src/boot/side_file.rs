@@ -5,7 +5,7 @@ use crate::io::{Disk, OpenMode};
 use crate::types::StorageError;
 use std::path::Path;
 
-/// Maximum size of a side file, which is longer than any path.
+/// Maximum size of a side file: enough to hold any path.
 const BYTES_MAX: usize = 8 << 10;
 
 /// The line in the file; `None` if the file is missing or does not end with a newline.
@@ -19,8 +19,8 @@ pub fn read(disk: &dyn Disk, path: &Path) -> Result<Option<String>, StorageError
     Ok(text.and_then(|text| text.strip_suffix('\n')).map(str::to_string))
 }
 
-/// Atomically and durably makes `line` the content of the file, or removes the file. Writes nothing
-/// if the file is already as wanted.
+/// Atomically and durably makes `line` the content of the file, or removes the file if `line` is
+/// `None`. Writes nothing if that would change nothing.
 pub fn set(disk: &dyn Disk, path: &Path, line: Option<&str>) -> Result<(), StorageError> {
     if read(disk, path)?.as_deref() == line {
         return Ok(());

@@ -33,8 +33,8 @@ pub struct CatalogueEntry {
     pub born: Arc<BTreeSet<NodeId>>,
     /// The group's name and settings.
     pub keyspace: GroupInfo,
-    /// Set if the group was created to restore a backup. An empty replica is then known to be
-    /// lagging, and is not mistaken for a group whose state is really empty.
+    /// Identifies the backup, if the group was created to restore one. An empty replica of such a
+    /// group is known to be lagging, and is not mistaken for a group that really has no data.
     pub load: Option<LoadId>,
     /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
@@ -54,9 +54,9 @@ pub struct Catalogue {
     pub groups: BTreeMap<GroupId, Arc<CatalogueEntry>>,
     /// The highest group ID ever assigned, or 0 if there is none.
     pub newest: GroupId,
-    /// Whether any of the groups has a placement.
+    /// Whether any group is placed, that is, has replicas on only some members.
     pub has_placed: bool,
-    /// The placement attributes of the members for which any were set.
+    /// Each member's zone and its drained and full flags. Members with none set are absent.
     pub sites: BTreeMap<NodeId, Site>,
 }
 
@@ -87,8 +87,9 @@ impl Catalogue {
         Catalogue { groups, newest, ..Catalogue::default() }
     }
 
-    /// Makes a group of a new catalogue a placed one with this replica count. It starts on all of
-    /// its initial voters. The planner then removes replicas, or adds some when members join.
+    /// Turns a group in a new cluster's catalogue into a placed group with `copies` replicas. The
+    /// group starts on all of its initial voters. The planner then removes replicas, or adds some
+    /// when members join.
     pub fn place_on_initial_voters(&mut self, group: GroupId, copies: u64) {
         let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
         let voters = &*listed.born;
@@ -135,7 +136,8 @@ impl Catalogue {
         self.groups.get(&group).map(|listed| listed.keyspace.phase).unwrap_or_default()
     }
 
-    /// Returns `born` as a shared set, reusing the newest group's set if it is equal.
+    /// Wraps a set of initial voters in an `Arc`, reusing the newest group's `Arc` if the sets are
+    /// equal.
     fn shared(&self, born: BTreeSet<NodeId>) -> Arc<BTreeSet<NodeId>> {
         let newest = self.groups.values().next_back().filter(|listed| *listed.born == born);
         newest.map_or_else(|| Arc::new(born), |listed| listed.born.clone())
@@ -218,7 +220,7 @@ pub(super) type Verdict<T> = Result<Result<T, Error>, StorageError>;
 
 impl ClusterState {
     /// Creates a non-root group on the members of `placement`, or else on all voters that are not
-    /// departing. Returns the existing group if it has the same name and settings.
+    /// being removed. Returns the existing group if it has the same name and settings.
     pub(super) fn create_group(
         &mut self,
         tree: &mut Tree,
@@ -233,8 +235,9 @@ impl ClusterState {
         let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
         let keyspace = GroupInfo { name, quota_bytes, phase, ..GroupInfo::default() };
         if let Some(group) = self.catalogue.find(&keyspace.name) {
-            // Creation is idempotent, so that a client can retry after a lost reply. A restore must
-            // have the same load ID, or the chunks of two backups would be mixed.
+            // Creation is idempotent, so that a client can retry after a lost reply. A retried
+            // restore must name the same backup (`LoadId`), or the chunks of two backups would be
+            // mixed.
             let CatalogueEntry { keyspace: existing, load: loaded, .. } =
                 &*self.catalogue.groups[&group];
             let copies = |it: Option<&Placement>| it.map(|it| it.copies);

@@ -42,8 +42,8 @@ pub enum RootChange {
     },
     /// Leaves a joint configuration that was entered without `auto_leave`.
     LeaveJoint,
-    /// Marks the members that the inner change removes as departing. Once they have left all
-    /// non-root groups, the leader proposes the inner change itself.
+    /// The first step of a removal: marks the members that the inner change removes as departing.
+    /// Once they have left all non-root groups, the leader proposes the inner change itself.
     Depart(Box<RootChange>),
 }
 
@@ -103,7 +103,8 @@ impl RootChange {
             RootChange::Promote(id) => vec![(ConfChangeKind::AddVoter, *id)],
             RootChange::Demote(id) => vec![(ConfChangeKind::AddLearner, *id)],
             RootChange::Remove(id) => vec![(ConfChangeKind::Remove, *id)],
-            // These two change nothing for Raft, so the step repeats the member's current role.
+            // `UpdatePeerUrls` and `Depart` leave Raft's configuration as it is, so they emit a
+            // no-op step that restates the member's current role.
             RootChange::UpdatePeerUrls { id, .. } => vec![current_role(id)],
             RootChange::Depart(change) => {
                 change.removes().first().map(current_role).into_iter().collect()
@@ -116,7 +117,8 @@ impl RootChange {
     }
 }
 
-/// Encodes the context of a configuration change: the waiting request and the membership change.
+/// Encodes the context of a configuration change: the ID of the request that waits for the result,
+/// and the membership change.
 pub fn encode_context(request: RequestId, change: &RootChange) -> Bytes {
     let mut out = BytesMut::new();
     put_varint(&mut out, request.origin);

@@ -102,7 +102,7 @@ pub struct Health {
     pub connected: BTreeSet<NodeId>,
     /// Members that are currently connected, including the leader.
     pub up: BTreeSet<NodeId>,
-    /// The match index of each other member. `leader_matched` is the leader's last index.
+    /// The match index of each member other than the leader.
     pub matched: Vec<(NodeId, u64)>,
     /// The last index of the leader's log.
     pub leader_matched: u64,
@@ -208,7 +208,8 @@ fn quorum(voters: usize) -> usize {
 fn check_add_voter(root: &ClusterState) -> Result<(), Error> {
     let voters = root.voters().count();
     let started = root.voters().filter(|member| is_started(member)).count();
-    // Always allow growing from one started member to two, which would otherwise be impossible.
+    // Always allow a one-member cluster to add a second voter. The quorum check would otherwise
+    // always fail, because the new member has not started.
     if started == 1 && voters == 1 {
         return Ok(());
     }
@@ -252,8 +253,8 @@ fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), 
     // it.
     if health.up.contains(&id) {
         let active = root.voters().filter(|m| health.connected.contains(&m.id)).count();
-        // Assume that `active` includes the removed member, even if it reconnected too recently to
-        // count.
+        // Subtract the removed member from `active`. To be safe, do so even if it reconnected too
+        // recently to be counted in `active`.
         if active.saturating_sub(1) < quorum(left) {
             return Err(Error::Unhealthy);
         }
@@ -293,7 +294,7 @@ fn check_promote(root: &ClusterState) -> Result<(), Error> {
 /// Checks that a learner's match index is at least 90% of the leader's last index.
 fn check_in_sync(member: &Member, health: &Health) -> Result<(), Error> {
     let known = health.matched.iter().find(|(peer, _)| *peer == member.id);
-    // The leader is not in `matched`, and has the whole log.
+    // A voter that is missing from `matched` is the leader itself, which has the whole log.
     let own = if member.is_learner { 0 } else { health.leader_matched };
     let matched = known.map_or(own, |&(_, matched)| matched);
     let enough = u128::from(matched) * 10 >= u128::from(health.leader_matched) * 9;

@@ -6,9 +6,9 @@
 //! root commands. Both are checked here, on apply, so that every node reaches the same result. The
 //! leader's checks before proposing (health, strict reconfiguration) are in `cluster::membership`.
 //!
-//! A removed ID is remembered forever. A member's incarnation is set only once. Another data
-//! directory that claims the same ID is refused until the operator removes the member and adds it
-//! again, which gives it a new ID.
+//! A removed ID is remembered forever. A member's incarnation (the random ID of its data directory)
+//! is set only once. Another data directory that claims the same member ID is refused until the
+//! operator removes the member and adds it again, which gives it a new ID.
 //!
 //! If there are non-root groups, removing a member takes two entries. The first marks it as
 //! *departing*, and the leaders of the other groups remove it from their configurations. The root
@@ -40,8 +40,8 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// IDs of removed members, which can never be used again. Disjoint from `members`.
     pub removed: BTreeSet<NodeId>,
-    /// The pending change that removes the departing members, and the request that waits for it.
-    /// While the root group's configuration is joint, this is the change that entered it.
+    /// A removal in progress: the request that waits for it, and the change that will remove the
+    /// members. While the root group's configuration is joint, this holds the joint change.
     pub departing: Option<(RequestId, RootChange)>,
     /// The non-root groups.
     pub catalogue: Catalogue,
@@ -52,8 +52,8 @@ pub struct ClusterState {
 }
 
 impl ClusterState {
-    /// Creates the root state of a new cluster, in which no member has published its attributes
-    /// yet.
+    /// Creates the state of a new cluster, in which no member has published its name, client URLs
+    /// or incarnation yet.
     pub fn founded(members: impl IntoIterator<Item = Member>) -> ClusterState {
         let members = members.into_iter().map(|member| (member.id, unpublished(member)));
         ClusterState { members: members.collect(), ..ClusterState::default() }
@@ -94,8 +94,8 @@ impl ClusterState {
                 if self.departing.is_some() || matches!(**change, RootChange::Depart(_)) {
                     return Err(Error::Unhealthy);
                 }
-                // Until the removal completes, the non-root groups have only the remaining voters,
-                // so there must be one.
+                // The non-root groups drop the departing members before the change itself is
+                // applied, so at least one current voter must stay.
                 let leaving = change.removes();
                 if self.voters().all(|member| leaving.contains(&member.id)) {
                     return Err(Error::NotEnoughStarted);
@@ -358,8 +358,9 @@ impl ClusterState {
         version: ClusterVersion,
         prepared: &[NodeId],
     ) -> Result<Result<(), Error>, StorageError> {
-        // Check this first: a member added since the proposal may be this one, and may not support
-        // the version.
+        // Check this before the version itself. If this member was added after the entry was
+        // proposed, it may not support the version, and must refuse the command like the others
+        // instead of failing.
         if self.members.keys().any(|id| !prepared.contains(id)) {
             return Ok(Err(Error::Unhealthy));
         }
@@ -378,7 +379,8 @@ impl ClusterState {
         Ok(Ok(()))
     }
 
-    /// Records a member's name and client URLs, and binds its ID to its incarnation.
+    /// Records a member's name and client URLs, and ties its member ID to its data directory
+    /// (`incarnation`).
     fn publish(
         &mut self,
         tree: &mut Tree,

@@ -33,7 +33,8 @@ pub fn decode_group(r: &mut Reader<'_>) -> Result<GroupInfo, DecodeError> {
     })
 }
 
-/// Appends an optional `LoadId`: 0 for `None`, 1 for `LoadId(0)`, or 2 followed by the ID.
+/// Appends the optional ID of the backup that a group is restored from: 0 for `None`, 1 for
+/// `LoadId(0)`, or 2 followed by the ID.
 pub fn encode_load(load: Option<LoadId>, out: &mut BytesMut) {
     out.put_u8(load.map_or(0, |id| 1 + u8::from(id.0 > 0)));
     load.iter().filter(|id| id.0 > 0).for_each(|id| put_varint(out, id.0));

@@ -1,5 +1,6 @@
-//! Encoding of placements, sites and placement commands. Fields are in declaration order, numbers
-//! are varints, and a set of members is a count followed by the IDs.
+//! Encoding of placements, members' placement attributes (`Site`) and placement commands. Fields
+//! are in declaration order, numbers are varints, and a set of members is a count followed by the
+//! IDs.
 
 use super::group::{decode_load, encode_load};
 use super::reader::{DecodeError, Reader};
@@ -41,7 +42,8 @@ fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
     r.varint("weight")?.try_into().map_err(|_| r.error("a weight of 16 bits"))
 }
 
-/// Appends a placement. It must be the last item in its buffer, because a weight of 0 is omitted.
+/// Appends a placement. It must be the last item in its buffer, because the final field, `weight`,
+/// is omitted when it is 0.
 pub fn encode_placement(placement: &Placement, out: &mut BytesMut) {
     put_varint(out, placement.copies);
     [&placement.pins, &placement.homes, &placement.target]

@@ -108,8 +108,8 @@ impl<'a> Reader<'a> {
         self.varint(what).map(unzigzag)
     }
 
-    /// Reads a one-byte enum tag. If no variant has that tag, the error says that `known` was
-    /// expected.
+    /// Reads a one-byte enum tag. `known` describes the valid tags, for the error if no variant
+    /// matches.
     pub fn variant<T: Numbered>(
         &mut self,
         what: &'static str,

@@ -34,8 +34,8 @@ pub enum Action<M: StateMachine> {
         /// The monotonic time in milliseconds.
         now_ms: u64,
     },
-    /// A message from the peer `from`, whose connection the transport has authenticated as
-    /// `incarnation`. Messages on one connection arrive in order and at most once.
+    /// A message from the peer `from`. The transport has authenticated the peer and its data
+    /// directory ID, `incarnation`. Messages on one connection arrive in order and at most once.
     Frame {
         /// The sender.
         from: NodeId,
@@ -119,8 +119,8 @@ pub enum Action<M: StateMachine> {
         /// Identifies the request in its response.
         token: Token,
     },
-    /// Answered with `AnswerOf::Upgrade` once the cluster has the newest version that this member
-    /// supports.
+    /// Asks to finalize the upgrade. Answered with `AnswerOf::Upgrade` once the cluster version is
+    /// the newest that this member supports.
     FinalizeUpgrade {
         /// Identifies the request in its response.
         token: Token,
@@ -157,13 +157,13 @@ pub enum Action<M: StateMachine> {
         /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable. For each group in either valid meta page, `held` has the index that
-    /// both checkpoints cover.
+    /// A checkpoint is durable. For each group in either of the store's two checkpoints, `held` has
+    /// the log index that both cover.
     CheckpointDone {
         /// The index up to which each group's Raft log may be trimmed.
         held: Vec<(GroupId, LogIndex)>,
     },
-    /// The data directory durably requires this version.
+    /// The data directory now durably records that it requires this cluster version.
     VersionPrepared {
         /// The version that a binary must support to open the directory.
         version: ClusterVersion,
@@ -173,7 +173,7 @@ pub enum Action<M: StateMachine> {
         /// The store's current usage.
         pressure: Pressure,
     },
-    /// Reports the store's need for disk space, and what is available.
+    /// Reports how much disk space the store needs beyond its current usage.
     StoreSpace(StoreSpace),
     /// Reports the WAL's free space. `is_blocked` is set while a batch is waiting for disk space.
     WalMeasured {
@@ -258,7 +258,7 @@ pub enum AnswerOf<R, Q> {
     },
     /// The answer to a query of the extension.
     Extension(Q),
-    /// This member has applied the root command and acted on the resulting changes.
+    /// This member has applied the cluster command and acted on the resulting changes.
     Root {
         /// The command's result.
         reply: ClusterReply,
@@ -321,8 +321,8 @@ pub enum StopReason {
     },
 }
 
-/// The successful end of a request to a core that runs `M`.
+/// The response to a successful request, for state machine `M`.
 pub type Answer<M> = AnswerOf<ResponseOf<M>, QueryAnswerOf<M>>;
 
-/// The end of a request to a core that runs `M`.
+/// The response to a request, or its error, for state machine `M`.
 pub type RequestResult<M> = Result<Answer<M>, ErrorOf<M>>;

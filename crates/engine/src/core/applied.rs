@@ -63,7 +63,7 @@ impl<M: StateMachine> Core<M> {
         self.serve_reads(group);
     }
 
-    /// Updates this member's groups and requests after the root state has changed.
+    /// Updates this member's groups and requests after the membership or the catalogue has changed.
     fn root_changed(&mut self, before: &ClusterState) {
         let node = self.config.node;
         self.follow_catalogue();

@@ -1,5 +1,5 @@
-//! Back-pressure: writes wait while the store is far behind the WAL or the leader has too much
-//! uncommitted.
+//! Back-pressure: writes wait while checkpoints lag far behind the WAL, or while the leader has too
+//! many uncommitted entries.
 //!
 //! A client that waits for each answer is thereby slowed to the rate of the disk. "Too many
 //! requests" is returned only when the waiting writes exceed `CoreConfig::waiting_bytes_max`, or
@@ -17,7 +17,7 @@ const OVERHEAD_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct Backpressure {
-    /// Groups in which requests of this member's clients are parked because of load.
+    /// Groups in which requests of this member's clients are queued because of back-pressure.
     groups: BTreeSet<GroupId>,
     /// Proposals forwarded by other members, each with the time at which its request times out.
     forwarded: VecDeque<(GroupId, Bytes, u64)>,
@@ -25,7 +25,7 @@ pub(super) struct Backpressure {
 }
 
 impl Backpressure {
-    /// Returns whether any of the group's requests are parked because of load.
+    /// Returns whether any of the group's requests are queued because of back-pressure.
     pub fn is_throttling(&self, group: GroupId) -> bool {
         self.groups.contains(&group)
     }
@@ -37,7 +37,7 @@ impl<M: StateMachine> Core<M> {
         self.pressure.unsaved_bytes >= self.config.tail_bytes.saturating_mul(2)
     }
 
-    /// Parks a request of this member until `release_throttled`.
+    /// Queues this member's request `seq` until `release_throttled` retries it.
     pub(super) fn throttle(&mut self, group: GroupId, seq: u64) {
         self.backpressure.groups.insert(group);
         self.group_mut(group).parked.push_back(seq);

@@ -45,8 +45,8 @@ pub struct CoreConfig {
     pub quiescence: QuiescenceConfig,
     /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
     pub tail_bytes: u64,
-    /// Limit on the writes that wait for a leader or a checkpoint; it applies separately to
-    /// forwarded ones.
+    /// Maximum total bytes of the writes that wait for a leader or a checkpoint. Writes forwarded
+    /// by other members have a separate budget of the same size.
     pub waiting_bytes_max: usize,
     /// Maximum size of a client's request.
     pub request_bytes_max: usize,

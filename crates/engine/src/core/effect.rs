@@ -45,13 +45,14 @@ pub enum Effect<M: StateMachine> {
     /// Queue a job for the store worker.
     Store(StoreJob),
 
-    /// Publishes the roles and commit indexes as of this iteration. It comes before any message is
-    /// sent, because a sole voter must stop skipping read-index rounds before a second voter learns
-    /// that it has been added.
+    /// Publishes the roles and commit indexes as of this iteration. This effect precedes all
+    /// outgoing messages: a sole voter serves reads without a read-index round, and must stop doing
+    /// so before a second voter learns that it has been added.
     Roles {
         /// The changes of leader, role or term.
         roles: Vec<SoftState>,
-        /// The groups that were stepped.
+        /// The groups whose Raft state may have changed in this iteration, with their commit
+        /// indexes.
         stepped: BTreeMap<GroupId, Stepped>,
     },
     /// Send a message to a peer.
@@ -75,7 +76,8 @@ pub enum Effect<M: StateMachine> {
         /// The response or error.
         answer: RequestResult<M>,
     },
-    /// The root state has changed, so peer connections must be updated to match the membership.
+    /// The membership or the catalogue has changed. The driver must update its peer connections to
+    /// match the membership.
     Root(Arc<ClusterState>),
     /// A peer's message was rejected. The driver closes the connection, and the next handshake
     /// gives the peer the reason.
@@ -83,8 +85,8 @@ pub enum Effect<M: StateMachine> {
 
     /// A batch was applied. `publish` expands it into further effects.
     Publish(Box<AppliedBatch<M>>),
-    /// Replaces the view that readers see. An outdated view keeps otherwise free pages from being
-    /// reused.
+    /// Replaces the read snapshot of a group that clients read from. An outdated one keeps
+    /// otherwise free pages from being reused.
     View {
         /// The group that the view shows.
         group: GroupId,
@@ -97,7 +99,8 @@ pub enum Effect<M: StateMachine> {
     Pressure(Pressure),
     /// An effect of the state machine's extension, for the frontend.
     Extension(EffectOf<M>),
-    /// A batch of the group is completely published. The frontend may wake clients that follow it.
+    /// All other effects of the group's applied batch have run. The frontend may now wake clients
+    /// that wait for the group's changes, such as watchers.
     Wake(GroupId),
 
     /// An event for logs and metrics only.
@@ -178,9 +181,10 @@ impl<M: StateMachine> Effect<M> {
     }
 }
 
-/// Returns the effects of an applied batch: first the new view, then the extension's effects, then
-/// the answers. A client that has its answer therefore finds the change in both. `Wake` comes last,
-/// because it may concern thousands of clients, and the writers can continue meanwhile.
+/// Returns the effects of an applied batch: first the new view for readers, then the extension's
+/// effects, then the answers. The change is therefore fully visible by the time a client has its
+/// answer. `Wake` comes last, because it may concern thousands of clients, and the writers can
+/// continue meanwhile.
 pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
     let (group, applied) = (batch.group, batch.index);
     let mut effects = Vec::with_capacity(6 + batch.results.len());

@@ -56,9 +56,10 @@ pub enum ClusterEvent {
     MemberDemoted(Member),
     /// A member's peer URLs changed.
     MemberMoved(Member),
-    /// A member has started and published its name, client URLs and incarnation.
+    /// A member has started and published its name, client URLs and data directory ID.
     MemberPublished(Member),
-    /// A group has been given a new placement target, or has reached its target.
+    /// A group's replicas have been assigned to a new set of members (the target), or have finished
+    /// moving there.
     GroupMoves {
         /// The group's name.
         name: String,
@@ -91,7 +92,8 @@ pub enum ClusterEvent {
     },
     /// The cluster version was raised.
     ClusterVersion(ClusterVersion),
-    /// A peer has forwarded a proposal that this member could not apply.
+    /// This member dropped a proposal that a peer had forwarded, because it would be unable to
+    /// apply it.
     ProposalDropped {
         /// The peer that forwarded the proposal.
         from: NodeId,
@@ -147,7 +149,7 @@ pub(super) struct Leaderless {
     report_at_ms: u64,
 }
 
-/// Returns the events for the membership and version changes between two root states.
+/// Returns the events for the membership and version changes between two cluster states.
 pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<ClusterEvent> {
     let mut news = Vec::new();
     if after.version != before.version {

@@ -15,8 +15,9 @@
 //! - it has refused an entry, and the leader still has not committed that entry an election timeout
 //!   later.
 //!
-//! Other full members then add their own alarms, and each withdraws its alarm once the members
-//! without one are a quorum. The member recovers automatically when space is freed.
+//! Once one member has raised the alarm, other full members add their own. Each withdraws its alarm
+//! once the members without an alarm form a quorum. A member recovers automatically when space is
+//! freed.
 
 use super::Core;
 use super::effect::{Effect, LogEvent};
@@ -35,15 +36,15 @@ use quorate_storage::wal::WalSpace;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The WAL is measured again after this many bytes were accepted for it.
+/// The WAL's free space is measured again after this many bytes were accepted for writing.
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
-/// How long a follower that the quorum needs keeps accepting entries. The alarm is applied well
-/// within that time.
+/// How long a follower with an exhausted disk keeps accepting entries after it finds that the group
+/// cannot commit without it. Its NOSPACE alarm is applied well within that time.
 const NEEDED_MS: u64 = 5_000;
 /// After withdrawing its alarm, a full member waits this long before raising it again in response
 /// to another member's alarm.
 const REJOIN_MS: u64 = 30_000;
-/// Minimum and maximum backoff before fetching a snapshot that did not fit on the disk again.
+/// Minimum and maximum delay before retrying a snapshot fetch that ran out of disk space.
 const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
 
 /// The state of a member's disks, for log output, the Status RPC and metrics.
@@ -107,7 +108,7 @@ impl fmt::Display for DiskReport {
     }
 }
 
-/// A full member's state in one group.
+/// The per-group state of a member whose disk is full.
 #[derive(Debug, Default)]
 struct GroupDiskState {
     /// Followers that were offered leadership. The latest offer expires at `offer_ends_ms`.
@@ -132,10 +133,11 @@ pub(super) struct DiskState {
     is_measuring: bool,
     pub is_full: bool,
     group_states: BTreeMap<GroupId, GroupDiskState>,
-    /// Groups in which this member's alarm was raised for the disk, not for a quota.
+    /// Groups in which this member raised NOSPACE because its disk is full, not because of a quota.
     pub alarmed: BTreeSet<GroupId>,
     rejoin_at_ms: u64,
-    /// No snapshot is fetched before this time; 0 if none is held back.
+    /// Snapshot fetches are paused until this time, after one ran out of disk space. 0 if they are
+    /// not paused.
     pub fetch_at_ms: u64,
     pub fetch_pause_ms: u64,
     policy: SpacePolicy,
@@ -159,8 +161,8 @@ impl<M: StateMachine> Core<M> {
         self.disk.wal.writable_bytes.saturating_sub(self.disk.wal_accepted)
     }
 
-    /// Returns how many bytes the store and the WAL each lack to have `quarters`/4 of their
-    /// reserves free.
+    /// Returns how many more free bytes the store and the WAL each need, with the disk reserve
+    /// scaled by `quarters`/4.
     fn lacking_bytes(&self, quarters: u64) -> (u64, u64) {
         let reserve = self.config.disk_reserve_bytes / 4 * quarters;
         let StoreSpace { reserved_bytes, missing_bytes } = self.disk.store;
@@ -170,7 +172,8 @@ impl<M: StateMachine> Core<M> {
         (store.saturating_sub(self.store_free_bytes()), wal.max(self.disk.is_wal_blocked.into()))
     }
 
-    /// Whether the member is above the level "short".
+    /// Returns whether the store and the WAL both have ample disk space, so that no measures to
+    /// save space are needed.
     pub(super) fn has_spare_disk(&self) -> bool {
         self.lacking_bytes(5) == (0, 0) && self.wal_free_bytes() >= self.config.disk_reserve_bytes
     }
@@ -183,8 +186,9 @@ impl<M: StateMachine> Core<M> {
             || self.wal_writable_bytes() < eighth
     }
 
-    /// Charges `bytes` to the WAL's free space, and returns false if they do not fit. A small
-    /// remainder is reserved for votes and for the records that release segments.
+    /// Charges `bytes` to the WAL's free space, and returns false if they do not fit. A little
+    /// space is always kept for votes and for the records that allow old WAL segments to be
+    /// deleted.
     pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
         let kept = self.config.disk_reserve_bytes / 256;
         let fits = !self.disk.is_wal_blocked && self.wal_writable_bytes() >= bytes + kept;
@@ -210,8 +214,8 @@ impl<M: StateMachine> Core<M> {
         self.review_disk();
     }
 
-    /// Updates the disk level. For hysteresis, a full member needs 5/4 of its reserve free to
-    /// accept writes again.
+    /// Re-evaluates whether the disk is short of space or full. For hysteresis, a full member needs
+    /// 5/4 of its disk reserve free to accept writes again.
     pub(super) fn review_disk(&mut self) {
         let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
         let reserve_bytes = self.config.disk_reserve_bytes;
@@ -254,7 +258,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// A full leader offers leadership to each follower once, the most up-to-date one first.
+    /// If this member leads and its disk is full, offers leadership to each follower once, the most
+    /// up-to-date one first.
     pub(super) fn offer_leadership(&mut self, group: GroupId) {
         if !self.disk.is_full {
             return;
@@ -286,7 +291,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Whether the member is full and the group cannot commit without it.
+    /// Returns whether this member's disk is full and the group cannot commit without this member.
     pub(super) fn full_disk_blocks(&self, group: GroupId) -> bool {
         let is_needed =
             |it: &GroupDiskState| it.is_stuck_leading || self.now_ms < it.needed_until_ms;
@@ -297,8 +302,8 @@ impl<M: StateMachine> Core<M> {
                 || self.disk.group_states.get(&group).is_some_and(is_needed))
     }
 
-    /// Returns whether this member is full and should add its own NOSPACE alarm to another
-    /// member's.
+    /// Returns whether this member's disk is full and it should raise its own NOSPACE alarm because
+    /// another member has raised one.
     pub(super) fn joins_nospace(&self, group: GroupId) -> bool {
         let entry = &self.groups[&group];
         self.disk.is_full
@@ -324,8 +329,8 @@ impl<M: StateMachine> Core<M> {
         self.disk.rejoin_at_ms = self.now_ms + REJOIN_MS;
     }
 
-    /// Whether the member refuses entries that the group has committed, so that it would not apply
-    /// a new one.
+    /// Returns whether this member is refusing committed entries for lack of disk space. If so, it
+    /// would not get to apply a new proposal either.
     pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
         self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
     }
@@ -369,7 +374,8 @@ impl<M: StateMachine> Core<M> {
             return self.reserve_wal_space(bytes);
         }
         self.review_disk();
-        // Under the alarm, entries that would add data are refused when they are applied.
+        // While NOSPACE is active, any entry is harmless, because the state machine refuses
+        // commands that would add data.
         let adds = |entry: &Entry| {
             entry.index > last && entry.kind == EntryKind::Command && adds_data::<M>(&entry.data)
         };

@@ -23,8 +23,8 @@ pub struct Group<M: StateMachine> {
     pub(super) soft: SoftState,
     /// When this member learned of the current leader.
     pub(super) led_since_ms: u64,
-    /// Remaining ticks during which quiesced followers may still take this former leader for their
-    /// leader.
+    /// After this member stops leading: the remaining ticks during which quiesced followers may
+    /// still believe that it leads.
     pub(super) deposed_ticks: u32,
     pub(super) leaderless: Option<Leaderless>,
     pub(super) conf: ConfState,
@@ -46,8 +46,8 @@ pub struct Group<M: StateMachine> {
     pub(super) outgoing: Vec<bytes::Bytes>,
     pub(super) fetch: Option<Fetch>,
     pub(super) mover: Option<Box<Mover>>,
-    /// Followers that are fetching a snapshot, with its index and a deadline. The Raft log after
-    /// that index is retained for them.
+    /// Followers that are fetching a snapshot, each with the snapshot's index and a deadline. Until
+    /// the deadline, the Raft log after that index is retained for the follower.
     pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
     /// Bytes that the group uses in the store. `pending_bytes` is what pending proposals will add.
@@ -57,7 +57,8 @@ pub struct Group<M: StateMachine> {
     /// Whether NOSPACE was disarmed and the group has not grown since.
     pub(super) is_disarmed: bool,
     pub(super) divergence_reported_ms: Option<u64>,
-    /// Since when a NOSPACE alarm that this member is responsible for disarming has been obsolete.
+    /// Since when the cause of a NOSPACE alarm has been gone, for an alarm that this member is
+    /// responsible for disarming.
     pub(super) nospace_obsolete_since_ms: Option<u64>,
 }
 

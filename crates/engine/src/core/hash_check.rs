@@ -161,8 +161,8 @@ impl<M: StateMachine> Core<M> {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if !entry.leads() {
             let (sent_index, at) = entry.hashes_sent;
-            // There may be thousands of non-root groups, so each reports only as often as quiescing
-            // requires.
+            // There may be thousands of non-root groups, so each sends its hashes only as often as
+            // the leader needs them to quiesce the group.
             let gap_ticks =
                 if group == GroupId::ROOT { 0 } else { self.config.quiescence.after_ticks };
             let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;

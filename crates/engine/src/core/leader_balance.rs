@@ -1,6 +1,7 @@
-//! Leader balancing for non-root groups. Leadership is transferred to the preferred member
-//! (`Catalogue::leader_among`) when that member returns, after a move, and when a member starts or
-//! stops being drained. Otherwise it stays where an election or an operator put it.
+//! Leader balancing for non-root groups. Leadership is transferred to the group's preferred leader
+//! (`Catalogue::leader_among`) when that member becomes reachable again, after the group's replicas
+//! have moved, and when a member starts or stops being drained. Otherwise it stays where an
+//! election or an operator put it.
 //!
 //! Transfers do not fail client requests: proposals that followers forward during a transfer are
 //! buffered for the next leader.

@@ -1,6 +1,7 @@
-//! Keeps this member's groups in line with the catalogue. It creates and destroys replicas, drops
-//! Raft logs that no checkpoint needs, and makes each group's configuration follow the membership.
-//! Placed groups follow `replica_moves` instead.
+//! Keeps this member's groups in line with the catalogue, the root group's list of groups. It
+//! creates and destroys replicas, drops Raft logs that no checkpoint needs, and makes each group's
+//! configuration follow the membership. For groups that are placed on a chosen set of members,
+//! `replica_moves` changes the configuration instead.
 //!
 //! A destroyed group loses its replica immediately, its trees at the next checkpoint, and its log
 //! only when neither valid checkpoint contains the group. If the log went first, a start from the
@@ -42,8 +43,8 @@ pub(super) struct Lifecycle {
     /// Raft logs of groups that are not in the store's checkpoint: groups whose creation has yet to
     /// be applied or replayed, and groups that were destroyed or moved away.
     orphans: BTreeMap<GroupId, quorate_raft::Boot>,
-    /// Deleted groups. While this member leads the root group, each has the time at which it is
-    /// destroyed permanently.
+    /// Groups that are deleted but can still be undeleted. While this member leads the root group,
+    /// each maps to the time at which it will be destroyed permanently.
     deleted: BTreeMap<GroupId, Option<u64>>,
     /// Destroyed groups whose Raft logs are dropped once no checkpoint contains the group.
     logs_to_drop: BTreeSet<GroupId>,
@@ -69,8 +70,8 @@ impl Lifecycle {
         self.orphans.remove(&group);
     }
 
-    /// Tracks a change of a group's phase. A group that is undeleted and deleted again gets a full
-    /// grace period.
+    /// Tracks whether a group is deleted, given its new life-cycle phase. A group that is undeleted
+    /// and deleted again gets a full grace period.
     pub fn phase_changed(&mut self, group: GroupId, phase: Phase) {
         match phase {
             Phase::Deleted => _ = self.deleted.entry(group).or_default(),
@@ -78,7 +79,8 @@ impl Lifecycle {
         }
     }
 
-    /// Records the end of a read of the membership: its start time if it succeeded.
+    /// Records that a linearizable read of the membership has ended. `start_ms` is when the read
+    /// began, or `None` if it failed.
     pub fn membership_read_ended(&mut self, start_ms: Option<u64>) {
         self.membership_read = start_ms.map_or(MembershipRead::None, MembershipRead::AsOf);
     }
@@ -247,10 +249,11 @@ impl<M: StateMachine> Core<M> {
         self.host.replica(group).is_some_and(|replica| replica.is_transferring_leadership())
     }
 
-    /// Returns whether this member's membership is at least as new as any that the group's previous
-    /// leaders acted on. If that is not known, starts a linearizable read of it. A member can lead
-    /// a group while lagging in the root group. It would then undo its predecessors' changes, and
-    /// could hand the group to voters that no longer exist.
+    /// Returns whether this member's copy of the membership is at least as new as any that the
+    /// group's previous leaders acted on. If that is not known, starts a linearizable read of the
+    /// membership. A member can lead a group while lagging in the root group. Without this check,
+    /// it would undo its predecessors' changes, and could hand the group to voters that no longer
+    /// exist.
     fn knows_membership_for(&mut self, group: GroupId) -> bool {
         match self.lifecycle.membership_read {
             MembershipRead::AsOf(ms) if ms > self.groups[&group].led_since_ms => return true,

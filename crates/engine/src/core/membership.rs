@@ -1,4 +1,5 @@
-//! Membership changes, and the publication of this member's name, URLs and incarnation.
+//! Membership changes, and the publication of this member's name, URLs and incarnation (the random
+//! ID of its data directory).
 //!
 //! The root group's leader validates each change. A follower forwards the request to it.
 
@@ -28,12 +29,13 @@ const WAITING_CONFS_MAX: usize = 64;
 pub(super) struct Membership {
     /// Validated membership changes that are waiting for another change to finish.
     confs_waiting: VecDeque<WaitingConf>,
-    /// The sequence number of the pending request that publishes this member.
+    /// The sequence number of the pending request that publishes this member's name, URLs and data
+    /// directory ID.
     publishing: Option<u64>,
 }
 
 impl Membership {
-    /// Allows a new publication if `seq` was the pending one.
+    /// If `seq` is the pending `PublishMember` request, forgets it so that another can be proposed.
     pub fn publication_ended(&mut self, seq: u64) {
         self.publishing.take_if(|publishing| *publishing == seq);
     }
@@ -154,8 +156,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn conf_dropped(&mut self, group: GroupId, change: &ConfChange, reason: Dropped) {
         let Some((id, meaning)) = decode_context(&change.context) else { return };
         let retry = matches!(reason, Dropped::ConfPending | Dropped::Transferring);
-        // A departure's final change needs no retry here, because every tick proposes it until it
-        // is applied.
+        // The change that completes a member's removal needs no retry here, because every tick
+        // proposes it until it is applied.
         let departs = self.root.departing.as_ref().is_some_and(|(_, change)| *change == meaning);
         if group != GroupId::ROOT || departs {
         } else if retry {
@@ -204,7 +206,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Proposes this member's name, client URLs and incarnation until the membership contains them.
+    /// Proposes this member's name, client URLs and data directory ID until the membership contains
+    /// them.
     ///
     /// Client writes wait for this, and it is idempotent, so it is retried after two election
     /// timeouts instead of the full request timeout.
@@ -243,8 +246,9 @@ impl<M: StateMachine> Core<M> {
         self.membership.publishing = Some(self.propose_own_cluster(&command, RequestKind::Publish));
     }
 
-    /// Publishes again if the newly connected `peer` is the leader. This member may have heard from
-    /// the leader before it could send to it, in which case the earlier proposal was lost.
+    /// Proposes this member's details again if the newly connected `peer` is the leader. This
+    /// member may have heard from the leader before it could send to it, in which case the earlier
+    /// proposal was lost.
     pub(super) fn publish_again(&mut self, peer: NodeId) {
         let leader = self.groups.get(&GroupId::ROOT).map(|entry| entry.soft.leader);
         if leader == Some(peer) {
@@ -255,8 +259,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Handles the result of this member's publication. The cluster refuses it only if this member was
-    /// removed, or if its ID is bound to another data directory, in which case the member stops.
+    /// Handles the result of this member's `PublishMember` command. The cluster refuses it only if
+    /// this member was removed, or if its ID is bound to another data directory. In the latter
+    /// case, this stops the member.
     pub(super) fn published(&mut self, is_accepted: bool) {
         self.membership.publishing = None;
         if !is_accepted && self.root.members.contains_key(&self.config.node) {

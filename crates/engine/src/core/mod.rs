@@ -88,8 +88,8 @@ pub struct CoreCounters {
     pub frames_refused: u64,
     /// Number of Raft snapshots that were fetched and made durable.
     pub snapshots_fetched: u64,
-    /// Number of log starts repaired at boot, because the member had stopped after checkpointing a
-    /// Raft snapshot but before writing the log's new start.
+    /// Number of Raft logs whose start index was repaired at boot, because the member had stopped
+    /// after checkpointing a Raft snapshot but before recording the log's new start in the WAL.
     pub log_starts_amended: u64,
 }
 
@@ -207,7 +207,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Records what recovery found: the cluster version that the data directory requires, and the
-    /// number of Raft logs whose start it amended.
+    /// number of Raft logs whose start index had to be repaired.
     pub(crate) fn recovered(&mut self, prepared: ClusterVersion, log_starts_amended: u64) {
         self.upgrade.prepared = prepared;
         self.counters.log_starts_amended = log_starts_amended;
@@ -299,7 +299,7 @@ impl<M: StateMachine> Core<M> {
     /// Ends the iteration and returns the effects of all actions handled during it, in execution
     /// order.
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
-        // Raft's output can produce more input, as when a new leader unblocks parked requests, so
+        // Raft's output can produce more input, as when a new leader unblocks waiting requests, so
         // repeat until there is none. This terminates because dropped proposals and reads wait for
         // the next tick or leader.
         loop {
@@ -431,7 +431,7 @@ impl<M: StateMachine> Core<M> {
         self.out.push(effect);
     }
 
-    /// Has the apply worker call `ApplyHooks::run_job`.
+    /// Queues `job` for the apply worker, which passes it to `ApplyHooks::run_job`.
     pub fn run_on_apply_worker(&mut self, job: JobOf<M>) {
         self.out.push(Effect::State(StateJob::Extension(Box::new(job))));
     }

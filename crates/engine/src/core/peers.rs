@@ -23,7 +23,8 @@ struct Peer {
 pub(super) struct Peers(BTreeMap<NodeId, Peer>);
 
 impl Peers {
-    /// Returns whether the connection is known to be broken. Before the first report it is not.
+    /// Returns whether the connection is known to be broken. Returns false if the transport has not
+    /// reported on it yet.
     pub fn is_down(&self, peer: NodeId) -> bool {
         self.0.get(&peer).is_some_and(|peer| !peer.up)
     }
@@ -35,11 +36,11 @@ impl Peers {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Checks whether to accept messages from `from`, whose data directory is `incarnation`. An
-    /// unset `incarnation` passes, because the handshake has then pinned the peer to the directory
-    /// that it was first seen with. An unknown member passes too: it may have been added in an
-    /// entry that is not applied here yet, and the handshake has verified that it belongs to the
-    /// cluster.
+    /// Checks whether to accept messages from `from`, whose data directory has the ID
+    /// `incarnation`. An unset `incarnation` passes, because in that case the handshake has checked
+    /// that the peer still uses the directory that it was first seen with. An unknown member passes
+    /// too: it may have been added in an entry that is not applied here yet, and the handshake has
+    /// verified that it belongs to the cluster.
     pub fn admit(&self, from: NodeId, incarnation: Incarnation) -> Result<(), NotAdmitted> {
         if self.root.removed.contains(&from) {
             return Err(NotAdmitted::RemovedMember);

@@ -13,8 +13,8 @@
 //! The protocol tolerates lost and reordered messages. An awake replica that hears from no leader
 //! reports that in every node heartbeat. So a leader does not stay quiesced for long while a
 //! follower is awake, whether the follower missed the announcement or restarted. A former leader
-//! sends the same report for one election timeout, and a follower that receives none of those
-//! considers it absent.
+//! sends the same report for one election timeout, to wake its followers. A follower that receives
+//! none of those heartbeats considers the former leader absent, and wakes anyway.
 //!
 //! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
 //!
@@ -119,7 +119,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Quiesces a non-root group or reports its leader as missing, if either applies, and records
-    /// that in `pulse`. Called before the group's tick.
+    /// that in the outgoing node heartbeat, `pulse`. Called before the group's tick.
     pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut NodeHeartbeat) {
         let entry = self.group_mut(group);
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
@@ -239,7 +239,8 @@ impl<M: StateMachine> Core<M> {
         // The next scan removes the group from `timed` if it has no timed work.
         self.quiescence.timed.insert(group);
         let entry = self.group_mut(group);
-        // A peer may restart with different data before the group wakes.
+        // Forget the peers' state hashes, because a peer may restart with different data before the
+        // group wakes.
         entry.reset_hash_comparison();
         entry.parked.shrink_to_fit();
         self.trim_group_again(group);

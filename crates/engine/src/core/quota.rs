@@ -111,8 +111,8 @@ impl<M: StateMachine> Core<M> {
         self.propose_alarm(group, node, AlarmKind::NoSpace, true);
     }
 
-    /// Raises NOSPACE if writes through other members have filled this member, and disarms an alarm
-    /// that has been obsolete for `DISARM_AFTER_MS`.
+    /// Raises NOSPACE if writes received by other members have used up this member's space, and
+    /// disarms an alarm whose cause has been gone for `DISARM_AFTER_MS`.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
         // As in etcd, a disarmed alarm stays off until the next write, even above the quota.
         let is_over_quota = !self.fits_quota(group, 1) && !self.groups[&group].is_disarmed;

@@ -108,7 +108,8 @@ impl<M: StateMachine> Core<M> {
         self.groups_to_flush.insert(group);
     }
 
-    /// Starts a round for the group's queued reads, if it may have another one.
+    /// Starts a read-index round for the group's queued reads, unless too many rounds are in flight
+    /// or a retry delay is running.
     pub(super) fn start_read_round(&mut self, group: GroupId) {
         let reads = &mut self.groups.get_mut(&group).expect("the caller has looked it up").reads;
         let context = self.read_rounds.next_context.max(1);

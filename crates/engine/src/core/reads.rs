@@ -50,7 +50,8 @@ pub struct Reads<R> {
     rounds: BTreeMap<u64, Round<R>>,
     /// Reads with a confirmed index, waiting for that index to be applied.
     confirmed: BTreeMap<LogIndex, Vec<Waiting<R>>>,
-    /// After a round is dropped, no new round starts before this time unless the leader changes.
+    /// After Raft drops a read-index request, no new round starts before this time unless the
+    /// leader changes.
     not_before_ms: u64,
 }
 

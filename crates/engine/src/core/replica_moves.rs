@@ -4,10 +4,10 @@
 //!
 //! A member can be given a group again after discarding its replica, including its votes, and
 //! messages for the old replica may still arrive. This is safe because the new replica sends
-//! nothing that counts until it has a snapshot from after its removal (`is_for_current_replica`).
-//! From then on, Raft cannot distinguish it from the old replica after that snapshot. A candidate
-//! that received one of the discarded votes lacks an entry of the snapshot, so it never becomes
-//! leader.
+//! nothing that counts towards a quorum until it has installed a snapshot taken after the old
+//! replica's removal (`is_for_current_replica`). From then on, Raft cannot distinguish it from the
+//! old replica after that snapshot. A candidate that received one of the discarded votes lacks an
+//! entry of the snapshot, so it never becomes leader.
 
 use super::Core;
 use super::requests::RequestKind;
@@ -32,10 +32,11 @@ pub(super) struct Moves {
     /// Since when each absent member has been silent. Tracked only while this member leads the root
     /// group.
     absent_since_ms: BTreeMap<NodeId, u64>,
-    /// The absent and the lost members for which the planner last found nothing to move. Cleared
-    /// when the root state changes.
+    /// The sets of unreachable members and of lost members (unreachable for `CoreConfig::lost_ms`)
+    /// for which the planner last found nothing to move. Cleared when the cluster's state changes.
     pub settled: Option<(Members, Members)>,
-    /// Groups whose logs this member has dropped, until the root group has recorded that.
+    /// Groups whose Raft logs this member has dropped after its replica moved away, with the root
+    /// group's log index of the move. Each is kept until the root group has recorded the drop.
     forgotten: BTreeMap<GroupId, LogIndex>,
     /// Commands recently proposed to the root group, with their times, for deduplication.
     proposed_commands: Vec<(PlaceCommand, u64)>,
@@ -69,8 +70,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Reports this member's load and fullness and, on the root leader, plans replica moves. Called
-    /// twice a second.
+    /// Reports this member's load and whether it is low on space and, on the root leader, plans
+    /// replica moves. Called twice a second.
     pub(super) fn plan_moves(&mut self) {
         let (root, member, now) = (self.root.clone(), self.config.node, self.now_ms);
         if !root.catalogue.has_placed || self.is_leaving() {
@@ -105,8 +106,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Takes the next step towards a placed group's target. Called on each tick of the group's
-    /// leader.
+    /// Takes the next step in moving a group's replicas to the members in `placement.target`.
+    /// Called on each tick of the group's leader.
     pub(super) fn lead_move(&mut self, group: GroupId, placement: &Placement) {
         if !placement.is_moving() {
             if self.group_mut(group).mover.take().is_some() {
@@ -190,8 +191,9 @@ impl<M: StateMachine> Core<M> {
         let Some(placement) = self.root.catalogue.placement(group) else { return true };
         let Some(replica) = self.host.replica(group) else { return false };
         if replica.last() == LogIndex::ZERO {
-            // This replica is empty. Every leader since the `cleared` term treats it as a learner
-            // at most.
+            // This replica is empty. `cleared` is a log position at which all discarded replicas
+            // had left the configuration, so every leader since that term treats this one as a
+            // learner at most.
             return message.term >= placement.cleared.1
                 && match &message.body {
                     MessageBody::Append { .. } => true,
@@ -206,8 +208,9 @@ impl<M: StateMachine> Core<M> {
         index == LogIndex::ZERO || added_after.is_none_or(|before| index > *before)
     }
 
-    /// Drops the logs of replicas that left this member at or before the root index `saved`. Both
-    /// checkpoints cover that index, so a restart cannot bring those replicas back.
+    /// Drops the Raft logs of replicas that left this member at or before index `saved` of the root
+    /// group's log. Both checkpoints cover that index, so a restart cannot bring those replicas
+    /// back.
     pub(super) fn drop_departed_logs(&mut self, saved: LogIndex) {
         for (group, at) in self.root.catalogue.left_by(self.config.node) {
             if at <= saved && self.moves.forgotten.insert(group, at) != Some(at) {

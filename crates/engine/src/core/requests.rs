@@ -1,4 +1,5 @@
-//! The life cycle of requests: proposing, parking, timing out and responding.
+//! The life cycle of requests: proposing, parking (queueing for a later attempt), timing out and
+//! responding.
 //!
 //! A proposal is validated, encoded once and passed to Raft. Raft appends it, forwards it to the
 //! leader, or reports that it dropped it. Only a dropped proposal is parked and retried once a
@@ -50,33 +51,38 @@ struct Request<M: StateMachine> {
 #[derive(Debug)]
 pub(super) enum RequestKind<M: StateMachine> {
     Proposal,
-    /// This member's `PublishMember` command. It is exempt from the `Core::is_bound` gate, which it
-    /// is needed to open.
+    /// This member's `PublishMember` command. Other proposals wait until members have published
+    /// their data directory IDs (`Core::is_bound`). This one must not wait, because it publishes
+    /// that ID.
     Publish,
     /// A request of the extension that does not go through the log.
     Query(QueryOf<M>),
-    /// A proposal that has replaced a query, and that gives the query's answer once it is applied.
+    /// A proposal made on behalf of a query. The query's client gets this answer once the proposal
+    /// is applied.
     ForQuery(QueryAnswerOf<M>),
     /// A membership change. `change` is `None` once it has been forwarded or proposed.
     Membership {
         change: Option<MembershipChange>,
     },
-    /// A physical compaction in progress. Only the client's own deadline applies to it.
+    /// An applied compaction request that is waiting for the data to be physically removed. The
+    /// core does not time it out; only the client's own deadline applies.
     Compacting,
 }
 
-/// What an extension has found out about a command before it is proposed.
+/// The result of an extension's checks on a command, before the command is proposed.
 #[derive(Debug)]
 pub struct Admission<E> {
     /// Estimated bytes that the command adds to the store.
     pub growth: u64,
-    /// Why the command is refused. An oversized command is reported as such instead.
+    /// The error to refuse the command with, if any. If the command is also too large,
+    /// `RequestTooLarge` takes precedence.
     pub refusal: Option<E>,
     /// Whether the command adds data that no quota counts. It is refused on an exhausted disk.
     pub adds_metadata: bool,
     /// Whether the command may exceed `CoreConfig::request_bytes_max`.
     pub may_be_oversized: bool,
-    /// Whether the encoded command is certain to decode, so that the core need not try.
+    /// Whether the encoded command is certain to decode, so that the core can skip its trial
+    /// decoding.
     pub is_decodable: bool,
 }
 
@@ -97,15 +103,15 @@ impl<E> Default for Admission<E> {
 pub(super) struct Requests<M: StateMachine> {
     pending: BTreeMap<u64, Request<M>>,
     tokens: Map<Token, u64>,
-    /// Deadline and sequence number of each request, in order. Entries of finished requests are
-    /// skipped.
+    /// Deadline and sequence number of each request, earliest first. Finished requests stay in the
+    /// queue and are skipped later.
     deadlines: VecDeque<(u64, u64)>,
-    /// Total size of the parked proposals.
+    /// Total size of the proposals that are waiting to be passed to Raft.
     parked_bytes: usize,
     /// Estimated bytes that the pending proposals will add to the store.
     pending_bytes: u64,
     next_seq: u64,
-    /// No dropped proposal is logged before this time.
+    /// Rate limit for log output: no dropped proposal is reported before this time.
     log_dropped_at_ms: u64,
 }
 
@@ -167,7 +173,7 @@ impl<M: StateMachine> Request<M> {
     fn is_membership(&self) -> bool {
         matches!(self.kind, RequestKind::Membership { .. })
     }
-    /// Returns the size of the parked proposal, or 0 if there is none.
+    /// Returns the size of the proposal while it waits to be passed to Raft, otherwise zero.
     fn parked_bytes(&self) -> usize {
         self.parked.as_ref().map_or(0, Bytes::len)
     }
@@ -371,7 +377,8 @@ impl<M: StateMachine> Core<M> {
         seq
     }
 
-    /// Passes a request to Raft or to the leader, or parks it if that is not possible yet.
+    /// Passes a request to Raft or to the leader, or queues it in `Group::parked` if that is not
+    /// possible yet.
     pub(super) fn dispatch(&mut self, seq: u64) {
         let Some(request) = self.requests.pending.get(&seq) else { return };
         let group = request.group;
@@ -414,17 +421,18 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns whether this member and a quorum (of both halves of a joint configuration) have
-    /// published their incarnations. Client writes wait for this. Until then, a member with a wiped
-    /// disk could rejoin undetected and vote against writes that it had acknowledged.
+    /// published the IDs of their data directories. Client writes wait for this. Until then, a
+    /// member with a wiped disk could rejoin undetected, and vote for a candidate that lacks writes
+    /// which the member had acknowledged.
     pub(super) fn is_bound(&self) -> bool {
         let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
         bound(self.config.node) == Some(self.config.incarnation)
             && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())
     }
 
-    /// Handles proposals that Raft dropped. This member's own are parked for a retry. Other
-    /// members' are queued if the cause is load, and otherwise time out on the member that
-    /// forwarded them.
+    /// Handles proposals that Raft dropped. This member's own proposals are queued for a retry.
+    /// Those forwarded by other members are queued only if the cause is overload, and otherwise
+    /// time out on the member that forwarded them.
     pub(super) fn proposals_dropped(&mut self, group: GroupId, data: Vec<Bytes>, reason: Dropped) {
         let is_load = reason == Dropped::TooMany;
         for bytes in data {
@@ -448,7 +456,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Dispatches the group's parked requests again if the group has a leader.
+    /// Retries the group's waiting requests if the group has a leader.
     pub(super) fn retry_parked(&mut self, group: GroupId) {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if entry.parked.is_empty() || entry.soft.leader.is_none() {

@@ -8,8 +8,8 @@ use crate::StateMachine;
 use crate::types::{Error, GroupId, NodeId};
 use quorate_raft::quorum;
 use std::collections::BTreeSet;
-/// Maximum time that a removed member waits for confirmation if the others do not need it. They may
-/// all be gone too.
+/// Maximum time that a removed member waits for its peers to confirm the removal, if they have a
+/// quorum without it. The wait is limited because they may all have shut down too.
 const LINGER_MS: u64 = 60_000;
 
 /// The state of this member after the cluster has removed it.
@@ -101,8 +101,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Handles a peer's report that this member was removed, which means that the peer has applied
-    /// the removal. If this member has not applied it too, it stops only when a majority has
-    /// `agreed`.
+    /// the removal. If this member has not applied it too, it stops only if `agreed` is set,
+    /// meaning that a majority of its peers have reported the removal.
     pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
         match &mut self.shutdown.removal {
             Some(removal) => {

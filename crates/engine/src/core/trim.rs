@@ -48,8 +48,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Retries the postponed trims. Checkpoints do not report evicted groups, so they would not
-    /// trigger a retry.
+    /// Retries the Raft log trims that were postponed. The next checkpoint would not retry them for
+    /// evicted groups, because its result does not list those groups.
     pub(super) fn trim_again(&mut self) {
         let held = std::mem::take(&mut self.untrimmed.0);
         self.trim(held.into_iter().collect());

@@ -12,16 +12,17 @@
 //! entry names the members that had prepared and has no effect if another one was added in the
 //! meantime.
 //!
-//! Preparing ends a member's rollback, so the coordinator first waits for a fresh report from every
-//! member: an open connection does not show that a process still runs.
+//! A member that has prepared can no longer be rolled back, so the coordinator first waits for a
+//! fresh report from every member: an open connection does not show that a process still runs.
 //!
-//! Nothing is replicated before that entry. A member that is rolled back during the exchange leaves
-//! the cluster at its old version, with some members prepared; finalizing again completes it.
+//! Nothing is replicated before the `SetClusterVersion` entry. A member that is rolled back during
+//! the exchange leaves the cluster at its old version, with some members prepared; finalizing again
+//! completes the upgrade.
 //!
 //! The coordinator is the member that the operator asks, or the root leader once all members have
 //! supported the version for `UpgradeConfig::finalize_after_ms`. The first members of a new cluster
-//! prepare at their first start (`boot`). Their initial state has version 1 all the same, because
-//! it must be equal on members of any release.
+//! prepare at their first start (`boot`). Their initial replicated state still has version 1,
+//! because it must be identical whichever release a member runs.
 
 use super::Core;
 use super::action::{AnswerOf, Token};
@@ -67,8 +68,8 @@ pub struct UpgradeStatus {
     pub cluster_version: ClusterVersion,
     /// What this member knows of each member's version.
     pub members: BTreeMap<NodeId, MemberVersion>,
-    /// `None` if nothing is to be finalized, a member lacks the new release, or a member holds the
-    /// version.
+    /// Milliseconds until the upgrade is finalized automatically. `None` if there is nothing to
+    /// finalize, a member lacks the new release, or a member has set `UpgradeConfig::hold`.
     pub finalizes_in_ms: Option<u64>,
 }
 
@@ -81,7 +82,8 @@ pub struct MemberVersion {
     /// The newest cluster version that the member supports, as of its last connection. `None` if it
     /// has not connected since this member started.
     pub supported: Option<ClusterVersion>,
-    /// The last report. Members send reports only while they support more than the cluster version.
+    /// The member's last version report. Members send reports only while they support a version
+    /// newer than the cluster's.
     pub report: Option<VersionReport>,
 }
 
@@ -105,8 +107,8 @@ pub(super) struct Upgrade {
     all_upgraded_since_ms: Option<u64>,
     /// Operators' requests to finalize, with their deadlines.
     waiting: Vec<(Token, u64)>,
-    /// Since when the waiting requests need a report from every member. `None` once the members are
-    /// asked to prepare.
+    /// When the coordinator began waiting for a fresh report from every member, on behalf of the
+    /// requests in `waiting`. `None` once the members have been asked to prepare.
     probing_since_ms: Option<u64>,
     /// When each peer's last report arrived.
     reported_at_ms: BTreeMap<NodeId, u64>,
@@ -117,7 +119,7 @@ pub(super) struct Upgrade {
 }
 
 impl Upgrade {
-    /// Creates the state of a member that has prepared only version 1.
+    /// Creates the upgrade state of a member whose data directory requires only version 1.
     pub fn new() -> Upgrade {
         Upgrade {
             prepared: ClusterVersion::V1,
@@ -208,14 +210,15 @@ impl<M: StateMachine> Core<M> {
         Err(Error::ClusterVersionTooLow { needed, held_back_by })
     }
 
-    /// The newest version whose commands a peer may forward. The peer may have applied a version
-    /// before this member has, but not before this member has prepared for it.
+    /// Returns the newest cluster version whose commands a peer may forward. The peer may apply a
+    /// version change before this member does, but only after this member has prepared its data
+    /// directory for that version.
     pub(super) fn forwarded_version_max(&self) -> ClusterVersion {
         self.root.version.max(self.upgrade.prepared)
     }
 
-    /// Whether `to` can decode the message. The messages that negotiate a version depend on the
-    /// peer's release, all others on the cluster version.
+    /// Returns whether `to` can decode the message. Messages that negotiate an upgrade require
+    /// support by the peer's release. All others require a high enough cluster version.
     pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
         let needed = message.min_version();
         match message {
@@ -298,8 +301,8 @@ impl<M: StateMachine> Core<M> {
         peers
     }
 
-    /// Starts the preparation once every member has reported, or refuses the waiting requests if
-    /// one stays silent.
+    /// Asks all members to prepare for the new version once every member has sent a fresh report.
+    /// Refuses the waiting requests to finalize if a member stays silent.
     fn end_probe(&mut self) {
         let since_ms = self.upgrade.probing_since_ms.filter(|_| !self.upgrade.waiting.is_empty());
         let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
@@ -325,8 +328,8 @@ impl<M: StateMachine> Core<M> {
         let Some(target) = self.upgrade_target() else { return };
         let now = self.now_ms;
         let is_member = self.root.members.contains_key(&self.config.node);
-        // The delay does not run during a hold, so that a restart without the flag does not
-        // finalize immediately.
+        // The delay before automatic finalization does not run while any member has set `hold`, so
+        // that restarting that member without the flag does not finalize immediately.
         let is_ready =
             |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));

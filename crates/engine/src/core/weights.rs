@@ -1,5 +1,6 @@
-//! Computes each placed group's weight from its size and write rate. The group's leader reports the
-//! weight to the root group, which balances it across members (`cluster::placement::plan`).
+//! Computes a weight, an estimate of load, for each group that is placed on a chosen set of
+//! members. The weight depends on the group's size and write rate. The group's leader reports it to
+//! the root group, which balances the total weight across members (`cluster::placement::plan`).
 //!
 //! Moves are expensive, so the write rate is averaged over more than a minute, and a weight is
 //! reported only if it has changed by more than half. Reads are not counted, because no single
@@ -12,8 +13,8 @@ use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
 const WEIGH_MS: u64 = 10_000;
-/// The size that adds as much weight as an empty group has. The next constant is the write rate
-/// that does so.
+/// Every `UNIT_BYTES` of data adds 1 to a group's weight, and so does every
+/// `UNIT_WRITES_PER_SECOND` of write rate. One unit stands for the load of hosting an empty group.
 const UNIT_BYTES: u64 = 64 << 20;
 const UNIT_WRITES_PER_SECOND: u64 = 100;
 /// Cap on the weight from writes, so that a busy group displaces only a limited number of others.

@@ -20,7 +20,7 @@ pub struct Compaction {
     pub target: i64,
     /// The point up to which data has been removed.
     pub reached: i64,
-    /// Number of records stored. The engine logs how far it falls.
+    /// Number of records stored. The engine logs how many of them a compaction has removed.
     pub records: u64,
 }
 
@@ -54,7 +54,8 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Decodes a proposal of either a cluster command or the state machine's command.
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError>;
 
-    /// Splits a reply into the client's outcome and what is added to the batch.
+    /// Turns the state machine's reply into the outcome for the client, and records the command's
+    /// changes in `batch`.
     fn collect(
         reply: M::Reply,
         batch: &mut BatchBuilder<M>,
@@ -77,7 +78,8 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Runs before the commands of a batch are applied.
     fn begin_batch(machine: &mut M, policy: &CheckpointPolicy) {}
 
-    /// Completes a batch that began after the log index `before`.
+    /// Runs after the commands of a batch are applied, and may add to `batch`. `before` is the
+    /// applied index before the batch.
     fn end_batch(machine: &M, before: LogIndex, batch: &mut AppliedBatch<M>) {}
 
     /// Describes the whole state as changes, after a start or an installed snapshot. `applied` is
@@ -104,12 +106,13 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
         Ok(false)
     }
 
-    /// Returns the disk space that the extension's own commands may need without warning.
+    /// Returns the bytes of disk space to keep free for commands that the extension proposes even
+    /// on a full disk, such as lease expiry.
     fn reserved_bytes(machine: &M) -> u64 {
         0
     }
 
-    /// Returns the trees of a snapshot.
+    /// Returns the trees to send in a Raft snapshot.
     fn snapshot_trees(machine: &mut M) -> Result<Vec<(TreeKind, View)>, StorageError> {
         crate::apply::flushed_trees(machine)
     }
@@ -117,7 +120,8 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// Runs after a checkpoint has become durable.
     fn on_checkpoint(machine: &mut M) {}
 
-    /// Drops views that the state machine keeps, because their pages are needed.
+    /// Drops any read snapshots of trees that the state machine has cached, so that their pages can
+    /// be reused.
     fn release_views(machine: &M) {}
 
     /// Returns `false` if background work has left state that only `StateMachine::flush` would save.

@@ -54,7 +54,8 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Handles a message that the extension on another member sent with [`Core::send_extension`].
     fn on_message(core: &mut Core<M>, from: NodeId, message: &Bytes) {}
 
-    /// Sends a new or parked query on its way.
+    /// Starts or retries the query `seq`. Called for a new query, and for one that
+    /// [`Core::park_query`] has queued.
     fn dispatch_query(core: &mut Core<M>, seq: u64) {}
 
     /// Handles a reader whose read index has been applied, or that has failed.

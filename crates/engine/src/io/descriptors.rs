@@ -12,7 +12,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 /// Descriptors reserved for files, outbound connections and thread wake-ups. etcd reserves the same
 /// number.
 const RESERVE: usize = 150;
-/// Inbound peer connections get one in this many of the descriptors left after the reserve.
+/// Divisor for the peers' share: inbound peer connections get an eighth of the descriptors left
+/// after the reserve, up to `PEERS_MAX`.
 const PEERS_SHARE: usize = 8;
 const PEERS_MAX: usize = 2048;
 

@@ -1,4 +1,5 @@
-//! The source of randomness. The async runtime draws the seeds of all deterministic layers from it.
+//! The source of randomness. The async runtime uses it to seed the random number generators of the
+//! deterministic code, such as Raft.
 
 /// A source of random numbers.
 pub trait Entropy: Send + Sync {

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::Instant;
 
-/// Maximum number of kinds tracked separately. Any further kinds share one limit.
+/// Maximum number of kinds of log line that have their own rate limit. Any further kinds share one.
 const KINDS_MAX: usize = 64;
 
 /// A rate limiter for log lines, keyed by the kind of line.

@@ -2,9 +2,10 @@
 //! idle.
 //!
 //! Waking the future takes one system call, or none if it is already awake, and timers need no
-//! timer wheel. A runtime with sockets needs an event descriptor and a poll instead, and often two
-//! wake-ups per timer. In return, only wakers and `alarm` work here. There are no sockets or other
-//! tasks, and combinators that poll only their woken futures miss alarms.
+//! timer wheel. A runtime that supports sockets costs more: it needs an event descriptor and a
+//! poll, and often two wake-ups per timer. The price is that the future can wait only for wakers
+//! and `alarm`, not for sockets, and the thread runs no other tasks. An alarm calls no waker, so
+//! combinators that poll only their woken futures miss it.
 
 #![allow(
     clippy::disallowed_methods,
@@ -51,7 +52,7 @@ pub fn run(mut task: BoxFuture<()>) {
     let waker = Waker::from(sleeper.clone());
     loop {
         if sleeper.is_woken.swap(false, Ordering::AcqRel) || is_expired(ALARM.get().flatten()) {
-            // Clear the alarm. Timers that are still pending set it again during the poll.
+            // Clear the alarm time. Timers that are still pending set it again during the poll.
             ALARM.set(Some(None));
             if task.as_mut().poll(&mut Context::from_waker(&waker)).is_ready() {
                 ALARM.set(None);

@@ -230,7 +230,7 @@ impl std::fmt::Display for Origin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Origin::Tcp(address) => address.fmt(f),
-            // Go prints an unnamed Unix socket like this.
+            // Go prints the address of an unnamed Unix socket as "@".
             Origin::Unix => f.write_str("@"),
         }
     }
@@ -274,7 +274,8 @@ pub async fn dial(place: &SocketAddress) -> io::Result<Socket> {
 #[derive(Debug)]
 pub struct Socket {
     stream: Either,
-    /// The connection limit's permit. Only accepted connections have one.
+    /// Counts this connection against its `ConnectionLimit`. Only accepted connections have a
+    /// permit.
     _permit: Option<ConnectionPermit>,
 }
 

@@ -98,7 +98,7 @@ impl Supervised {
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         *self.shared.waker.lock().unwrap_or_else(PoisonError::into_inner) =
             Some(cx.waker().clone());
-        // Check only after storing the waker, so that a later abort wakes this task.
+        // Check `aborted` only after storing the waker, so that a later abort wakes this task.
         if !self.shared.aborted.load(Ordering::Acquire)
             && let Some(task) = &mut self.task
             && Pin::new(task).poll(cx).is_pending()

@@ -72,7 +72,8 @@ impl Clock for TokioClock {
 
     fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         let at = self.start + Duration::from_nanos(at.0);
-        // Choose the timer inside the future, because it depends on the thread that polls it.
+        // Choose between `parked::alarm` and Tokio's timer inside the future, because the choice
+        // depends on which thread polls it.
         Box::pin(async move {
             if parked::is_here() {
                 poll_fn(|_| parked::alarm(at)).await;
@@ -107,8 +108,9 @@ impl Tasks for TokioTasks {
             TaskKind::Dedicated => {
                 let run = move || {
                     if catch_unwind(AssertUnwindSafe(|| parked::run(task))).is_err() {
-                        // An invariant is broken and other tasks depend on this one. Stop the
-                        // process, as after a failed write, and let its supervisor restart it.
+                        // A panic means that an invariant is broken, and other tasks depend on this
+                        // one. Stop the process, as after a failed write, and let its supervisor
+                        // restart it.
                         tracing::error!(task = name, "a thread panicked; aborting the process");
                         std::process::abort();
                     }
@@ -124,7 +126,7 @@ impl Tasks for TokioTasks {
     }
 }
 
-/// Plain TCP. A member that may need TLS uses `tls::PeerNet` instead.
+/// A `Net` over plain TCP. A member that may need TLS uses `tls::PeerNet` instead.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct TokioNet;
 
@@ -213,7 +215,8 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    /// Runs itself in a child process, where the variable `PANIC` makes the task panic.
+    /// The test reruns itself in a child process, where the environment variable `PANIC` makes the
+    /// task panic.
     #[tokio::test]
     async fn a_dedicated_task_that_panics_ends_the_process() {
         let (_, module) = module_path!().split_once("::").expect("the crate's name is first");

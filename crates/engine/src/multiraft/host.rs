@@ -59,11 +59,13 @@ struct Slot {
     durable_commit: LogIndex,
     /// The lowest index that the log was truncated to since the batch in flight was sealed.
     cut: Option<LogIndex>,
-    /// Whether the forming batch has records of this group that its messages must wait for.
+    /// Whether the next WAL batch, which is still collecting records, has records of this group
+    /// that the group's messages must wait for.
     forming: bool,
     /// Whether the batch in flight has records of this group that its messages must wait for.
     in_flight: bool,
-    /// Positions of the group's hard state and latest append among the forming batch's records.
+    /// Positions of the group's hard state and latest append among the records of the next WAL
+    /// batch.
     hard_at: Option<usize>,
     append_at: Option<usize>,
     /// The hard state last sent to the WAL, used to distinguish a new term or vote from a new
@@ -97,7 +99,8 @@ struct Forming {
     /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
     urgent: bool,
     held: Vec<Message>,
-    /// The groups whose slots must be updated when this batch is sealed and persisted.
+    /// What this batch makes durable for each group. The groups' slots are updated when the batch
+    /// is handed to the WAL, and again when it is persisted.
     parts: BTreeMap<GroupId, GroupPart>,
 }
 
@@ -282,8 +285,8 @@ impl Host {
         self.awake.remove(&group);
     }
 
-    /// Evicts the quiesced replicas whose logs and commit indexes are fully durable. They all share
-    /// `config`, except for their seeds.
+    /// Evicts the quiesced replicas whose logs and commit indexes are fully durable. The evicted
+    /// replicas share `config`, and each keeps only its own random seed.
     pub fn evict(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
@@ -350,8 +353,8 @@ impl Host {
         self.effects = effects;
     }
 
-    /// Takes the groups that were stepped since the last call, except by ticks and messages that at
-    /// most sent other messages.
+    /// Takes the groups that were stepped since the last call. A tick or message does not count as
+    /// a step if it had no effect other than sending messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         std::mem::take(&mut self.stepped)
     }
@@ -429,8 +432,9 @@ impl Host {
                 entry.kind == EntryKind::ConfChange && entry.index > slot.durable_commit
             };
             if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
-                // The commit index that covers this change is in the forming batch or the one in
-                // flight.
+                // The configuration change must wait for a durable commit index that covers it.
+                // That index is in the batch in flight or in the next one, so make the next one
+                // urgent.
                 self.forming.urgent |= !self.forming.records.is_empty();
                 ready = at;
             }
@@ -444,7 +448,8 @@ impl Host {
         (!turn.is_empty()).then(|| std::mem::take(turn))
     }
 
-    /// Seals and returns the forming batch, if it is urgent and no other batch is in flight.
+    /// Closes the WAL batch that is collecting records and returns it for writing, if it is urgent
+    /// and no other batch is in flight.
     pub fn seal(&mut self) -> Option<WalBatch> {
         self.check();
         if self.in_flight.is_some() || !self.forming.urgent {
@@ -531,8 +536,8 @@ impl Host {
                 self.turn.installs_wanted.push(InstallWanted { group, from, meta });
             }
             Effect::SoftState { leader, role, term } => {
-                // Even an input that does not count as work may bring a newer term, so wake the
-                // group.
+                // The leader, role or term changed, so wake the group. Even an input that normally
+                // wakes no group, such as a heartbeat reply, may bring a newer term.
                 self.awake.insert(group, 0);
                 self.turn.soft.push(SoftState { group, leader, role, term });
             }

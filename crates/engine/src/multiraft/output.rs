@@ -1,5 +1,5 @@
-//! The host's output for one iteration of the core. These are plain values that describe work for
-//! the driver, which is a thread in production and an event in the simulator.
+//! The output of the Multi-Raft `Host` for one iteration of the core. These are plain values that
+//! describe work for the driver: threads in production, and the event loop in the simulator.
 
 use crate::types::{
     ConfChange, ConfState, Entry, GroupId, HardState, LogIndex, Message, NodeId, Term,
@@ -91,7 +91,8 @@ pub struct HostOutput {
     pub applies: Vec<ApplyJob>,
     /// Entries to read from the WAL.
     pub log_reads: Vec<LogRead>,
-    /// (group, context, index): reads under `context` may be served at `index` or later.
+    /// Confirmed read-index requests, as (group, request context, read index). Their reads may be
+    /// served once that index is applied.
     pub reads_ready: Vec<(GroupId, u64, LogIndex)>,
     /// (group, context): read-index requests that could not be confirmed and may be retried.
     pub reads_dropped: Vec<(GroupId, u64)>,

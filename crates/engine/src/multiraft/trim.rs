@@ -4,7 +4,8 @@
 use crate::types::LogIndex;
 use std::collections::VecDeque;
 
-/// Maximum number of marks. Beyond it, every second mark is dropped and the stride doubles.
+/// Maximum number of samples (`LogSizes::marks`). Beyond it, every second sample is dropped and the
+/// sampling interval doubles.
 const MARKS_MAX: usize = 1024;
 
 /// A running total of a log's entry bytes, sampled at intervals (*marks*).
@@ -14,7 +15,8 @@ pub struct LogSizes {
     marks: VecDeque<(LogIndex, u64)>,
     total: u64,
     last: LogIndex,
-    /// A mark is set when this many bytes have come since the last one.
+    /// The sampling interval: the next sample is taken once this many bytes were appended since the
+    /// last one.
     stride: u64,
 }
 
@@ -70,7 +72,7 @@ impl LogSizes {
         *self = LogSizes::default();
     }
 
-    /// Returns the lowest marked index after which the entries total at most `bytes`, or zero if
+    /// Returns the lowest sampled index after which the entries total at most `bytes`, or zero if
     /// the whole log is that small.
     pub fn index_with_at_most(&self, bytes: u64) -> LogIndex {
         let at = self.marks.partition_point(|&(_, sum)| self.total - sum > bytes);

@@ -12,7 +12,7 @@ use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// The first bytes with which a message of the state machine's extension may begin.
+/// The tags (first bytes) that are reserved for messages of the state machine's extension.
 pub const EXTENSION_TAGS: [u8; 2] = [5, 6];
 
 /// The payload of one frame between two nodes.
@@ -31,7 +31,7 @@ pub enum NodeMessage {
     SnapshotGone {
         /// The group from the request.
         group: GroupId,
-        /// The pin ID from the request.
+        /// The ID of the pinned snapshot, copied from the request.
         id: u64,
         /// The snapshot index from the request.
         meta_index: LogIndex,
@@ -58,12 +58,12 @@ pub enum NodeMessage {
         /// Why the change was refused.
         error: Error,
     },
-    /// The node heartbeat.
+    /// A per-node heartbeat that replaces the Raft heartbeats of all quiesced groups.
     NodeHeartbeat(NodeHeartbeat),
     /// The sender's state in an upgrade.
     VersionReport(VersionReport),
-    /// Asks the receiver to give up rolling back to a release that lacks `version`
-    /// (`core::upgrade`).
+    /// Asks the receiver to prepare its data directory for `version`. The receiver then cannot be
+    /// rolled back to a release that lacks that version (`core::upgrade`).
     PrepareVersion {
         /// The cluster version to prepare for.
         version: ClusterVersion,
@@ -135,7 +135,7 @@ pub struct SnapshotItem {
     pub key: Bytes,
     /// The value in that tree.
     pub value: Bytes,
-    /// Whether the pair counts as live in the tree's subtree counts.
+    /// The pair's `live` flag. The B+tree keeps a count of the flagged pairs in each subtree.
     pub live: bool,
 }
 

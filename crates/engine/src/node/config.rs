@@ -14,10 +14,12 @@ const CLUSTER_NAME_BYTES_MAX: usize = 255;
 /// The largest `Config::command_bytes_max`, which leaves ample space in a peer frame.
 const COMMAND_BYTES_MAX: usize = 16 << 20;
 const CACHE_BYTES_MIN: usize = 1 << 20;
-/// The election timeout must allow this many heartbeats, so that one late heartbeat deposes no leader.
+/// Minimum number of heartbeat intervals in the election timeout, so that one late heartbeat does
+/// not cause an election.
 const ELECTION_HEARTBEATS_MIN: u32 = 5;
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
-/// A peer counts as healthy for membership changes after this many election timeouts connected.
+/// Number of election timeouts for which a peer must have been connected to count as healthy for
+/// membership changes.
 const HEALTHY_ELECTIONS: u64 = 5;
 
 /// The settings of one member. Create them with [`Config::new`], then change any field.
@@ -56,8 +58,9 @@ pub struct Config {
     pub quota_bytes: Option<u64>,
     /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
     pub evict_after: Duration,
-    /// How long a member may be unreachable before its replicas of placed groups are recreated on
-    /// other members. Default: 5 minutes.
+    /// How long a member may be unreachable before its replicas are recreated on other members.
+    /// This applies to groups from [`Node::create_placed_group`](crate::Node::create_placed_group).
+    /// Default: 5 minutes.
     pub replace_after: Duration,
     /// Whether the cluster version is raised automatically once every member has supported a newer
     /// one for 24 hours. See [`Node::finalize_upgrade`](crate::Node::finalize_upgrade). Default: true.
@@ -210,13 +213,15 @@ impl Config {
         context.map(Some).map_err(|error| StartError::Config(format!("tls: {error}")))
     }
 
-    /// Adds these settings to `core`, which has the member's identity.
+    /// Builds the configuration for `boot` from these settings and `core`, which already holds the
+    /// member's identity.
     pub(super) fn boot_config<M: StateMachine>(
         &self,
         mut core: CoreConfig,
         bootstrap: Bootstrap,
     ) -> BootConfig<M> {
-        // The core adds these to timestamps, so `Duration::MAX` must not overflow there.
+        // Cap the durations, because the core adds them to timestamps and `Duration::MAX` would
+        // overflow.
         let ms = |duration: Duration| duration.as_millis().min(1 << 42) as u64;
         core.name = self.url.trim().to_string();
         core.client_urls = self.client_urls.clone();

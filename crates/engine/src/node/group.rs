@@ -94,8 +94,9 @@ where
     pub(super) async fn barrier(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
         let shared = &self.member.shared;
-        // A sole voter has applied all that it acknowledged. The root group is excluded because the
-        // core, not the apply worker, publishes the membership and the catalogue.
+        // A sole voter has applied every command that it acknowledged, so it can skip the
+        // read-index round. The root group cannot: the core publishes its membership and catalogue,
+        // possibly after the apply worker has published the view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
             && shared.slot(self.id).is_some_and(|it| it.standing.alone.load(Ordering::Acquire))
@@ -113,8 +114,8 @@ where
         }
     }
 
-    /// Waits a few seconds at most until this replica is at least as new as any that the member has
-    /// served before.
+    /// Waits, for a few seconds at most, until this replica has caught up with every state that
+    /// this member served before, including before a restart.
     pub(super) async fn wait_current(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
         let (shared, id) = (&self.member.shared, self.id);
@@ -164,7 +165,8 @@ where
         }
         let state = lock(&shared.root);
         let entry = state.catalogue.groups.get(&self.id).ok_or(Error::GroupNotFound)?;
-        // A replica that is still arriving or already leaving exists, but must not serve.
+        // During a move, a replica exists here before this member serves the group and after it has
+        // stopped serving it. Only the members in `homes` serve.
         match entry.placement.as_ref().is_none_or(|it| it.homes.contains(&shared.node)) {
             true => Ok(()),
             false => Err(self.not_hosted(&state)),

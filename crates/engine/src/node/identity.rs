@@ -26,13 +26,15 @@ use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
 use futures_util::future::join_all;
 use std::time::Duration;
 
-/// Number of times that a joining member asks its peers, which may not have applied its addition yet.
+/// Number of times that a joining member requests the member list. It retries because its peers may
+/// not have applied its addition yet.
 const JOIN_ATTEMPTS: u32 = 5;
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The magic number of etcd's database (bbolt), which follows a page header of 16 bytes.
 const BBOLT_MAGIC: [u8; 4] = 0xed0c_daed_u32.to_le_bytes();
 
-/// Who the process is, and what `boot` must do with an empty data directory.
+/// The cluster and member IDs of this process, and what `boot` must do with an empty data
+/// directory.
 pub(super) struct Identity {
     pub cluster: ClusterId,
     pub node: NodeId,
@@ -60,7 +62,8 @@ pub(super) async fn identify(
     }
 }
 
-/// Marks the data directory of a new member. This must be durable before the member exists.
+/// Writes the cluster's ID and name to `member/cluster-name` for a new member. The file must be
+/// durable before the member is bootstrapped.
 pub(super) fn record_name(
     disk: &dyn Disk,
     config: &Config,
@@ -69,7 +72,8 @@ pub(super) fn record_name(
     let dir = &config.data_dir;
     disk.create_dir_all(&dir.join("member"))?;
     let _lock = disk.lock(&dir.join("member/lock"))?;
-    // A store without its WAL is not a new member. `boot` refuses it, and it keeps its mark.
+    // If a store exists, its WAL was lost and this is not a new member. Leave the name file
+    // unchanged; `boot` refuses the directory.
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
@@ -80,8 +84,9 @@ pub(super) fn record_name(
     )
 }
 
-/// Returns the version for handshakes and member lists. Its fingerprint stands for the cluster's
-/// name, so that a joining member can check the name without a change to the protocol.
+/// Returns the server version to send in handshakes and member lists. A hash of the cluster's name
+/// is appended as the `Fingerprint`, so that a joining member can check the name without a change
+/// to the protocol.
 pub(super) fn server_version(config: &Config) -> String {
     fingerprint(config).append_to(QUORATE_VERSION)
 }
@@ -90,8 +95,8 @@ fn fingerprint(config: &Config) -> Fingerprint {
     Fingerprint(member_id(&[], &token(config), None).0)
 }
 
-/// Returns the text that is hashed into the IDs. The prefix keeps them apart from those of an etcd
-/// cluster with the same URLs and token.
+/// Returns the cluster token that is hashed into the member IDs. The prefix keeps the IDs distinct
+/// from those of an etcd cluster with the same URLs and token.
 fn token(config: &Config) -> String {
     format!("quorate-engine/{}", config.cluster_name)
 }
@@ -132,7 +137,8 @@ fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<()
     }
 }
 
-/// Refuses the URL of another member. Any other new URL is allowed, because the member may have moved.
+/// Fails if the configured URL belongs to another member. Any other change of URL is allowed,
+/// because this member may have moved.
 fn check_url(
     config: &Config,
     urls: &Urls,
@@ -180,7 +186,8 @@ async fn check_peers(
     }
 }
 
-/// Returns the member lists of the peers that know the membership, and why the others gave none.
+/// Asks each peer for its member list. Returns the non-empty lists, and an error message for each
+/// peer that gave none.
 async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<String>) {
     let ask = async |url: &'a Url| (url, roster::ask(io, &url.address()).await);
     let (mut answers, mut failures) = (Vec::new(), Vec::new());
@@ -209,7 +216,8 @@ async fn identify_new(io: &Io, config: &Config, urls: &Urls) -> Result<Identity,
     }
 }
 
-/// Applies the table in the module documentation to an empty data directory.
+/// Decides from the peers' member lists whether a process with an empty data directory joins the
+/// cluster, bootstraps an initial member or is refused.
 fn decide(
     config: &Config,
     urls: &Urls,
@@ -246,7 +254,8 @@ fn decide(
     let listed = || answers.iter().flat_map(|(_, it)| &it.members).filter(|it| is_at(it, own));
     let has_started = |id| listed().any(|member| member.id == id && !member.name.is_empty());
     let unstarted = listed().map(|member| member.id).filter(|id| !has_started(*id));
-    // An added member replaces an initial one at the same URL.
+    // If this URL is listed both for an initial member and for one added later, prefer the added
+    // one.
     match unstarted.max_by_key(|id| *id != initial.node) {
         Some(node) if node != initial.node => {
             Ok(Identity { cluster: first.cluster, node, bootstrap: Bootstrap::Join })

@@ -106,8 +106,10 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
     signals.on_exit.notify_waiters();
 }
 
-/// Binds the peer port before anything is written, so that a wrong address leaves no member behind.
-/// It is bound only after `identify`, or members that start together would wait for each other there.
+/// Identifies the member, opens its data directory and starts it. The peer port is bound before
+/// anything is written, so that a wrong address leaves no data behind. It is bound after
+/// `identify`, because members that start together would otherwise wait for each other's member
+/// lists on ports that do not answer yet.
 async fn open<M: StateMachine>(
     mut io: Io,
     config: &Config,

@@ -86,7 +86,8 @@ fn log_cluster_event(event: &ClusterEvent, name: &dyn Fn(GroupId) -> String) {
             true => info!(%term, "the default group has lost its leader"),
             false => info!(%term, %leader, "the default group has a new leader"),
         },
-        // One failed member changes the leaders of thousands of named groups.
+        // Use the debug level, because one failed member can change the leaders of thousands of
+        // groups.
         ClusterEvent::Leader { group, term, leader, .. } => {
             debug!(group = name(*group), %term, %leader, "the leader has changed");
         }

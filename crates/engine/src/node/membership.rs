@@ -66,8 +66,9 @@ where
 
     async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
         let peer_urls = self.peer_urls(url)?;
-        // The number only makes the new ID unique. The time would repeat the ID of a member that
-        // was removed within the same second.
+        // Pass a random number instead of the time. It is only hashed into the new member's ID, and
+        // the real time could reproduce the ID of a member that was added and removed in the same
+        // second.
         let unix_seconds = self.root.member.shared.io.entropy.u64();
         let added =
             self.change_membership(MembershipChange::Add { peer_urls, learner, unix_seconds });
@@ -95,7 +96,8 @@ where
     }
 }
 
-/// Returns a copy of `member` that an application can safely log or send to its clients.
+/// Returns a copy of `member` without its secret incarnation, which an application can safely log
+/// or send to its clients.
 pub(super) fn without_secret(member: &Member) -> Member {
     Member { incarnation: None, ..member.clone() }
 }

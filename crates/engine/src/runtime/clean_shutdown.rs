@@ -31,10 +31,11 @@ pub(super) struct Position {
 }
 
 impl Position {
-    /// Whether a starting member's replica is where it was at the shutdown.
+    /// Returns whether the replica still has the applied index and last log index that were
+    /// recorded at shutdown.
     pub fn matches<M: StateMachine>(&self, core: &Core<M>) -> bool {
-        // A snapshot that was installed just before the stop moves the log's end to the applied
-        // index.
+        // The log may also end at the applied index: if a snapshot was installed just before the
+        // shutdown, recovery moves the log's end there.
         core.applied_index(self.group) == Some(self.applied)
             && core.logged(self.group).is_some_and(|(_, last)| last <= self.last.max(self.applied))
     }

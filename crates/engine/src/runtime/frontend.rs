@@ -23,7 +23,7 @@ pub enum Observation<'a, M: StateMachine> {
     Event(LogEvent),
     /// The membership or the catalogue has changed.
     ClusterChanged(&'a Arc<ClusterState>),
-    /// The core has ticked, and this many groups are awake.
+    /// The core has ticked. The value is the number of groups that are not quiesced.
     Ticked(usize),
     /// The root group's leader has ticked late: the tick interval, and the time since the last tick.
     HeartbeatLate(Duration, Duration),
@@ -35,13 +35,14 @@ pub enum Observation<'a, M: StateMachine> {
     Applied(&'a AppliedBatch<M>, Duration),
     /// An apply job was applied and published in this time.
     Published(&'a ApplyJob, Duration),
-    /// When the oldest entry that the store file lacks was applied, if there is one.
+    /// The time at which the oldest entry that is not yet checkpointed was applied, or `None` if
+    /// there is no such entry.
     StoreBehindSince(Option<Mono>),
-    /// One synced chunk of a checkpoint was written in this time.
+    /// One chunk of a checkpoint was written and synced in this time.
     CheckpointChunk(Duration),
     /// A step of installing a snapshot is about to run.
     Installing(&'a InstallStep),
-    /// A reply to a snapshot fetch is being sent to this member.
+    /// A reply to a Raft snapshot fetch is being sent to the given peer.
     ChunkSent(NodeId, &'a NodeMessage),
     /// An idle group was evicted from memory.
     Evicted,
@@ -63,7 +64,8 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// What the frontend remembers of an evicted group.
     type Summary: Clone + Send + Sync;
 
-    /// Creates the state of a group that is new, or that was evicted with `summary`.
+    /// Creates the frontend's state for a group that is new or is being loaded after an eviction.
+    /// In the latter case, `summary` is what `summarize` returned.
     fn open_slot(
         shared: &Shared<Self>,
         group: GroupId,
@@ -88,10 +90,12 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs when a non-root group is opened, and when its settings change.
     fn on_settings(slot: &Self::Slot, settings: &GroupInfo) {}
 
-    /// Wakes the group's waiting clients, because the group has opened or closed, or the member stops.
+    /// Wakes the group's waiting clients, because this member has started or stopped serving the
+    /// group, or is shutting down.
     fn interrupt(slot: &Self::Slot) {}
 
-    /// Releases the last view of a group that has left this member, although clients hold its slot.
+    /// Frees what `view` keeps in memory after its group has left this member. Clients may still
+    /// hold the group's slot, so the view itself cannot be dropped yet.
     fn release_view(view: &mut ViewOf<Self>) {}
 
     /// Runs on the apply worker before it applies a job of the group.
@@ -106,7 +110,7 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Runs after a batch of the group was published and its clients were answered.
     fn after_publish(shared: &Shared<Self>, group: GroupId) {}
 
-    /// Spawns the frontend's own tasks. A member has ended once they have.
+    /// Spawns the frontend's own tasks. The member's shutdown waits for them to exit.
     fn spawn_tasks(shared: &Arc<Shared<Self>>) -> Vec<TaskHandle> {
         Vec::new()
     }

@@ -5,10 +5,10 @@
 //! Raft retransmits. Incoming frames are dropped too while the core has `INBOX_MAX` actions queued:
 //! a core that far behind is limited by its disk, so buffering more would not help.
 //!
-//! The applied membership determines which peers are trusted. A member whose incarnation is not yet
-//! in the Raft log may not know of members that were added after it, and cannot prove its identity
-//! to them. Until its incarnation is registered, it requests the member list once a second
-//! (`poll_member_list`).
+//! The applied membership determines which peers are trusted. A member whose incarnation (the
+//! random ID of its data directory) is not yet in the Raft log may not know of members that were
+//! added after it, and cannot prove its identity to them. Until its incarnation is registered, it
+//! requests the member list once a second (`poll_member_list`).
 
 use super::shared::{ExitReason, Shared, lock};
 use super::{Frontend, Observation};
@@ -52,7 +52,8 @@ pub struct Streams<F: Frontend> {
     shared: OnceLock<Weak<Shared<F>>>,
     /// Rate limit for warnings about peers that reject this member.
     refusal_log_limit: RateLimiter,
-    /// Peers refused for having another initial state, until a connection to them succeeds.
+    /// Peers that were refused because they started from different data than this member. A peer is
+    /// removed from the set once a connection to it succeeds.
     mismatched: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -131,8 +132,8 @@ impl<F: Frontend> Streams<F> {
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
         }
-        // Keep peers that were learned from other members until this member's own membership is
-        // authoritative or lists them as removed.
+        // A peer may be known only from another member's list. Keep it until the applied membership
+        // lists it as removed, or is recent enough to contain this member's own incarnation.
         let is_gone = |id: &&NodeId| {
             !root.members.contains_key(id) && (self.is_bound(root) || root.removed.contains(id))
         };
@@ -175,7 +176,8 @@ impl<F: Frontend> Streams<F> {
         }
     }
 
-    /// Returns whether the applied membership contains this member's incarnation.
+    /// Returns whether the cluster has registered this member's data directory, that is, whether
+    /// the applied membership contains its incarnation.
     fn is_bound(&self, root: &ClusterState) -> bool {
         root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
     }
@@ -230,7 +232,8 @@ impl<F: Frontend> Streams<F> {
         let counters = peers.counters().into_iter();
         counters.map(|(id, counters)| (id, PeerNow { counters, is_up: peers.is_up(id) })).collect()
     }
-    /// The current members whose initial state differs from this member's.
+    /// Returns the current members that were bootstrapped or restored from different data than this
+    /// member.
     pub fn mismatched_peers(&self) -> Vec<NodeId> {
         let mismatched = lock(&self.mismatched).clone();
         let known = lock(&self.known);
@@ -243,8 +246,9 @@ impl<F: Frontend> Streams<F> {
         }
     }
 
-    /// Returns the peer's published incarnation, or the unset value if it has none yet. The
-    /// handshake ensures that only that incarnation can use the peer's connections.
+    /// Returns the ID of the peer's data directory as published in the membership, or the unset
+    /// value if there is none yet. The handshake ensures that only that directory can connect as
+    /// the peer.
     fn incarnation(&self, peer: NodeId) -> Incarnation {
         lock(&self.book).published(peer).unwrap_or_default()
     }
@@ -331,8 +335,8 @@ impl<F: Frontend> Streams<F> {
                             "the member has been permanently removed from the cluster"
                         );
                     }
-                    // The core stops the member once no other member depends on it to learn of the
-                    // removal.
+                    // Leave the decision to stop to the core, which keeps running while other
+                    // members still need this one to learn of the removal.
                     shared.core.send(Action::RemovalReported { by: peer, agreed });
                 }
                 _ => {}

@@ -12,8 +12,9 @@
 //!   (`clean_shutdown`);
 //! - its group was created after the root group had caught up, so no earlier answer exists.
 //!
-//! The root group routes every request, so no group is served before it has caught up. A replica
-//! that has caught up stays so: within one process the applied state only moves forward.
+//! The root group routes every request, so no group is served until the root group has caught up. A
+//! replica that has caught up stays caught up: within one process the applied state only moves
+//! forward.
 
 use super::Frontend;
 use super::shared::{Shared, lock};
@@ -28,11 +29,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A request waits this long plus two election timeouts. With the default timeouts that is less
-/// than the 5 s after which a typical client gives up, so its user sees the reason.
+/// A request waits for its replica to catch up for this long plus two election timeouts. With the
+/// default timeouts that is less than the 5 s after which a typical client gives up, so the client
+/// receives the error that explains the wait.
 const WAIT: Duration = Duration::from_secs(2);
-/// Bounds of the backoff between failed rounds. The minimum is short because the core learns of a
-/// new replica slightly after this module does.
+/// Bounds of the backoff between failed read-index rounds. The minimum is short because the first
+/// round can fail just because the core learns of a new replica slightly after this module does.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 /// Interval between warnings about groups that are still catching up. Each lists at most
@@ -43,7 +45,8 @@ const REPORTED_NAMES_MAX: usize = 10;
 /// Why a replica has to catch up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
-    /// Nothing proves that the store holds all that the previous process served.
+    /// No graceful shutdown was recorded, so the store may lack writes that the previous process
+    /// served.
     UncleanShutdown,
     /// The replica was just bootstrapped, restored, joined or moved here.
     NewReplica,
@@ -97,7 +100,8 @@ impl fmt::Display for CatchingUp {
 #[derive(Clone, Copy, Debug)]
 struct Pending {
     cause: Cause,
-    /// Distinguishes a replica that left this member and came back from its predecessor.
+    /// A unique number for this registration. If a replica leaves this member and comes back, this
+    /// distinguishes the new replica from the earlier one.
     generation: u64,
     has_task: bool,
 }
@@ -111,16 +115,18 @@ struct State {
 #[derive(Default)]
 pub(super) struct Readiness {
     state: Mutex<State>,
-    /// Lets requests skip the lock in the usual case.
+    /// Whether any replica is still catching up. Usually none is, and requests can then skip the
+    /// lock.
     any_pending: AtomicBool,
-    /// Notified when a replica becomes pending.
+    /// Notified when a replica is added that has to catch up.
     added: Notify,
     /// Notified when a replica has caught up or left this member.
     removed: Notify,
 }
 
 impl Readiness {
-    /// Registers a replica at its first `applied` index in this process, before clients can see it.
+    /// Registers a replica before clients can see it, and records whether it has to catch up.
+    /// `applied` is its first applied index in this process.
     pub fn add(&self, group: GroupId, applied: LogIndex) {
         let has_state = applied > LogIndex::ZERO;
         if group != GroupId::ROOT && has_state && self.is_current(GroupId::ROOT) {
@@ -135,8 +141,8 @@ impl Readiness {
         self.added.notify_one();
     }
 
-    /// Marks every pending replica as new. Used at the first start on a data directory, which had
-    /// no previous shutdown.
+    /// Sets the cause to `Cause::NewReplica` for every replica that is catching up. Used at the
+    /// first start on a data directory, so that it is not reported as an unclean shutdown.
     pub fn mark_all_new(&self) {
         lock(&self.state).pending.values_mut().for_each(|it| it.cause = Cause::NewReplica);
     }
@@ -160,7 +166,8 @@ impl Readiness {
         self.blocker(group).is_none()
     }
 
-    /// The group that keeps `group` from being served: the root group, or itself.
+    /// Returns the group that must catch up before `group` is served, and why. It is either the
+    /// root group or `group` itself.
     fn blocker(&self, group: GroupId) -> Option<(GroupId, Cause)> {
         if !self.any_pending.load(Ordering::Acquire) {
             return None;
@@ -174,8 +181,8 @@ impl Readiness {
         lock(&self.state).pending.iter().map(|(group, it)| (*group, it.cause)).collect()
     }
 
-    /// Returns the pending replicas that have no catch-up task yet, with their generations, and
-    /// marks them as having one.
+    /// Returns the group and generation of each replica that has to catch up and has no task for
+    /// that yet, and marks it as having one.
     fn take_unassigned(&self) -> Vec<(GroupId, u64)> {
         let mut state = lock(&self.state);
         let take = |(group, it): (&GroupId, &mut Pending)| {
@@ -201,8 +208,8 @@ impl<F: Frontend> Shared<F> {
     }
 }
 
-/// Catches up every pending replica without waiting for a client request, because the quorum may be
-/// gone by the time a request arrives.
+/// Starts catching up each replica as soon as it is registered, without waiting for a client
+/// request, because the quorum may be gone by the time a request arrives.
 pub(super) async fn run<F: Frontend>(shared: Arc<Shared<F>>) {
     let (clock, readiness) = (&*shared.io.clock, &shared.readiness);
     if let Some((group, cause)) = readiness.blocker(GroupId::ROOT) {
@@ -226,7 +233,7 @@ pub(super) async fn run<F: Frontend>(shared: Arc<Shared<F>>) {
     }
 }
 
-/// Logs the replicas that are still pending, and returns whether there are any.
+/// Logs the replicas that are still catching up, and returns whether there are any.
 fn report<F: Frontend>(shared: &Shared<F>) -> bool {
     let pending = shared.readiness.pending();
     let Some(&(group, cause)) = pending.first() else { return false };
@@ -246,12 +253,14 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
     let mut pause = RETRY_MIN;
     while shared.readiness.is_pending(group, generation) {
         let (token, answer) = shared.waiters.register(None);
-        // Checked after registering, so that a stop in between is seen here or fails the waiter.
+        // Check after registering the waiter, so that a concurrent shutdown is either seen here or
+        // fails the waiter.
         if shared.is_stopping() {
             shared.waiters.remove(token);
             return;
         }
-        // Not subject to the clients' queue limit: there is at most one of these for each group.
+        // Bypass the limit on queued client requests, because each group has at most one such read
+        // pending.
         shared.core.send(Action::ReadInAnyPhase { group, token });
         match answer.await.unwrap_or_else(|_| Err(Error::Stopped.into())) {
             Ok(_) => {
@@ -271,12 +280,13 @@ async fn catch_up<F: Frontend>(shared: Arc<Shared<F>>, group: GroupId, generatio
 }
 
 impl<F: Frontend> Shared<F> {
-    /// `is_current` for any group, without loading an evicted one.
+    /// Returns whether both `group` and the root group have caught up. Does not load an evicted
+    /// group.
     pub fn is_current(&self, group: GroupId) -> bool {
         self.readiness.is_current(group)
     }
 
-    /// Why this group is not served yet; `None` once it is current.
+    /// Returns why this member does not serve the group yet, or `None` once it has caught up.
     pub fn catching_up(&self, group: GroupId) -> Option<CatchingUp> {
         let (group, cause) = self.readiness.blocker(group)?;
         Some(self.describe(group, cause))
@@ -287,7 +297,7 @@ impl<F: Frontend> Shared<F> {
         self.readiness.pending().iter().filter(|it| it.1 == cause).count()
     }
 
-    /// Waits a few seconds at most for this group to become current.
+    /// Waits, for a few seconds at most, until this group and the root group have caught up.
     pub async fn wait_current(&self, group: GroupId) -> Result<(), CatchingUp> {
         let clock = &*self.io.clock;
         let election = Duration::from_millis(self.election_ms.load(Ordering::Relaxed));

@@ -29,8 +29,8 @@ pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Number of lock shards for the waiters, so that answering a batch rarely contends with
-/// registering new requests.
+/// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
+/// with registering new requests.
 const WAITER_SHARDS: usize = 16;
 
 /// A request's response channel, and the wake-up queue of the thread that serves the request.
@@ -196,7 +196,8 @@ impl<F: Frontend> Shared<F> {
     ) -> RequestResult<F::Machine> {
         let (token, answer) = self.waiters.register(wake_queue);
         let mut guard = CancelGuard { shared: self, token, answered: false };
-        // Checked after registering: `end` fails only the waiters that it finds.
+        // Check after registering the waiter, because a concurrent shutdown (`end`) fails only the
+        // waiters that are already registered.
         if self.is_stopping() {
             return Err(Error::Stopped.into());
         }

@@ -33,8 +33,8 @@ pub struct RaftStatus {
 }
 
 impl RaftStatus {
-    /// Copies the values. The caller must hold the write lock of `Slots`, which excludes concurrent
-    /// updates.
+    /// Returns a copy of the status. The caller must hold the write lock of `Slots`, which excludes
+    /// concurrent updates.
     fn copy(&self) -> RaftStatus {
         let copy = |number: &AtomicU64| AtomicU64::new(number.load(Ordering::Relaxed));
         RaftStatus {
@@ -94,15 +94,15 @@ impl<F: Frontend> GroupSlot<F> {
     fn follow(&self, root: &ClusterState, node: NodeId) {
         if let Some(listed) = root.catalogue.groups.get(&self.group) {
             F::on_settings(&self.frontend, &listed.keyspace);
-            // Close the slot before this replica stops receiving entries, so that subscribers
-            // resume on the new replicas.
+            // Stop serving before this replica stops receiving entries, so that clients' streams
+            // (such as watches) resume on the group's new replicas instead of stalling here.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
     }
 }
 
-/// The remainder of a slot while its group is evicted.
+/// What is kept of a group's slot while the group is evicted from memory.
 struct Evicted<F: Frontend> {
     applied: LogIndex,
     standing: RaftStatus,
@@ -164,7 +164,8 @@ impl<F: Frontend> Shared<F> {
     }
 
     /// Calls `tell` with the Raft status of each item's group, skipping groups that are not on this
-    /// member. Takes the lock only once, because one iteration may update thousands of groups.
+    /// member. Takes the lock only once, because one iteration of the core may update thousands of
+    /// groups.
     pub fn update_statuses<T>(
         &self,
         items: impl Iterator<Item = (GroupId, T)>,
@@ -180,7 +181,8 @@ impl<F: Frontend> Shared<F> {
         }
     }
 
-    /// Returns the frontend's summary of a group, without loading an evicted group.
+    /// Returns what `Frontend::summarize` reports for a group, without loading the group if it is
+    /// evicted.
     pub fn summary(&self, group: GroupId) -> Option<F::Summary> {
         Some(match self.slots.get(group)? {
             SlotEntry::Slot(slot) => F::summarize(&slot),
@@ -228,8 +230,8 @@ impl<F: Frontend> Shared<F> {
         }
     }
 
-    /// Evicts the group's slot unless it is in use, has live auth tokens or has outstanding
-    /// rate-limit debt. Returns whether the slot was evicted.
+    /// Evicts the group's slot unless a task holds it or `Frontend::may_evict` returns false.
+    /// Returns whether the slot was evicted.
     pub fn evict(&self, group: GroupId) -> bool {
         let (now, mut slots) = (self.io.clock.now(), self.slots.write());
         let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
@@ -253,8 +255,8 @@ impl<F: Frontend> Shared<F> {
     pub fn show(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
         let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
         let mut shown = lock(&slot.view);
-        // Store this under the lock, so that a reader that sees a view with auth enabled also sees
-        // the flag.
+        // Run the hook under the view's lock, so that a reader that sees the new view also sees
+        // what the hook derived from it, such as a flag that auth is enabled.
         F::on_view(&slot.frontend, &view);
         // Drop the old view after unlocking, so that readers do not wait while its pages are freed.
         let _old = std::mem::replace(&mut *shown, view);
@@ -286,7 +288,8 @@ impl<F: Frontend> Shared<F> {
         slots.insert(group, SlotEntry::Slot(Arc::new(slot)));
     }
 
-    /// Publishes a new root state, and updates or removes the slots of the groups that it changes.
+    /// Publishes a new membership and catalogue, and updates or removes the slots of the groups
+    /// that have changed.
     pub fn follow(&self, root: Arc<ClusterState>) {
         // Remove only the slots that this change takes away. The apply worker may be ahead, and may
         // have published a group that this root state does not place here yet.

@@ -43,16 +43,17 @@ use std::time::Duration;
 
 /// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
 const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL write rate at which maintenance is skipped. Such a busy WAL extends itself with its batches,
-/// and soon has old segments to reuse.
+/// WAL bytes per tick at which maintenance is skipped. A WAL this busy grows through its own
+/// writes, and soon has old segments to reuse, so preparing segments in advance is unnecessary.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
-/// WAL syncs queue behind the store's writes to the same disk. So a checkpoint that is not urgent
-/// syncs in small chunks, and after each one pauses for this multiple of the time that the chunk
-/// took.
+/// Ratio of pause to work in a checkpoint that is not urgent. WAL syncs queue behind the store's
+/// writes to the same disk, so such a checkpoint syncs in small chunks, and after each one pauses
+/// for this multiple of the time that the chunk took.
 const PAUSE_PER_WORK: u32 = 3;
-/// Time after which a paced checkpoint continues at full speed.
+/// Time after which a checkpoint stops pausing between chunks and continues at full speed.
 const PACING_MAX: Duration = Duration::from_secs(5);
-/// How often the store worker checks for pinned snapshots that are no longer being fetched.
+/// How often the store worker checks for Raft snapshots that it keeps for a peer that has stopped
+/// fetching them.
 const STORE_UPKEEP: Duration = Duration::from_secs(1);
 
 /// Each group's last log index, recorded by the core task when it exits.
@@ -65,7 +66,7 @@ pub struct Running<F: Frontend> {
     tasks: Vec<TaskHandle>,
     streams: Arc<Streams<F>>,
     log_ends: LogEnds,
-    /// Set by `start::open`, which knows the data directory.
+    /// The clean-shutdown file. It is set by `start::start`, which knows the data directory.
     pub(super) marker: Option<Marker>,
     /// Keeps the data directory locked while the tasks run.
     _lock: Box<dyn DiskLock>,
@@ -93,8 +94,8 @@ impl<F: Frontend> Running<F> {
         self.shared.take_end().unwrap_or(ExitReason::Asked)
     }
 
-    /// Returns the positions of the replicas that had caught up. Call it only after every task has
-    /// exited.
+    /// Returns the applied index and last log index of each replica that had caught up, for the
+    /// clean-shutdown file. Call it only after every task has exited.
     pub(super) fn final_positions(&self) -> Vec<Position> {
         let position = |&(group, last): &(GroupId, LogIndex)| {
             let applied = self.shared.applied(group)?;
@@ -348,7 +349,8 @@ impl<F: Frontend> CoreTask<F> {
         });
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // This must be stored before the apply task can make a configuration change visible.
+            // Store `alone` before the apply task can make a configuration change visible, so that
+            // reads stop skipping the read-index round before a second voter appears.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });

@@ -57,8 +57,8 @@ pub async fn attend<M: StateMachine>(wake_queue: &WakeQueue<M>) {
     }
 }
 
-/// A batch of wake-ups, grouped by client thread. Those without a thread's queue are delivered
-/// directly.
+/// A batch of wake-ups, grouped by client thread. Wake-ups that belong to no thread's queue are
+/// delivered directly.
 #[must_use]
 pub struct WakeBatch<M: StateMachine>(Vec<ThreadWakeups<M>>);
 

@@ -84,8 +84,9 @@ impl TlsContext {
         TlsContext::open_with_reverse_dns(options, port, None)
     }
 
-    /// Like `open`. `reverse_dns` lets the check of a peer's address try all of its DNS names
-    /// instead of the one that the C library returns.
+    /// Like `open`, with an optional reverse DNS client. With one, a connecting peer's certificate
+    /// may match any of the PTR names of its IP address, not only the one that the C library
+    /// returns.
     pub fn open_with_reverse_dns(
         options: &TlsOptions,
         port: Port,
@@ -151,7 +152,8 @@ impl TlsContext {
         let server_name = session.server_name().map(str::to_string);
         let leaf = match verifier.leaf() {
             Some(leaf) => Ok(Some(leaf.clone())),
-            // A resumed session: its chain may have expired since the first handshake.
+            // The session was resumed, so verify its certificate chain again: it may have expired
+            // since the first handshake.
             None if active.rules.requires_client_certificate() => {
                 let chain = session.peer_certificates().unwrap_or_default();
                 let chain: Vec<&[u8]> = chain.iter().map(AsRef::as_ref).collect();
@@ -203,10 +205,11 @@ impl TlsContext {
     /// Runs the client side of a handshake. The server's certificate must be valid for `host`.
     pub async fn dial(&self, socket: Socket, host: &str) -> io::Result<Stream> {
         let active = self.files.current();
-        // The zone of an IPv6 address is not part of any certificate.
+        // Strip the zone (`%eth0`) from an IPv6 address, because certificates never include it.
         let host = host.split('%').next().unwrap_or(host);
         let verifier = Verifier::new(active.rules.clone(), host);
-        // The name is only for SNI. With an address, rustls sends none.
+        // The name is used only for SNI. If `host` is not a valid name, pass an IP address, for
+        // which rustls sends no SNI.
         let name = ServerName::try_from(host.to_string());
         let name = name.unwrap_or_else(|_| Ipv4Addr::UNSPECIFIED.into());
         let builder = ClientConfig::builder_with_provider(self.provider.clone())

@@ -66,7 +66,8 @@ pub struct Files {
 struct State {
     stamp: Stamp,
     active: Arc<ActiveConfig>,
-    /// The stamp of the files that last failed to load, so that the failure is logged only once.
+    /// The sizes, modification times and inodes of the files when they last failed to load, so that
+    /// the failure is logged only once.
     bad: Option<Stamp>,
 }
 

@@ -1,4 +1,5 @@
-//! Connects `keys` to rustls: handshake signatures, and key exchange on P-521, which ring lacks.
+//! Adapters for rustls: handshake signatures using the `keys` module, and key exchange on P-521,
+//! which ring lacks.
 
 use super::keys::{Curve, Hash, PrivateKey, PublicKey, Scheme};
 use p521::elliptic_curve::sec1::ToSec1Point as _;
@@ -98,7 +99,8 @@ impl SupportedKxGroup for Secp521r1 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut bytes = [0; Curve::P521.bytes()];
         SystemRandom::new().fill(&mut bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        // A random 521-bit number is out of range with a probability below 2^-260.
+        // Mask the random bytes to 521 bits. The result is not a valid secret key with a
+        // probability below 2^-260.
         bytes[0] &= 1;
         let secret = p521::SecretKey::from_slice(&bytes);
         let secret = secret.map_err(|_| Error::FailedToGetRandomBytes)?;

@@ -35,7 +35,8 @@ use tokio::task::JoinSet;
 /// Timeout for the TLS handshake, and then again for the first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of connections that have not yet sent their first frame, in total and (below) per
-/// IP address. Each member opens two, and several members may share an address.
+/// IP address. Each member opens two connections to this one, and several members may share an
+/// address.
 const PENDING_MAX: usize = 256;
 const PENDING_PER_IP_MAX: usize = 32;
 
@@ -255,7 +256,7 @@ enum Preamble {
     /// A complete frame, which may be a peer's hello.
     Frame,
     Http,
-    /// The connection was closed first.
+    /// The connection was closed before it sent enough data to classify.
     Nothing,
     Other,
 }

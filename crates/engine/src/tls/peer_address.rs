@@ -43,7 +43,7 @@ async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bo
     // As in Go, skip reverse DNS for an address that the hosts file lists.
     if listed.is_empty() {
         let owned = names.to_vec();
-        // The C library may use other sources too (nsswitch.conf).
+        // Also ask the C library, which may use sources other than DNS (nsswitch.conf).
         lookups.spawn_blocking(move || {
             dns_lookup::lookup_addr(&from).is_ok_and(|name| matches_any(&owned, &[name]))
         });

@@ -20,8 +20,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
-/// Go's limit on RSA keys in a presented chain, which an unauthenticated client could otherwise use
-/// to waste CPU time.
+/// Maximum size of an RSA key in a presented chain, as in Go. With larger keys, an unauthenticated
+/// client could waste CPU time.
 const PRESENTED_RSA_BITS_MAX: usize = 8192;
 /// The cache of accepted chains is emptied when it has this many entries.
 const ACCEPTED_MAX: usize = 1024;
@@ -53,7 +53,8 @@ struct Accepted {
 pub struct Rules {
     options: TlsOptions,
     material: Material,
-    /// The subjects of the trusted CAs, which help a client to choose its certificate.
+    /// The subjects of the trusted CAs. They are sent to a client to help it choose its
+    /// certificate.
     hints: Vec<DistinguishedName>,
     /// Cache of accepted chains, keyed by a hash of the usage and the chain. It makes the full
     /// check of a resumed session cheap.
@@ -171,7 +172,8 @@ impl Verifier {
         self.refused.get().map(|refused| &**refused)
     }
 
-    /// Records the verdict. The error selects the alert that the other end receives.
+    /// Saves the accepted certificate or the rejection. The returned error selects the TLS alert
+    /// that the other end receives.
     fn record(&self, verdict: Result<Arc<Certificate>, Box<Rejection>>) -> Result<(), Error> {
         let refused = match verdict {
             Ok(leaf) => {
@@ -267,7 +269,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verdict = if self.rules.options.auto {
-            // Self-signed certificates of other members cannot be verified.
+            // Other members' self-signed certificates cannot be verified, so only check that the
+            // certificate parses and has a usable key.
             let leaf = Certificate::parse(end_entity);
             let usable = leaf.and_then(|leaf| leaf.public_key.clone().map(|_| Arc::new(leaf)));
             usable.map_err(|error| Rejection::new(None, RejectReason::Invalid(error)))

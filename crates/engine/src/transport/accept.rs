@@ -19,8 +19,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Pause after a failed accept. The usual cause is a lack of descriptors, so give some time to
-/// close.
+/// Pause after a failed accept. The usual cause is a lack of file descriptors, so this gives other
+/// connections time to close.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// Accepts connections until the task is aborted by `Peers::stop`.
@@ -99,8 +99,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         }
     };
     inner.inbound().claim(number, &hello);
-    // The peer's expected data directory may have changed since the handshake was checked.
-    // `Peers::recheck_inbound` finds this stream from now on, and this check covers any earlier change.
+    // Check the peer's data directory again, because the expected one may have changed since the
+    // handshake. `Peers::recheck_inbound` handles later changes, now that the stream is registered.
     if ctx.book().expected(hello.from).is_some_and(|expected| expected != hello.directory) {
         return;
     }

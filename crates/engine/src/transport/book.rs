@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 /// What this member knows about one peer's data directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Known {
-    /// The incarnation that the peer has published in the root group.
+    /// The random ID of the peer's data directory, if the peer has published it in the root group.
     published: Option<Incarnation>,
-    /// The directory seen when the peer was first dialed, which is used until it publishes an
-    /// incarnation.
+    /// The hash of the peer's data directory ID, as seen when the peer was first dialed. It
+    /// identifies the peer until the peer publishes its incarnation.
     pinned: Option<DirectoryMark>,
 }
 
@@ -62,8 +62,9 @@ impl PeerBook {
         PeerBook::default()
     }
 
-    /// Adds or updates a member, with its incarnation if it has published one. This undoes a
-    /// removal of the same ID. A published incarnation replaces a pinned directory.
+    /// Adds or updates a member, with its incarnation (data directory ID) if it has published one.
+    /// This undoes a removal of the same ID. A published incarnation replaces the directory that
+    /// `pin` recorded.
     pub fn add(&mut self, id: NodeId, published: Option<Incarnation>) {
         self.removed.remove(&id);
         let known = self.known.entry(id).or_default();
@@ -81,8 +82,8 @@ impl PeerBook {
         self.removed.insert(id);
     }
 
-    /// Forgets all peers for which `is_member` is false. Use it when a newer membership replaces
-    /// one that was only reported by another member.
+    /// Forgets all peers for which `is_member` is false. Use it when a newer membership replaces a
+    /// member list that was only fetched from another member.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.known.retain(|id, _| is_member(*id));
         self.refused_by.retain(|id| is_member(*id));
@@ -120,7 +121,8 @@ impl PeerBook {
         self.admits_unknown
     }
 
-    /// Sets the member list to send to joining members. Incarnations are stripped from it.
+    /// Sets the member list to send to joining members. The members' secret incarnations are
+    /// stripped from it.
     pub fn set_roster<'a>(&mut self, members: impl IntoIterator<Item = &'a Member>) {
         let row = |member: &Member| Member { incarnation: None, ..member.clone() };
         self.roster = members.into_iter().map(row).collect();
@@ -146,15 +148,15 @@ impl PeerBook {
         self.known.get(&id)?.published
     }
 
-    /// Returns the mark of the data directory that the peer must have, if it is published or
-    /// pinned.
+    /// Returns the hash of the data directory ID that the peer must present, or `None` if the peer
+    /// has neither published its ID nor been dialed yet.
     pub fn expected(&self, id: NodeId) -> Option<DirectoryMark> {
         let known = self.known.get(&id)?;
         known.published.map(DirectoryMark::of).or(known.pinned)
     }
 
-    /// Records the directory of a member that has replied at its own peer URL, unless its directory
-    /// is already known.
+    /// Records the data directory of a member that has replied at its own peer URL, so that later
+    /// connections must present the same one. Does nothing if its directory is already known.
     pub fn pin(&mut self, id: NodeId, directory: DirectoryMark) {
         if let Some(known) = self.known.get_mut(&id)
             && known.published.is_none()

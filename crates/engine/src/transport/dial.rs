@@ -23,8 +23,8 @@ const STABLE_AFTER: Duration = Duration::from_secs(1);
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Minimum delay between two attempts even if the peer has just connected, because anyone can claim
-/// to be the peer.
+/// Minimum delay between two dial attempts. An inbound connection from the peer cuts the backoff
+/// short, but not below this, because anyone can claim to be the peer.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Interval between pings on an outbound stream.
 pub const PING_EVERY: Duration = Duration::from_secs(1);
@@ -139,7 +139,7 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
                 }
                 warning =
                     UnreachableWarning { since: ctx.io.clock.now(), throttle: LogThrottle::new() };
-                // Retry the address that worked first.
+                // Start the next attempt with the address that just worked.
                 attempt -= 1;
             }
             Err(DialError::Refused) => {}
@@ -241,12 +241,14 @@ async fn run_handshake(
         ctx.book().note_release(&reply.hello);
     }
     if verdict == Verdict::Accept {
-        // The peer replied at its own address, so pin its directory even if it refuses this member.
+        // The peer replied at its own address, so remember its data directory even if it refuses
+        // this member.
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
-        // A wiped member of a restored cluster also has another initial state, but it must learn
-        // that it was wiped or removed.
+        // If this member was wiped or removed from a restored cluster, its initial state differs
+        // from the peer's too. Prefer the peer's refusal, so that this member learns the real
+        // cause.
         (
             Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
             Verdict::Refuse(
@@ -254,7 +256,7 @@ async fn run_handshake(
             ),
         ) => (RefusedBy::Peer, refusal),
         (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
-        // The peer will dial this member's address, and accept it after that.
+        // This member is new to the peer, which accepts it only after dialing it. Just retry later.
         (Verdict::Accept, Verdict::Refuse(Refusal::NotMet { .. })) => {
             return Err(DialError::Refused);
         }
@@ -368,8 +370,8 @@ async fn write_messages(
     let (mut items, mut buf) = (Vec::new(), BytesMut::new());
     let mut next_ping = clock.now();
     let mut last_used = next_ping;
-    // Clear the losses from before this stream connected, so that they are not logged as an
-    // overload.
+    // Report the messages that were dropped before this stream connected, so that they are not
+    // logged later as an overload.
     report_lost(ctx, peer, kind);
     let overloaded = LogThrottle::new();
     loop {

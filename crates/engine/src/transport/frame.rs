@@ -18,8 +18,8 @@ const RAFT: u8 = 1;
 const NODE: u8 = 2;
 const PING: u8 = 3;
 const PONG: u8 = 4;
-/// Tags of the handshake, which appear only at the start of a stream. The first payload byte is the
-/// first thing that distinguishes a peer from a browser.
+/// Tags of the handshake frames, which appear only at the start of a stream. The tag is the first
+/// check that distinguishes a peer from another client, such as a browser.
 const HELLO: u8 = 0x51;
 const HELLO_REPLY: u8 = 0x52;
 /// Tags of the member list request and its reply, which use a connection of their own.
@@ -49,7 +49,7 @@ pub enum PeerFrame {
 /// A frame of the handshake or of a member list request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Greeting {
-    /// The dialer's introduction. It is sent twice, the second time with proofs.
+    /// The dialer's introduction. It is sent twice, the second time with proofs of identity.
     Hello(Hello),
     /// The acceptor's challenge, which asks the dialer to repeat its hello with proofs.
     Again {
@@ -159,8 +159,8 @@ pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
 /// commits or reads wait for them.
 ///
 /// Appends never overtake each other, even empty ones, because the follower would reject an append
-/// that arrives before its predecessor. `Committed` does not overtake them either, because the
-/// follower would ignore it.
+/// that arrives before its predecessor. `Committed` does not overtake appends either, because the
+/// follower would ignore a commit notice for an entry that it does not have yet.
 pub fn is_urgent(message: &Message) -> bool {
     !matches!(
         message.body,

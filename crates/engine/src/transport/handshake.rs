@@ -58,13 +58,13 @@ pub enum StreamKind {
     Tunnel,
 }
 
-/// A one-way hash of an incarnation. It identifies a data directory without revealing the
-/// incarnation.
+/// A one-way hash of an incarnation, the secret random ID of a data directory. It identifies the
+/// directory without revealing that ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DirectoryMark(pub u64);
 
 impl DirectoryMark {
-    /// Computes the mark of an incarnation.
+    /// Hashes an incarnation, the secret ID of a data directory, into a value that is safe to send.
     pub fn of(incarnation: Incarnation) -> DirectoryMark {
         DirectoryMark(keyed(incarnation, &[]))
     }
@@ -108,12 +108,13 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Proofs that the sender knows an incarnation, valid for one stream only. 0 means no proof.
+/// Keyed hashes that prove knowledge of a data directory's secret ID (its incarnation). They are
+/// valid for one stream only. 0 means no proof.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
-    /// Proof of the sender's own incarnation.
+    /// Proves that the sender knows its own incarnation.
     pub own: u64,
-    /// Proof of the receiver's incarnation.
+    /// Proves that the sender knows the receiver's incarnation, and so has read the cluster's log.
     pub yours: u64,
 }
 
@@ -128,11 +129,11 @@ pub struct Hello {
     pub from: NodeId,
     /// The member that the sender expects at the other end.
     pub to: NodeId,
-    /// The mark of the sender's data directory.
+    /// The hash of the ID of the sender's data directory.
     pub directory: DirectoryMark,
     /// A random number for this stream, which the other side's proofs must cover.
     pub nonce: u64,
-    /// The sender's proofs. They are empty in the dialer's first hello.
+    /// The sender's proofs of identity. They are empty in the dialer's first hello.
     pub proofs: Proofs,
     /// The purpose of the stream.
     pub kind: StreamKind,
@@ -194,8 +195,8 @@ impl LocalIdentity {
     }
 }
 
-/// A side of the handshake. Proofs cover it, so that one side's proof cannot be replayed as the
-/// other's.
+/// A side of the handshake. It is hashed into each proof, so that one side's proof cannot be
+/// replayed as the other's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// The side that opened the connection.
@@ -298,13 +299,13 @@ pub enum Refusal {
     IncarnationMismatch {
         /// The claimed ID.
         id: NodeId,
-        /// The mark of that member's known data directory.
+        /// The hash of the data directory ID that is known for that member.
         expected: DirectoryMark,
-        /// The mark that the other side sent.
+        /// The hash of the data directory ID that the other side sent.
         found: DirectoryMark,
     },
-    /// The other side claims a member's ID, but did not prove that it knows that member's
-    /// incarnation.
+    /// The other side claims a member's ID, but did not prove that it knows the secret ID of that
+    /// member's data directory.
     #[error(
         "peer claiming to be member {id} failed the identity check: the peer could not prove that \
          it has that member's data directory"
@@ -313,8 +314,8 @@ pub enum Refusal {
         /// The claimed ID.
         id: NodeId,
     },
-    /// The other side has not published its incarnation, so it must first be dialed at its peer
-    /// URL.
+    /// The other side is a new member whose data directory is not registered yet. It is accepted
+    /// only after the refusing side has dialed it at its peer URL.
     #[error(
         "member {id} is new, so its connections are refused until the receiving member has connected to the new member's peer URL; check that URL if this persists"
     )]
@@ -396,7 +397,8 @@ fn check_peer(
     })
 }
 
-/// Compares the fingerprints of both sides. A member without a fingerprint matches every other.
+/// Returns a refusal if the two sides started from different data, according to their fingerprints.
+/// A member without a fingerprint matches every other.
 fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusal> {
     let local = Fingerprint::in_version(&local.server_version)?;
     let remote = Fingerprint::in_version(&hello.server_version)?;
@@ -484,7 +486,8 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            // The mismatch needs no tag of its own: the dialer finds it in the hello of this reply.
+            // `InitialStateMismatch` shares the tag of `NotMet`: the dialer detects the mismatch
+            // itself, from the fingerprint in this reply's hello.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };

@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 pub enum Item {
     /// A Raft message.
     Message(Message),
-    /// An encoded message of the node layer.
+    /// An encoded `NodeMessage`: any message between members that is not a Raft message.
     Node(Bytes),
 }
 

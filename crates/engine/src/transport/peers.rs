@@ -81,8 +81,8 @@ pub enum PeerEvent {
         peer: NodeId,
     },
     /// A member to which there is no outbound stream has connected. Either it has moved from the
-    /// address in the membership, or it was never passed to `set_peer` and has proved that it has
-    /// read the cluster's log. Call `set_peer` before replying to it.
+    /// address in the membership, or it was never passed to `set_peer` but has proved that it
+    /// belongs to the cluster. Call `set_peer` before replying to it.
     Met {
         /// The member that connected.
         peer: NodeId,
@@ -232,8 +232,8 @@ impl Inbound {
     /// Registers a new stream and returns its number, or `None` if the limit is reached or the
     /// transport has stopped.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Tunnels count separately, because members with many threads open many, and they must not
-        // crowd out the Raft streams.
+        // Count tunnels (streams that relay clients) separately. A peer opens one per thread, and
+        // they must not crowd out the Raft streams.
         let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
@@ -245,8 +245,8 @@ impl Inbound {
         Some(self.next)
     }
 
-    /// Assigns a stream to the peer that sent `hello`, and cancels that peer's older streams of the
-    /// same kind, which are dead or soon will be.
+    /// Assigns a stream to the peer that sent `hello`. Cancels that peer's older streams of the
+    /// same kind, because the peer dials again only after giving up on them.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
         // Do not cancel tunnels, because a peer has one for each of its threads.
@@ -477,8 +477,8 @@ impl Peers {
         dropped == 0
     }
 
-    /// Opens a tunnel to a peer, or returns `None` if `id` is not a peer. The tunnel closes if the
-    /// peer cannot be reached.
+    /// Opens a tunnel, a byte stream for relaying clients, to a peer. Returns `None` if `id` is not
+    /// a peer. The tunnel closes if the peer cannot be reached.
     pub fn tunnel_to(&self, id: NodeId) -> Option<Tunnel> {
         Some(tunnel::open(self.inner.ctx.clone(), self.inner.peer(id)?))
     }

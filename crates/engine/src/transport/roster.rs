@@ -31,8 +31,8 @@ pub struct Roster {
     pub server_version: String,
     /// The cluster's ID.
     pub cluster: ClusterId,
-    /// The members, without their incarnations, which are secret. Empty if the replying member does
-    /// not know the membership yet.
+    /// The members, without their secret data directory IDs (incarnations). Empty if the replying
+    /// member does not know the membership yet.
     pub members: Vec<Member>,
 }
 

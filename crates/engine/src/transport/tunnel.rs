@@ -35,8 +35,8 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
 
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
     let (near, far) = duplex(BUFFER_BYTES);
-    // Require a proven identity, because this member will trust what the peer says about its
-    // clients' certificates.
+    // Accept only a peer with a published incarnation, which the handshake has made it prove. This
+    // member will trust what the peer says about its clients' certificates.
     let is_proven = inner.ctx.book().published(from).is_some();
     if is_proven && inner.opened.try_send(near).is_ok() {
         carry(stream, far).await;

@@ -4,7 +4,8 @@ use super::group::{LimitId, LoadId};
 use super::placement::PlaceCommand;
 use super::version::ClusterVersion;
 use super::{GroupId, Incarnation, NodeId, Phase};
-/// Identifies one proposal. The applier returns results only for its own process's requests.
+/// Identifies one proposal. Every member applies the proposal, but only the process that proposed
+/// it returns the result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RequestId {
     /// A random number that the proposing process chose at startup.
@@ -32,7 +33,7 @@ pub enum Payload<C> {
 }
 
 /// A command that affects the whole cluster. Membership changes are not commands: they are
-/// configuration changes of the root group (`multiraft::change`).
+/// configuration changes of the root group (`cluster::change`).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ClusterCommand {
     /// Publishes a member's name, client URLs and incarnation.
@@ -99,7 +100,7 @@ pub enum ClusterCommand {
         /// The version to downgrade to.
         target: String,
     },
-    /// Raises the cluster version, unless the cluster has a member that is not among `members`.
+    /// Raises the cluster version. It is refused unless `members` includes every current member.
     SetClusterVersion {
         /// The new cluster version.
         version: ClusterVersion,

@@ -36,7 +36,8 @@ impl Phase {
 }
 
 /// Identifies the backup that a group is restored from. The group's creator chooses it. 0 means
-/// unidentified, and a repeated create request with 0 is refused.
+/// that the backup is unknown, so a retry of the create request cannot be recognized and is
+/// refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
@@ -48,8 +49,8 @@ pub struct LimitId(pub u8);
 /// Number of limits that a group has. Every `LimitId` is below it.
 pub const LIMITS: usize = 7;
 
-/// A value for each `LimitId`, where 0 means unlimited. Without any limits it takes one word, which
-/// matters with thousands of groups.
+/// A value for each `LimitId`, where 0 means unlimited. The array is boxed so that a group without
+/// limits needs only one word, which matters with thousands of groups.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Limits(Option<Box<[u64; LIMITS]>>);
 

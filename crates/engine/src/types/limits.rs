@@ -25,18 +25,19 @@ pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
 /// Default storage quota, the same as etcd's.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
-/// Free disk space that puts require: two WAL segments, plus a checkpoint of the pages that deletes
-/// change. With less, only requests that free space are accepted.
+/// Free disk space below which only requests that free space are accepted. It is enough for two WAL
+/// segments, plus a checkpoint of the pages that those deletes change.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
 /// The store file is defragmented automatically once it exceeds 1.25 times the size of its contents
 /// by this many bytes.
 pub const STORE_SLACK_BYTES: u64 = 32 << 20;
 
-/// WAL bytes since the last checkpoint at which the next one is due. At twice this, proposals wait.
+/// A checkpoint is due after this many bytes have been written to the WAL since the last one. At
+/// twice this, proposals wait.
 pub const WAL_TAIL_BYTES: u64 = 64 << 20;
 
-/// Entries since the last checkpoint at which the next one is due. Startup replays this many in two
+/// A checkpoint is due after this many entries since the last one. Startup replays this many in two
 /// seconds.
 pub const WAL_TAIL_ENTRIES: u64 = 400_000;
 
@@ -72,8 +73,9 @@ pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
 /// Maximum open inbound peer streams, including those of unknown peers.
 pub const PEER_INBOUND_MAX: usize = 1024;
 
-/// Returns the maximum size of a group's overwrite buffer. Every checkpoint may have to write the
-/// whole buffer.
+/// Returns the maximum size of a group's overwrite buffer, the small B+tree that collects
+/// overwrites before they are merged into the main tree. It is limited because every checkpoint may
+/// have to write the whole buffer.
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }

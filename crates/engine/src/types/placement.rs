@@ -5,7 +5,8 @@ use super::group::LoadId;
 use super::{GroupId, LogIndex, NodeId, Term};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum replica count of a placed group. More voters make a group slower and no safer.
+/// Maximum replica count of a group that is on only some members. More voters make a group slower
+/// and no safer.
 pub const REPLICAS_MAX: u64 = 7;
 
 /// A set of members.
@@ -24,8 +25,8 @@ pub struct Placement {
     pub target: Members,
     /// Why `target` was chosen.
     pub reason: Reason,
-    /// The members that have a replica: `homes`, `target`, and any others that may still be in the
-    /// group's configuration.
+    /// The members that have a replica: those that serve the group (`homes`), those that it is
+    /// moving to (`target`), and any others that may still be in its Raft configuration.
     pub holders: Members,
     /// The members that have held a replica since the group was created. Any other member starts
     /// with an empty replica.
@@ -35,12 +36,14 @@ pub struct Placement {
     pub left: BTreeMap<NodeId, LogIndex>,
     /// How many times `target` has changed. It identifies the current move.
     pub moves: u64,
-    /// The term of the group leader that is allowed to change the group's configuration.
+    /// The term of the group's leader that last took charge of the move (`Stage::Taken`). Only that
+    /// leader may change the group's configuration.
     pub mover: Term,
-    /// A committed entry of the group at which no former holder was in its configuration any more.
+    /// The index and term of a committed entry in the group's log at which all members in `left`
+    /// had been removed from its configuration.
     pub cleared: (LogIndex, Term),
-    /// A replica's load beyond that of an empty group, based on its size and write rate
-    /// (`core::weights`).
+    /// The extra load that one replica puts on its member, compared with an empty group. It is
+    /// derived from the group's size and write rate (`core::weights`).
     pub weight: u16,
 }
 
@@ -67,8 +70,9 @@ impl Placement {
         [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
     }
 
-    /// Returns whether the group prevents the removal of these members. Without a quorum it could
-    /// never drop their replicas, and there may be no member that can take its last replica.
+    /// Returns whether this group prevents the members in `removed` from leaving the cluster. It
+    /// does if one of them has a replica and either the group has no quorum, so it could never drop
+    /// that replica, or they include all members that serve it, so there may be none to take over.
     pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
         !self.holders.is_disjoint(removed)
             && (!self.has_quorum(up) || self.homes.is_subset(removed))
@@ -118,7 +122,8 @@ impl Reason {
 pub struct Site {
     /// The member's failure domain. If empty, the member counts as a zone of its own.
     pub zone: String,
-    /// Whether the member should hold no placed replicas and lead no non-root group.
+    /// Whether the operator has drained the member. It should then lead no non-root group, and host
+    /// only the groups that are on every member.
     pub is_drained: bool,
     /// Whether the member has reported that it is full. A full member gets no new replicas.
     pub is_full: bool,
@@ -127,7 +132,8 @@ pub struct Site {
 /// The root group's placement commands. A stale or repeated command changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PlaceCommand {
-    /// Creates a placed group, like `ClusterCommand::CreateGroup` or `CreateToLoad`.
+    /// Creates a group with replicas on only some members. Otherwise like
+    /// `ClusterCommand::CreateGroup` or `CreateToLoad`.
     Create {
         /// The group's name.
         name: String,
@@ -149,22 +155,23 @@ pub enum PlaceCommand {
         /// Exactly `copies` members to hold the replicas, or empty for any.
         pins: Members,
     },
-    /// Updates a member's `Site`. A field that is `None` is left unchanged.
+    /// Updates a member's placement attributes (`Site`). A field that is `None` is left unchanged.
     Mark {
         /// The member to update.
         member: NodeId,
-        /// The new `Site::zone`.
+        /// The member's new failure domain.
         zone: Option<String>,
-        /// The new `Site::is_drained`.
+        /// Whether the member is now drained.
         is_drained: Option<bool>,
-        /// The new `Site::is_full`.
+        /// Whether the member is now full.
         is_full: Option<bool>,
     },
-    /// Starts a move to a new target.
+    /// Starts moving a group's replicas to a new set of members.
     Move {
         /// The group's ID.
         group: GroupId,
-        /// The expected `Placement::moves`. The command is ignored if it differs.
+        /// The group's move counter (`Placement::moves`) when this move was planned. The command is
+        /// ignored if the counter has changed since.
         moves: u64,
         /// The members that should become the group's voters.
         target: Members,
@@ -175,7 +182,8 @@ pub enum PlaceCommand {
     Report {
         /// The group's ID.
         group: GroupId,
-        /// The `Placement::moves` of the move being reported.
+        /// Identifies the move being reported, by the value of the group's counter
+        /// `Placement::moves`.
         moves: u64,
         /// The reporting leader's term.
         term: Term,
@@ -184,16 +192,18 @@ pub enum PlaceCommand {
         /// How far the move has come.
         stage: Stage,
     },
-    /// Reports that a former holder has deleted its replica from disk.
+    /// Reports that a member that the group has moved away from has deleted its replica from disk.
     Forgotten {
         /// The group's ID.
         group: GroupId,
-        /// The former holder.
+        /// The member that deleted its replica.
         member: NodeId,
-        /// The root group's entry that removed the replica, from `Placement::left`.
+        /// The index of the root group's entry that removed the replica, as recorded in
+        /// `Placement::left`.
         at: LogIndex,
     },
-    /// Updates `Placement::weight`. The group's leader proposes it.
+    /// Updates the group's load estimate for balancing (`Placement::weight`). The group's leader
+    /// proposes it.
     Weigh {
         /// The group's ID.
         group: GroupId,
@@ -207,8 +217,8 @@ pub enum PlaceCommand {
 pub enum Stage {
     /// The leader has taken charge of the move.
     Taken,
-    /// The members of the target are the group's voters.
+    /// The members that the group is moving to have become its voters.
     Arrived,
-    /// The members of the target are the only members of the group's configuration.
+    /// All other members have been removed from the group's configuration.
     Cleared,
 }

@@ -17,7 +17,8 @@ impl ClusterVersion {
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
 
-    /// The store format that a member writes once it has prepared for this version.
+    /// Returns the store format that a member writes once it has prepared its store for this
+    /// cluster version.
     pub fn store_format(self) -> u32 {
         match self {
             ClusterVersion::V1 => 4,

@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
-/// Limits `StateBounds::compact_entries` while the disk is short of space: each entry may change
-/// two leaves.
+/// Cap on `StateBounds::compact_entries` while the disk is short of space. It is low because each
+/// compacted record may dirty two B+tree leaves.
 const SHORT_COMPACT_ENTRIES: usize = 64;
 
 /// A job for the apply worker.
@@ -98,8 +98,9 @@ pub struct StateBounds {
     pub save_entries: u64,
     /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
     pub save_gap_ms: u64,
-    /// Maximum age of the store file under light load; under heavy load it is five times this. A
-    /// member that has been idle for this long also checkpoints the changes made by compactions.
+    /// Maximum time that an applied entry may wait to be checkpointed under light load. Under heavy
+    /// load the limit grows to five times this. A member that has been idle for this long also
+    /// checkpoints the changes made by compactions.
     pub idle_ms: u64,
     /// Number of history entries that one compaction step examines.
     pub compact_entries: usize,
@@ -227,8 +228,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         self.is_stopping || self.age.is_unpaced() || self.applier.is_checkpoint_urgent()
     }
 
-    /// When the oldest entry that the store file lacks was applied. `None` if the file has them
-    /// all.
+    /// Returns when the oldest entry that is not yet checkpointed was applied, or `None` if all
+    /// entries are checkpointed.
     pub fn behind_since_ms(&self) -> Option<u64> {
         self.age.behind_since_ms()
     }
@@ -305,8 +306,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(StateStep::Job(job)) if job.changes().is_some() => {
-                // Only defragmentation is asserted here. Whether a compaction step is due depends
-                // on memory that other threads also use.
+                // Assert that writes do not starve defragmentation. The same cannot be asserted for
+                // compaction: whether its step is due depends on memory that other threads also
+                // use.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
@@ -332,8 +334,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             Some(StateStep::Idle) => {
                 self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
-                // This is normally checked at the end of a checkpoint, but after a start there may
-                // be none.
+                // The need to defragment is normally checked at the end of a checkpoint, but a
+                // member that has just started may not run any checkpoint.
                 self.applier.defragment_if_worth_it();
                 self.applier.refill_reserve_file()?;
                 self.expire_copy_window(now_ms);
@@ -411,8 +413,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                         self.changes.push_front(StateJob::Apply(rest));
                     }
                     if ends_turn {
-                        // This cannot reorder the group's jobs behind a job that recreates the
-                        // group, because no such job is queued while the group exists.
+                        // Move the group's jobs to the back of the queue. They cannot end up behind
+                        // a job that recreates the group, because no such job is queued while the
+                        // group exists.
                         let (mut own, others) = self.changes.drain(..).partition(is_own);
                         self.changes = others;
                         self.changes.append(&mut own);

@@ -8,18 +8,19 @@
 //!  |---------------------------|------- paced -------|-- expected work -- margin --|
 //! ```
 //!
-//! The limit is the base (one second) for up to `ENTRIES_PER_BASE` entries and grows with their
-//! number to five times that. Under heavy load a later checkpoint writes each changed page once for
-//! more changes.
+//! The limit is `base_ms` (one second) while at most `ENTRIES_PER_BASE` entries wait for a
+//! checkpoint. It grows in proportion to their number, up to five times `base_ms`. Under heavy
+//! load, waiting longer saves I/O, because one write of a page then covers more changes.
 
 use quorate_storage::btree::PageHold;
 use std::collections::VecDeque;
 
-/// Number of entries covered by the base limit: 1,000 writes a second, plus a quarter for uneven
-/// arrival.
+/// The age limit stays at `base_ms` for up to this many entries: 1,000 writes a second, plus a
+/// quarter for uneven arrival.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
-/// A paced checkpoint takes this many times as long as an unpaced one (see `runtime::tasks`).
+/// A paced (throttled) checkpoint takes this many times as long as one at full speed (see
+/// `runtime::tasks`).
 const PACED_SLOWDOWN: u64 = 4;
 
 /// Applied entries that are not in the file yet.
@@ -37,7 +38,8 @@ struct Running {
     unpaced_ms: Option<u64>,
 }
 
-/// Schedules checkpoints by age. `base_ms` is the limit under light load.
+/// Schedules checkpoints so that no applied entry stays out of the store file for too long. In its
+/// methods, `base_ms` is that time limit under light load.
 #[derive(Debug, Default)]
 pub(super) struct FileAge {
     /// Entries applied since the newest checkpoint began.
@@ -61,14 +63,15 @@ impl FileAge {
         self.running = Some(Running { backlog, began_ms: now_ms, unpaced_ms: None });
     }
 
-    /// Records that the running checkpoint is not paced from now on.
+    /// Records that the running checkpoint writes at full speed from now on.
     pub fn end_pacing(&mut self, now_ms: u64) {
         if let Some(running) = &mut self.running {
             running.unpaced_ms.get_or_insert(now_ms);
         }
     }
 
-    /// Records the end of the running checkpoint, and estimates its unpaced duration.
+    /// Records the end of the running checkpoint, and estimates how long it would have taken at
+    /// full speed.
     pub fn checkpoint_ended(&mut self, now_ms: u64) {
         let Some(Running { began_ms, unpaced_ms, .. }) = self.running.take() else { return };
         let unpaced_ms = unpaced_ms.unwrap_or(now_ms);
@@ -121,7 +124,7 @@ const COPY_BYTES_PER_MS: u64 = 50_000;
 /// until it ends.
 #[derive(Debug, Default)]
 pub(super) struct CopyWindow {
-    /// Oldest first.
+    /// One hold on the pages of each recent checkpoint, oldest first.
     holds: VecDeque<Held>,
     bytes: u64,
 }
@@ -136,14 +139,15 @@ struct Held {
 }
 
 impl CopyWindow {
-    /// Adds the hold of the checkpoint that has just become durable.
+    /// Keeps `pages`, those of the checkpoint that has just become durable, from being reused until
+    /// `expire` releases them.
     pub fn add(&mut self, now_ms: u64, pages: PageHold, written_bytes: u64) {
         self.holds.push_back(Held { _pages: pages, at_ms: now_ms, bytes: written_bytes });
         self.bytes += written_bytes;
     }
 
-    /// Releases the checkpoints that were superseded long enough ago, and the oldest ones beyond
-    /// `bytes_max`.
+    /// Releases the pages of checkpoints that were superseded long enough ago for a copy to have
+    /// finished. Also releases the oldest checkpoints while more than about `bytes_max` is held.
     pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
         let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
         while let Some(oldest) = self.holds.front() {

@@ -96,8 +96,9 @@ impl StoreWorker {
         self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
     }
 
-    /// Turns pacing of the running checkpoint on or off. Returns whether its next step syncs a
-    /// chunk.
+    /// Turns throttling of the running checkpoint on or off. A throttled checkpoint syncs after
+    /// fewer bytes, so it delays other users of the disk less. Returns whether its next step is a
+    /// sync.
     pub fn set_gentle(&mut self, is_paced: bool) -> bool {
         self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_paced))
     }

@@ -72,7 +72,8 @@ fn a_range_is_bounded_but_never_empty() {
     assert_eq!(count(10_000, 100), 8);
 }
 
-/// Paper, figure 7: followers (a)..(f) against the leader of term 8.
+/// Finds the last matching entry for followers (a) to (f) of the Raft paper's figure 7, and counts
+/// the rejected appends.
 #[test]
 fn a_whole_term_is_skipped_per_refusal() {
     let leader = log_of(&[1, 1, 1, 4, 4, 5, 5, 6, 6, 6]);

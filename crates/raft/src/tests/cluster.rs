@@ -271,8 +271,8 @@ impl Cluster {
         }
         if replica.role() == Role::Leader && role != Role::Leader {
             let start = replica.log_start().0;
-            // The new leader's first entry comes after all committed entries, so it does not affect
-            // this check.
+            // The new leader has already appended its empty entry. That entry comes after all
+            // committed entries, so it does not affect the leader completeness check.
             self.safety.elected(id, replica.term(), start, |index| replica.log_term(index));
         }
         let moved = replica.role() == Role::Leader && replica.commit() > commit;

@@ -18,7 +18,8 @@ struct Fuzz {
     rng: Prng,
     replica: Replica,
     disk: BTreeMap<LogIndex, Entry>,
-    /// This queue and the following ones hold effects that the host has yet to answer.
+    /// The appends that the host has yet to report as persisted. The fields from `held` to
+    /// `installing` likewise hold effects that await the host's answer.
     persisting: VecDeque<(Term, LogIndex)>,
     held: VecDeque<Message>,
     applying: VecDeque<Entry>,

@@ -146,7 +146,8 @@ impl Run {
                 self.cluster.step(id, input);
             }
             29..=40 => {
-                // Often read at a deposed leader that has not noticed yet.
+                // Often send the read to a random node that believes it leads, which may be a
+                // deposed leader.
                 let id = if self.rng.chance(1, 2) { self.likely_leader() } else { id };
                 if self.cluster.node(id).is_up() {
                     self.contexts += 1;

@@ -1,4 +1,4 @@
-//! Runs the scenarios in `src/raft/scripts/*.txt`, which consist of commands and their expected
+//! Runs the scenarios in `src/scripts/*.txt`, which consist of commands and their expected
 //! output.
 //!
 //! A line that begins with `>` is a command, and the lines below it are the expected output. `#`
@@ -221,8 +221,8 @@ impl Script {
         }
     }
 
-    /// Restarts a node with a new disk whose entries have the given terms. Entry i of term t holds
-    /// `i/t`.
+    /// Restarts a node with a new disk whose entries have the given terms. The data of the entry
+    /// with index i and term t is the text `i/t`.
     fn boot(&mut self, of: NodeId, args: &[&str]) {
         let mut disk = Disk::initial_member(self.cluster.node(of).disk.store.conf.clone());
         for option in args {

@@ -10,9 +10,9 @@ pub enum EntryKind {
     /// A new leader's first entry. It has no data, and commits the entries of earlier terms (Raft
     /// paper, section 5.4.2).
     Empty,
-    /// An encoded proposal (`codec::command`).
+    /// A proposal, as the host encoded it.
     Command,
-    /// An encoded `ConfChange` (`codec::raft`).
+    /// A `ConfChange`, as encoded by `Config::encode_conf_change`.
     ConfChange,
 }
 
@@ -118,7 +118,7 @@ pub enum ConfChangeKind {
 /// paper, section 6).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConfChange {
-    /// The changes, one per member. An empty list leaves the joint configuration.
+    /// The changes, one per member. An empty list means "leave the joint configuration".
     pub changes: Vec<(ConfChangeKind, NodeId)>,
     /// Use a joint configuration even for a single change.
     pub joint: bool,

@@ -82,7 +82,8 @@ counter! {
 pub struct GroupId(pub u64);
 
 impl GroupId {
-    /// The root group. It holds a state machine, the membership and the catalogue of named groups.
+    /// The root group. Besides its own state machine, it holds the cluster's membership and the
+    /// catalogue (the list of named groups).
     pub const ROOT: GroupId = GroupId(1);
 }
 

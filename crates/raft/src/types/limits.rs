@@ -1,7 +1,7 @@
 //! The default limits of one Raft group.
 
-/// Maximum entries in one append message: enough to fill a frame with small entries, but few enough
-/// to keep an iteration of the follower's core short.
+/// Maximum entries in one append message. This is enough for small entries to fill a network frame,
+/// but few enough that a follower handles the message quickly.
 pub const APPEND_ENTRIES_MAX: usize = 8192;
 
 /// Maximum entry bytes in one append message. A single entry may be larger.
@@ -16,7 +16,8 @@ pub const INFLIGHT_BYTES_MAX: usize = 16 << 20;
 /// Maximum entry bytes that one group caches in memory. Older entries are read back from the WAL.
 pub const LOG_CACHE_BYTES_MAX: usize = 16 << 20;
 
-/// Maximum bytes that a leader has appended but not committed. Further proposals wait.
+/// Maximum bytes that a leader has appended but not committed. Further proposals are returned to
+/// the host, which retries them later.
 pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum read-index requests waiting at one replica. Each is usually a batch of client reads.

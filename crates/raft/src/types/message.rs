@@ -43,7 +43,8 @@ pub enum MessageBody {
         last_index: LogIndex,
         /// Term of the candidate's last entry.
         last_term: Term,
-        /// The election was started by a leadership transfer, so leader stickiness does not apply.
+        /// The election was started by a leadership transfer, so the receiver votes even if it has
+        /// recently heard from the leader.
         forced: bool,
     },
     /// The reply to `Vote`.
@@ -96,8 +97,9 @@ pub enum MessageBody {
     /// Tells the target of a leadership transfer to start an election immediately.
     TimeoutNow,
     /// Announces that an entry is committed. It is valid in any term and has no reply. A leader
-    /// sends it when it has no entries to send. A voter sends it to a candidate, which may need
-    /// that vote only because it does not know that a configuration change is committed.
+    /// sends it to pass on its commit index when it has no entries to send. A voter sends it to a
+    /// candidate, which may be campaigning under an obsolete configuration because it does not know
+    /// that a change is committed.
     Committed {
         /// Index of the committed entry.
         index: LogIndex,

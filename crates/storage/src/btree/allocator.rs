@@ -1,18 +1,20 @@
 //! The page allocator and its free-space map.
 //!
-//! On disk the map has one bit per page. It is split into chunks of one page each, which an index
-//! extent lists. Chunks are copied on write like all other pages: a checkpoint writes the changed
-//! chunks and the index. The stored bits also cover the pages of the chunks and the index.
+//! On disk the map has one bit per page. It is split into chunks of one page each, and an *index*
+//! lists the locations of the chunks. Chunks are copied on write like all other pages: a checkpoint
+//! writes the changed chunks and the index. The stored bits also cover the pages of the chunks and
+//! the index.
 //!
 //! In memory there are three bits per page:
 //! - *used*: the newest state uses the page;
-//! - *held*: the page is free, but the older meta or a view may still need it;
+//! - *held*: the page is free, but the previous checkpoint or a view (a read snapshot of a tree)
+//!   may still need it;
 //! - *loose*: the page is used by a bulk-loaded tree that is in no checkpoint yet, so a restart
 //!   finds it free.
 //!
 //! A page can be allocated if it is neither used nor held. A page freed by checkpoint `f` stays
-//! held until checkpoint `f + 1` is durable, so that neither meta needs it, and until no view from
-//! an epoch before `f` remains.
+//! held until checkpoint `f + 1` is durable, so that neither of the two meta pages references it,
+//! and until every view created before checkpoint `f` began has been dropped.
 //!
 //! The map takes 32 KiB per GiB of file, and is read at the first allocation.
 
@@ -25,16 +27,17 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, Weak};
 
-/// Number of pages that one chunk of the map covers, about 127 MiB.
+/// Number of pages that one chunk of the free-space map covers, about 127 MiB.
 pub(super) const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
 const CHUNK_MAGIC: u8 = 0xc5;
 const INDEX_MAGIC: u8 = 0xd1;
-/// While at most a quarter of the file is free, holes shorter than this many pages are skipped, so
-/// that checkpoints write long runs. With more free space every hole is used, so that the file does
-/// not grow needlessly.
+/// Minimum length in pages of a hole (a run of free pages) that is reused while at most a quarter
+/// of the file is free. Skipping shorter holes lets checkpoints write long runs. With more free
+/// space every hole is used, so that the file does not grow needlessly.
 const HOLE_PAGES_MIN: u64 = 8;
-/// With more than this many free pages (256 MiB), every hole is used whatever the file's size.
-/// Otherwise a quarter of a large file would have to be moved again to shrink it.
+/// With more than this many free pages (256 MiB), even short holes are reused, whatever the file's
+/// size. Otherwise a large file could grow until a quarter of it is free, and that much data would
+/// have to be moved to shrink it again.
 const HOLES_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
@@ -77,8 +80,8 @@ impl Bits {
 
 #[derive(Debug)]
 pub(super) struct Space {
-    /// The newest and the older meta, from which the map must be read. `None` once it has been
-    /// read.
+    /// The meta pages of the newest and the previous checkpoint, which locate the free-space maps
+    /// to read. `None` once the maps have been read.
     source: Option<(Meta, Option<Meta>)>,
     used: Bits,
     held: Bits,
@@ -89,16 +92,18 @@ pub(super) struct Space {
     free: u64,
     /// The page at which the next search for free pages starts.
     next: u64,
-    /// While the file is being packed, the first page of the tail that is to be emptied.
+    /// While the file is being shrunk (`Store::pack`), the page from which on all data must move to
+    /// lower pages.
     packed: Option<u64>,
-    /// Set while the disk is short of space, so that every hole is used before the file grows.
+    /// Set while the disk is short of space, so that even short runs of free pages are reused
+    /// before the file grows.
     tight: bool,
-    /// Each checkpoint's number with the extents that it freed and that are still held, oldest
-    /// first.
+    /// Pages that are freed but not yet reusable: each checkpoint's number with the extents (first
+    /// page, length) that it freed, oldest first.
     deferred: VecDeque<(u64, Vec<(u64, u32)>)>,
     chunks: Vec<Option<PageRef>>,
     index: Option<PageRef>,
-    /// Chunks whose stored bits differ from those in memory.
+    /// The chunks of the free-space map whose stored bits differ from those in memory.
     dirty: BTreeSet<usize>,
 }
 
@@ -113,7 +118,8 @@ pub(super) struct Sealed {
 }
 
 impl Space {
-    /// Returns an allocator for a file of `pages` pages whose map has not been read yet.
+    /// Returns an allocator for a file of `pages` pages. Its free-space map is read later, by
+    /// `ensure_read`.
     pub fn unread(newest: Meta, older: Option<Meta>, pages: u64) -> Space {
         Space {
             source: Some((newest, older)),
@@ -132,7 +138,7 @@ impl Space {
         }
     }
 
-    /// Reads the map from the file, unless that has been done.
+    /// Reads the free-space map from the file, unless it has been read already.
     pub fn ensure_read(&mut self, pager: &Pager) -> Result<(), StorageError> {
         let Some((newest, older)) = &self.source else { return Ok(()) };
         let mut map = StoredMap::read(pager, newest)?;
@@ -171,14 +177,15 @@ impl Space {
         !self.used.get(page) && !self.held.get(page)
     }
 
-    /// Restarts the search at the beginning of the file. Preferring low pages lets the tail become
-    /// empty.
+    /// Restarts the search for free pages at the beginning of the file. Preferring low pages lets
+    /// the end of the file become free, so that it can be truncated.
     pub fn rewind(&mut self) {
         self.next = META_PAGES;
     }
 
-    /// Starts packing, or ends it with `None`. While data beyond `page` is moved to lower pages,
-    /// every hole is used and any free tail is truncated.
+    /// Starts shrinking the file to `page` pages, or stops with `None`. While data beyond `page` is
+    /// moved to lower pages, even short runs of free pages are reused, and any free pages at the
+    /// end of the file are truncated.
     pub fn pack(&mut self, page: Option<u64>) {
         self.packed = page;
     }
@@ -198,8 +205,8 @@ impl Space {
             self.pages = start + want;
         }
         self.free -= want;
-        // When space is tight, do not advance past a long extent, which may have skipped holes that
-        // later nodes fit into.
+        // When disk space is tight, do not move the search position past a large allocation, which
+        // may have skipped short runs of free pages that later nodes fit into.
         if !self.tight || want <= 2 {
             self.next = start + want;
         }
@@ -228,8 +235,9 @@ impl Space {
         copy.pages
     }
 
-    /// Returns the number of free pages, and of held pages that no view needs, or `None` if the map
-    /// has not been read. `oldest` is the oldest epoch with a live view.
+    /// Returns the number of free pages, and the number of freed pages that are not yet reusable
+    /// but that no view can read. Returns `None` if the free-space map has not been read. `oldest`
+    /// is the oldest epoch with a live view.
     pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
         let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
         let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
@@ -260,8 +268,8 @@ impl Space {
             }
             page += run + 1;
         }
-        // There may be suitable holes before the cursor, but the next checkpoint will use them.
-        // Appending keeps this checkpoint's writes sequential.
+        // There may be suitable holes before the search position `next`, but the next checkpoint
+        // will use them. Appending keeps this checkpoint's writes sequential.
         let mut end = self.pages;
         while end > self.next.max(META_PAGES) && self.is_free(end - 1) {
             end -= 1;
@@ -296,17 +304,19 @@ impl Space {
         }
     }
 
-    /// Makes loose pages part of the checkpoint being written.
+    /// Makes a bulk loader's pages part of the checkpoint being written, which then stores them as
+    /// used.
     pub fn own(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
-            // Pages that the tree has replaced in the meantime are no longer loose.
+            // Skip loaded pages that the tree has since replaced. Freeing them cleared their
+            // `loose` bit.
             if self.loose.set(page, false) {
                 self.dirty.insert((page / CHUNK_PAGES) as usize);
             }
         }
     }
 
-    /// Frees those pages in the range that are still loose.
+    /// Frees the pages in the range that a bulk loader wrote and no checkpoint has taken over.
     pub fn discard(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             if self.loose.get(page) {
@@ -315,7 +325,7 @@ impl Space {
         }
     }
 
-    /// Frees pages immediately. No meta or view may ever have referenced them.
+    /// Makes pages reusable immediately. No checkpoint or view may ever have referenced them.
     pub fn free_now(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -325,7 +335,7 @@ impl Space {
         }
     }
 
-    /// Records that `checkpoint` no longer uses these pages. They stay held until `release`.
+    /// Records that `checkpoint` no longer uses these pages. They cannot be reused until `release`.
     pub fn defer(&mut self, checkpoint: u64, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -339,7 +349,7 @@ impl Space {
         }
     }
 
-    /// Releases the held pages that were freed by checkpoints up to `checkpoint`, unless a view
+    /// Makes the pages that were freed by checkpoints up to `checkpoint` reusable, unless a view
     /// from an earlier epoch may still read them. `oldest` is the oldest epoch with a live view.
     pub fn release(&mut self, checkpoint: u64, oldest: u64) {
         while let Some((freed_by, _)) = self.deferred.front() {
@@ -357,8 +367,8 @@ impl Space {
         }
     }
 
-    /// Returns the first page of the tail that should be emptied, if the file is being packed or is
-    /// mostly free. The next checkpoint moves catalogue and map pages out of that tail.
+    /// Returns the page from which on the file should be emptied, if it is being shrunk or is
+    /// mostly free. The next checkpoint moves the catalogue and the free-space map below that page.
     pub fn tail_start(&self) -> Option<u64> {
         if let Some(page) = self.packed {
             return (self.source.is_none() && page < self.pages).then_some(page);
@@ -380,7 +390,8 @@ impl Space {
         Some(top)
     }
 
-    /// Allocates new pages for the changed chunks and the index, and encodes them for `checkpoint`.
+    /// Encodes the changed chunks of the free-space map and their index for `checkpoint`, and
+    /// allocates new pages for them.
     pub fn seal(&mut self, checkpoint: u64) -> Sealed {
         let mut placed: BTreeMap<usize, u64> = BTreeMap::new();
         let mut index_at: Option<(u64, u32)> = None;
@@ -389,7 +400,8 @@ impl Space {
             let chunks = self.chunks.iter().enumerate().filter(|(_, at)| is_there(at));
             self.dirty.extend(chunks.map(|(chunk, _)| chunk));
             if is_there(&self.index) {
-                // Rewriting any chunk also rewrites the index, which moves it.
+                // Force the index to move by marking a chunk dirty, since rewriting any chunk also
+                // rewrites the index.
                 self.dirty.insert(0);
             }
         }
@@ -402,8 +414,8 @@ impl Space {
                 if let Some(old) = self.chunks.pop().flatten() {
                     self.defer(checkpoint, old.page, old.pages);
                 }
-                // An earlier pass may have allocated a page for this chunk, which the pages freed
-                // since then have made unnecessary.
+                // The map has shrunk, so free any page that an earlier pass of this loop allocated
+                // for the removed chunk.
                 if let Some(page) = placed.remove(&gone) {
                     self.free_now(page, 1);
                 }
@@ -466,12 +478,12 @@ impl Space {
 
     fn sealed(&self, images: Vec<(u64, Vec<u8>)>) -> Sealed {
         let (used, held) = (self.used.count(), self.held.count());
-        // Every page is used, held or free, and every held page is in a deferred extent that will
-        // release it.
+        // Every page is used, held (freed but not yet reusable) or free, and every held page is
+        // listed in `deferred`, so it will be released.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
         let deferred = self.deferred.iter().flat_map(|(_, extents)| extents);
-        // This is only a debug assertion, because an old view can keep the extents of many
-        // checkpoints deferred.
+        // This sum can be slow, because an old view can keep the extents of many checkpoints in
+        // `deferred`, so it is checked only in debug builds.
         let deferred = deferred.map(|(_, pages)| u64::from(*pages));
         debug_assert_eq!(
             held,
@@ -585,8 +597,8 @@ impl StoredMap {
     }
 }
 
-/// The pages of a bulk-loaded tree that no checkpoint owns yet. If the tree and all its views are
-/// dropped before a checkpoint owns the pages, they are freed.
+/// The pages of a bulk-loaded tree that are not yet part of a checkpoint. If the tree and all its
+/// views are dropped before a checkpoint includes it, the pages are freed.
 #[derive(Debug)]
 pub(super) struct Loose {
     pub store: Weak<StoreInner>,
@@ -627,7 +639,8 @@ mod tests {
         assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
     }
 
-    /// Covers the case in which the map's own pages are the only used pages in its last chunk.
+    /// The last chunk of the free-space map covers no used pages except the map's own, so moving
+    /// those pages makes the chunk unnecessary.
     #[test]
     fn a_chunk_that_is_given_up_while_it_is_placed_has_no_page() {
         let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };
@@ -644,8 +657,8 @@ mod tests {
         (space.chunks, space.index) = (vec![Some(at(2)), Some(at(3))], Some(at(index)));
         let sealed = space.seal(2);
         assert_eq!((sealed.chunks, sealed.images.len()), (1, 2), "one chunk, and the index");
-        // The two metas, the new chunk and the new index are used. The old map pages are held for
-        // the previous checkpoint.
+        // The two meta pages, the new chunk and the new index are in use. The old map's pages are
+        // not reusable yet, because the previous checkpoint needs them.
         assert_eq!((sealed.used, sealed.high), (4, 7));
         space.release(2, u64::MAX);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);

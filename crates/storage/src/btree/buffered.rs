@@ -19,8 +19,8 @@ use super::tree::{Tree, View};
 use crate::types::StorageError;
 use bytes::Bytes;
 
-/// Number of values that one put merges into the main tree. It is more than the put adds to the
-/// buffer, and too few to affect latency.
+/// Number of values that one put merges from a full buffer into the main tree. A put adds only one,
+/// so the buffer shrinks, and two are too few to affect latency.
 const SWEPT_AT_ONCE: u64 = 2;
 
 /// A tree with an overwrite buffer: a small second tree that collects overwrites and merges them in
@@ -33,7 +33,7 @@ pub struct Buffered {
     /// tree, because a checkpoint may have to write all of it. A main tree of at most half this
     /// size is not buffered.
     pub buffer_bytes: u64,
-    /// The key at which the next sweep resumes.
+    /// The key from which merging buffered values into the main tree continues.
     sweep_key: Vec<u8>,
 }
 
@@ -67,8 +67,9 @@ impl Buffered {
         }
     }
 
-    /// Inserts or replaces an entry. `was_live` must say whether the key is currently live. It is a
-    /// parameter because callers have already looked the key up.
+    /// Inserts or replaces an entry. `live` is the entry's new live flag (see `Tree::put`), and
+    /// `was_live` must say whether the key currently has a live entry. Callers pass it in because
+    /// they have already looked the key up.
     pub fn put(
         &mut self,
         key: &[u8],

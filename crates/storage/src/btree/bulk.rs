@@ -127,7 +127,7 @@ impl BulkLoader {
         let cost = Slotted::cost_of(separator.len(), ChildRecord::BYTES);
         let body = &self.levels[level].body;
         // An inner node gets at least two children, however long their keys are, so that each level
-        // is smaller than the one below.
+        // has fewer nodes than the one below.
         if body.len() >= 2 && body.used_bytes() + cost > max {
             self.close(level, separator.clone())?;
         }

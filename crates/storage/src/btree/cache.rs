@@ -1,4 +1,4 @@
-//! A cache of clean nodes, limited in bytes.
+//! A cache of clean B-tree nodes (those already written to the file), limited in bytes.
 //!
 //! The cache is sharded by page number to reduce lock contention, and each shard evicts with the
 //! CLOCK (second-chance) algorithm. A lookup must match the whole page reference, so a page that
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 /// that each shard of a small cache still holds several nodes.
 const SHARDS: usize = 16;
 
-/// Nodes up to this size are admitted however small the cache is.
+/// B-tree nodes of up to this many bytes are cached however small the cache's limit is.
 const ALWAYS_BYTES: usize = 16 << 10;
 /// A page number that no node has.
 const NO_PAGE: u64 = 0;
@@ -97,7 +97,8 @@ impl Cache {
     /// Adds a clean node, and evicts others until its shard is within its share of `limit`.
     pub fn insert(&self, at: PageRef, node: Arc<Node>, limit: usize) {
         let bytes = node.bytes();
-        // A node larger than the shard's share would evict everything else and then stay.
+        // Do not cache a node larger than the shard's share of the limit: it would evict everything
+        // else and still exceed that share.
         if bytes > (limit / SHARDS).max(ALWAYS_BYTES) {
             return;
         }
@@ -127,7 +128,7 @@ impl Cache {
 }
 
 impl Shard {
-    /// Returns the next slot whose second chance is used up, skipping the slot of page `keep`.
+    /// Returns the next slot to evict by the CLOCK algorithm, never the slot of page `keep`.
     fn victim(&mut self, keep: u64) -> usize {
         loop {
             self.hand = if self.hand + 1 >= self.slots.len() { 0 } else { self.hand + 1 };

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalogue {
-    /// The root of the tree that stores the catalogue.
+    /// The root of the B-tree in which this catalogue is stored.
     pub root: Root,
     pub trees: BTreeMap<(GroupId, TreeKind), Root>,
     /// Each group's metadata. It is a `Box` because a shared `Bytes` would need an extra allocation
@@ -25,7 +25,8 @@ pub(super) struct Catalogue {
     pub metas: BTreeMap<GroupId, Box<[u8]>>,
 }
 
-/// The older checkpoint's metadata for each group whose metadata differs between two checkpoints.
+/// For each group whose metadata differs between two checkpoints, its metadata in the older one, or
+/// `None` if it had none.
 pub(super) type OlderMetas = BTreeMap<GroupId, Option<Box<[u8]>>>;
 
 impl Catalogue {
@@ -115,12 +116,14 @@ pub(super) fn root_of(meta: &Meta) -> Root {
 
 pub(super) fn read(pager: &Pager, meta: &Meta) -> Result<Catalogue, StorageError> {
     let mut catalogue = Catalogue { root: root_of(meta), ..Catalogue::default() };
-    // A valid tree references each page once, so the file's length limits the walk.
+    // A valid tree references each page once, so reading more pages than the file has means
+    // corruption.
     let mut pages_left = pager.file_pages.load(Ordering::Acquire);
     if let Some(page) = meta.catalogue {
         read_below(pager, &page, meta.catalogue_level, &mut pages_left, &mut catalogue)?;
     }
-    // Rebuild the maps, because inserting keys in order leaves their nodes half empty.
+    // Rebuild the `BTreeMap`s to save memory, because inserting keys in order leaves their nodes
+    // half empty.
     catalogue.trees = catalogue.trees.into_iter().collect();
     catalogue.metas = catalogue.metas.into_iter().collect();
     Ok(catalogue)

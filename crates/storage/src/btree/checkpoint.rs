@@ -38,13 +38,14 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum number of nodes processed in one step without I/O, which takes a fraction of a
-/// millisecond.
+/// Maximum number of B-tree nodes that one step processes if it does no I/O. That many take a
+/// fraction of a millisecond.
 const NODES_PER_STEP: usize = 256;
 /// Bytes written between syncs. Syncing as we go keeps the final sync short, and keeps the WAL on
 /// the same device from waiting behind a long flush.
 const BYTES_PER_SYNC: u64 = 8 << 20;
-/// Bytes written between syncs in gentle mode, which is about the cost of one WAL batch.
+/// Bytes written between syncs after `set_gentle(true)`. Syncing this much costs about as much as
+/// syncing one WAL batch.
 const GENTLE_BYTES_PER_SYNC: u64 = 224 << 10;
 
 /// A checkpoint in progress. Call `step` until it returns `Step::Done`; each step does a limited
@@ -60,8 +61,8 @@ pub struct CheckpointJob {
     waiting: VecDeque<Changed>,
     /// Trees to delete, because the caller did not list them or they are empty.
     dropped: VecDeque<((GroupId, TreeKind), Root)>,
-    /// The catalogue entries of the covered groups before this checkpoint. `catalogue` holds their
-    /// new state.
+    /// The previous catalogue entries of the groups that this checkpoint covers. `catalogue` holds
+    /// their new entries.
     before: Catalogue,
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
@@ -70,9 +71,10 @@ pub struct CheckpointJob {
     writer: RunWriter,
     unsynced: u64,
     bytes_per_sync: u64,
-    /// The store's count of pages in use when the views were taken.
+    /// The store's count of pages in use when this checkpoint began.
     in_use_before: i64,
-    /// The views that the caller listed, which keep the trees being written alive.
+    /// The snapshots of the trees to checkpoint, as passed by the caller. They keep the trees'
+    /// nodes alive while they are written.
     trees: Vec<(GroupId, TreeKind, View)>,
     finished: bool,
 }
@@ -133,8 +135,8 @@ impl CheckpointJob {
         let was_busy = store.0.busy.swap(true, Ordering::AcqRel);
         assert!(!was_busy, "two checkpoints at a time");
         let checkpoint = store.checkpoint() + 1;
-        // On a poisoned store the failed checkpoint may have begun this epoch already. The first
-        // step reports the error.
+        // After a failed checkpoint, do not begin the epoch, because the failed one may have begun
+        // it already. The first step reports the error.
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
@@ -159,7 +161,8 @@ impl CheckpointJob {
         }
     }
 
-    /// Turns this job into an empty checkpoint, which only writes a copy of the newest meta.
+    /// Turns this job into an empty checkpoint, which only writes a copy of the newest meta page
+    /// under the next checkpoint number.
     pub(super) fn repeating(mut self) -> CheckpointJob {
         let state = self.store.0.state();
         let meta = Meta { format: self.format, checkpoint: self.checkpoint, ..state.meta.clone() };
@@ -185,7 +188,7 @@ impl CheckpointJob {
             let root = view.root().clone();
             let loaded = view.loose().filter(|from| !from.is_owned());
             if root.child.is_none() {
-                // An empty tree is stored as no tree at all.
+                // Empty trees are not stored, so delete any stored version of this one.
                 unlisted.extend(stored.map(|stored| (key, stored)));
                 let loaded = loaded.and_then(|from| from.root.get());
                 self.dropped
@@ -334,12 +337,13 @@ impl CheckpointJob {
                 let mut reserved = store.reserved();
                 reserved.checkpoint = Vec::new();
                 let mut space = store.space();
-                // Do not truncate during a bulk load, whose reservation may lie in the free tail.
+                // Do not truncate during a bulk load, because the disk space reserved for the load
+                // may be at the end of the file.
                 if reserved.load.is_empty()
                     && let Some(pages) = space.trim()
                 {
-                    // Truncate under the lock, so that a loader cannot allocate pages that are
-                    // being cut off.
+                    // Truncate under the allocator's lock, so that a bulk loader cannot allocate
+                    // pages that are being cut off.
                     store.set_file_pages(pages);
                     store.pager.file.set_len(pages * PAGE_BYTES as u64)?;
                 }
@@ -403,7 +407,8 @@ impl CheckpointJob {
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // Pages that the tree has replaced since loading are already freed.
+                // `own` skips the pages that the tree has replaced since loading, which are already
+                // freed.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
@@ -430,7 +435,8 @@ impl CheckpointJob {
     /// Publishes the new checkpoint, whose meta page is durable.
     fn publish(&mut self, store: &StoreInner, meta: Meta) {
         let mut state = store.state();
-        // Add only the correction, to preserve the writers' growth since the views were taken.
+        // Adjust the count of used pages instead of overwriting it, so that it still includes the
+        // trees' growth since this checkpoint began.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
@@ -441,8 +447,9 @@ impl CheckpointJob {
         drop(state);
         let oldest = store.epochs.oldest();
         let mut space = store.space();
-        // The previous meta still needs the pages that this checkpoint freed. (Until the job is
-        // dropped, its views also hold those pages, because they belong to the previous epoch.)
+        // Release only pages freed by earlier checkpoints: the previous checkpoint, which is the
+        // fallback, still needs those that this one freed. (Until the job is dropped, its own views
+        // also keep them from being reused.)
         space.release(self.checkpoint - 1, oldest);
         space.rewind();
     }
@@ -461,7 +468,8 @@ impl Drop for CheckpointJob {
 #[derive(Debug)]
 struct Walk {
     stack: Vec<(Arc<Node>, usize)>,
-    /// The first page of each clean subtree that a written node references.
+    /// The root page of each unchanged subtree that a newly written node references. These subtrees
+    /// must not be freed.
     kept: Set<u64>,
     /// Whether written leaves are cached. False for the catalogue, which is in memory anyway.
     caches_leaves: bool,
@@ -519,8 +527,8 @@ fn write_node(
     let at = writer.node(store, node.level, &node.body, record)?;
     node.set_written(at);
     if !node.is_leaf() {
-        // Cache a copy, because the node itself keeps its children in memory and a cached node must
-        // not.
+        // Cache a copy without in-memory children. The node itself holds its children, which a
+        // cached node must not do.
         let mut body = node.body.unshared();
         for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
         {
@@ -534,7 +542,8 @@ fn write_node(
     Ok(())
 }
 
-/// Finds and frees the pages that the old trees use and the new tree does not.
+/// Finds and frees the pages that a tree's old versions (stored or bulk-loaded) use and its new
+/// version does not.
 #[derive(Debug)]
 struct Diff {
     /// Old subtrees still to compare, with their levels.
@@ -568,7 +577,8 @@ impl Diff {
                 }
             }
         }
-        // Evict the freed nodes, since only old views can still request them.
+        // Evict the freed nodes from the cache, since only views from before this checkpoint can
+        // still read them.
         freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;

@@ -1,4 +1,4 @@
-//! Iterating over a view in key order, in both directions.
+//! Iterating over a view (an immutable snapshot of a tree) in key order, in both directions.
 
 use super::lookup::Finder;
 use super::node::Node;
@@ -20,8 +20,8 @@ pub struct Cursor {
     /// The inner nodes from the root down, each with the position of the child that contains the
     /// cursor.
     path: Vec<(Arc<Node>, usize)>,
-    /// The current leaf and the gap in it, in `0..=len`. `None` before the first seek and in an
-    /// empty tree.
+    /// The current leaf and the cursor's position between its entries, in `0..=len`. `None` before
+    /// the first seek and in an empty tree.
     leaf: Option<(Arc<Node>, usize)>,
     /// Bytes of leaves that this cursor may still add to the cache.
     bytes_left: usize,
@@ -142,7 +142,7 @@ impl Cursor {
     }
 }
 
-/// Returns the gap after a leaf's last entry, or the position of an inner node's last child.
+/// Returns the position after a leaf's last entry, or the position of an inner node's last child.
 fn end_of(node: &Node) -> usize {
     if node.is_leaf() { node.body.len() } else { node.body.len() - 1 }
 }

@@ -82,7 +82,8 @@ fn remove_at(
     Ok(())
 }
 
-/// Removes child `i` from an inner node, keeping the first child's key empty.
+/// Removes child `i` from an inner node. If that was the first child, the next one's key is
+/// cleared, because an inner node's first key is always empty.
 fn remove_child(node: &mut Node, i: usize) {
     node.body.remove(i);
     node.kids.remove(i);

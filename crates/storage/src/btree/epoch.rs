@@ -1,4 +1,4 @@
-//! Epochs, which track the pages that live views may still read.
+//! Epochs, which track the pages that views (read snapshots of trees) may still read.
 //!
 //! Each checkpoint starts a new epoch when it begins. A view created in epoch `e` references only
 //! pages of checkpoint `e` or later. A page that checkpoint `f` frees can therefore be read only by
@@ -6,7 +6,8 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-/// Keeps an epoch alive. Every view holds the pin of its epoch.
+/// Marks an epoch as in use, so that pages freed by later checkpoints are not reused. Every view
+/// holds the pin of the epoch in which it was created.
 #[derive(Debug)]
 pub(super) struct Pin {
     pub epoch: u64,

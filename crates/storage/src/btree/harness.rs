@@ -23,7 +23,8 @@ const PAGES_MAX: usize = 64;
 /// Maximum number of entries read from one cursor. Repeated references to the same page can make a
 /// small file look endless.
 const WALK_MAX: usize = 5_000;
-/// Maximum number of references followed while resealing, since many may lead to the same pages.
+/// Maximum number of page references followed while correcting checksums, since many may lead to
+/// the same pages.
 const RESEAL_MAX: usize = 1_000;
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 16 << 10 };
 
@@ -171,8 +172,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if !report.is_clean() {
         return false;
     }
-    // Any tree could be used as another's buffer, so try pairs. Use a separate handle to the store,
-    // so that the changes are discarded.
+    // Try pairs of trees as a main tree and its overwrite buffer, since the file does not say which
+    // tree is which. Use a separate handle to the store, so that the changes are discarded.
     let other = Store::open_to_read(Arc::new(disk.clone()), path, OPTIONS).expect("it has opened");
     for pair in other.trees().windows(2).take(4) {
         let [tree, buffer] = [pair[0], pair[1]].map(|(group, kind)| other.tree(group, kind));
@@ -198,7 +199,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         match store.begin_checkpoint(views, metas.clone()).run() {
             Ok(done) => trees.iter_mut().for_each(|tree| tree.adopt(&done)),
-            // The map of the older checkpoint, which `verify` does not read, may be damaged.
+            // Corruption is acceptable here: the older checkpoint's free-space map, which `verify`
+            // does not read, may be damaged.
             Err(error) => return damage(&error),
         }
         let report = store.verify().expect("a healthy disk");

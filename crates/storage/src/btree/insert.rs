@@ -52,13 +52,13 @@ pub(super) fn put(
         *root = Root { child: Some(child), level: 0, entries: 1, live: u64::from(live), pages };
         return Ok(None);
     };
-    // Drop the root's own reference, which would make the node look shared.
+    // Drop the `Arc` in `root`. Otherwise the node would look shared and be copied needlessly.
     root.child = None;
     let siblings = match op.put_at(&mut node, true) {
         Ok(siblings) => siblings,
         Err(error) => {
-            // No entry or count has changed, so restore the root. Reads keep working, and fail on
-            // the same page.
+            // Reading a page failed before any entry or count changed, so restore the root. Later
+            // reads fail only if they need that page.
             root.child = Some(Child::Mem(node));
             return Err(error);
         }

@@ -10,15 +10,15 @@ use std::sync::Arc;
 /// Whether a value is returned as a slice of its node or as a copy.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum ValueMode {
-    /// For readers, whose nodes never change.
+    /// Return a slice of the node. For readers, whose nodes never change.
     Slice,
-    /// For the writer. Holding a slice of a dirty node would force the next change to copy the
-    /// whole node.
+    /// Return a copy. For the writer, because holding a slice of a dirty node would force the next
+    /// change to copy the whole node.
     Copy,
 }
 
-/// Maximum size of a value that is copied. For larger values, copying the node at the next change
-/// is cheaper.
+/// Maximum size of a value that `ValueMode::Copy` copies. Larger values are returned as slices,
+/// because copying the node at the next change is cheaper.
 const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {

@@ -22,7 +22,7 @@ pub(super) const META_PAGES: u64 = 2;
 const MAGIC: &[u8; 8] = b"quorate\x01";
 /// The newest version of the store's file format. All earlier versions can be read too.
 ///
-/// - Format 2 allows a record to omit its key.
+/// - Format 2 allows an MVCC record to omit its key.
 /// - Format 3 allows a tree to have an overwrite buffer.
 /// - Format 4 allows a group to have a history limit and the ID of the restore that loaded it.
 /// - Format 5 allows the root group to have a cluster version.
@@ -51,7 +51,8 @@ pub(super) struct Meta {
     pub catalogue: Option<PageRef>,
     pub catalogue_level: u8,
     pub catalogue_entries: u64,
-    /// The index of the free-space map, or `None` if only the meta pages are in use.
+    /// The extent that lists the chunks of the free-space map, or `None` if only the meta pages are
+    /// in use.
     pub space: Option<PageRef>,
     /// Number of chunks in the free-space map.
     pub chunks: u64,

@@ -1,4 +1,4 @@
-//! Nodes in memory: sharing, copy-on-write, and the accounting of dirty bytes.
+//! B-tree nodes in memory: sharing, copy-on-write, and the accounting of dirty (unwritten) bytes.
 
 use super::page::{ChildRecord, PageRef, Slotted};
 use bytes::Bytes;
@@ -9,7 +9,7 @@ use std::sync::{Arc, OnceLock};
 /// overhead.
 const NODE_OVERHEAD_BYTES: usize = 160;
 
-/// The sizes at which nodes split. A node may be larger if a single entry is.
+/// The sizes in bytes at which B-tree nodes split. A node may be larger if a single entry is.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shape {
     pub leaf_bytes: usize,
@@ -29,22 +29,23 @@ impl Shape {
     }
 }
 
-/// Counts the bytes of unwritten nodes in all trees and views of a store.
+/// Counts the bytes of B-tree nodes not yet written to the file, across all trees and views of a
+/// store.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     pub dirty_bytes: AtomicU64,
 }
 
-/// One node. A node that is shared (its `Arc` count is above one) or written never changes. The
-/// writer modifies all other nodes in place.
+/// One B-tree node. A node never changes once it is shared (its `Arc` count is above one) or
+/// written to the file. The writer modifies all other nodes in place.
 #[derive(Debug)]
 pub(super) struct Node {
     /// 0 for a leaf. The children of a node at level n are at level n - 1.
     pub level: u8,
     pub body: Slotted,
-    /// The children that are held in memory because they are or were dirty, parallel to the entries
-    /// of `body`. While a child is `Some`, the page reference in its record is stale. Empty in
-    /// leaves and in nodes read from the file.
+    /// The children that are held in memory because they are or were dirty: `kids[i]` belongs to
+    /// entry `i` of `body`. While a child is `Some`, the page reference in that entry is stale.
+    /// Empty in leaves and in nodes read from the file.
     pub kids: Vec<Option<Arc<Node>>>,
     /// The node's location in the file, once a checkpoint or bulk loader has assigned one.
     written: OnceLock<PageRef>,
@@ -110,8 +111,8 @@ impl Node {
         })
     }
 
-    /// Returns the parent's record for this node, with a placeholder reference if the node is
-    /// dirty.
+    /// Returns the record that a parent stores for this node: its page reference and entry counts.
+    /// The reference is a placeholder if the node is dirty.
     pub fn record(&self) -> ChildRecord {
         let (entries, live) = self.totals();
         ChildRecord { page: self.written().unwrap_or(ChildRecord::UNWRITTEN), entries, live }
@@ -175,8 +176,8 @@ pub(super) struct Root {
     pub level: u8,
     pub entries: u64,
     pub live: u64,
-    /// Number of pages that a checkpoint of the tree would use. For a tree stored by a release that
-    /// did not count pages, this is only the growth since then.
+    /// Number of pages that a checkpoint of the tree would use. Older releases did not store this
+    /// count, so for a tree that they wrote it covers only the growth since the upgrade.
     pub pages: i64,
 }
 
@@ -197,7 +198,7 @@ impl Root {
 pub struct Item {
     /// The stored value.
     pub value: Bytes,
-    /// Whether the entry was put as live. Trees count live entries separately; see
-    /// `View::count_live`.
+    /// The flag that the caller passed to `Tree::put`, for example to tell a value from a
+    /// tombstone. Trees count live entries separately; see `View::count_live`.
     pub live: bool,
 }

@@ -11,14 +11,15 @@ use super::pager::Pager;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Packs the dirty leaves that hold keys between `from` and `to`.
+/// Merges partly empty dirty leaves that hold keys between `from` and `to`.
 pub(super) fn pack(pager: &Pager, root: &mut Root, from: &[u8], to: &[u8]) {
     if let Some(Child::Mem(node)) = &mut root.child {
         pack_below(pager, node, from, to, &mut root.pages);
     }
 }
 
-/// Packs the dirty leaves of a subtree. Adds the change in the tree's page count to `grown`.
+/// Merges the partly empty dirty leaves of a subtree. Adds the change in the tree's page count to
+/// `grown`.
 fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown: &mut i64) {
     if slot.is_leaf() || slot.written().is_some() {
         return;
@@ -32,7 +33,8 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
         }
         return;
     }
-    // Go from the last run to the first, because packing a run shifts the children after it.
+    // Go through the runs of adjacent dirty leaves from right to left, because merging a run shifts
+    // the children after it.
     let mut end = range.end;
     while end > range.start {
         let run = (range.start..end).rev().take_while(|&i| is_dirty(slot.kid(i))).count();
@@ -64,8 +66,8 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
         body.push(&key, &pair[1].record().encode(), false);
     }
     keep(&mut body, run.end..old.len());
-    // The new separators may be too long for the parent, and the parent, which may be the root,
-    // must keep at least two children.
+    // Give up if the new separator keys do not fit in the parent, if no leaf is saved, or if the
+    // parent, which may be the root, would have fewer than two children.
     let fits = body.used_bytes() <= old.used_bytes().max(pager.shape.max_bytes(1));
     if !fits || packed.len() == leaves.len() || body.len() < 2 {
         return;

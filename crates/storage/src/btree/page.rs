@@ -13,7 +13,8 @@ use std::cmp::Ordering;
 
 /// Size of a page, the unit of allocation and alignment in the file.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Size of the header before the first slot. The format is drawn in `mod.rs`.
+/// Size of the header before the first slot. The module documentation in `btree/mod.rs` shows its
+/// layout.
 pub(super) const HEADER_BYTES: usize = 32;
 const SLOT_BYTES: usize = 4;
 /// The top bit of a slot, which is set if the entry is live.
@@ -95,7 +96,8 @@ pub(super) fn u64_at(bytes: &[u8], at: usize) -> u64 {
     u64::from_le_bytes(bytes[at..at + 8].try_into().expect("a slice of eight bytes"))
 }
 
-/// Returns the size of a length prefix, a varint with seven bits per byte, low bits first.
+/// Returns the encoded size of `len` as a length prefix, which is a varint with seven bits per
+/// byte, low bits first.
 fn len_bytes(len: usize) -> usize {
     match len {
         0..0x80 => 1,
@@ -151,7 +153,8 @@ fn check_len(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     None
 }
 
-/// Returns the heap bytes of an entry with the given key and value lengths.
+/// Returns the bytes that an entry with these key and value lengths takes in a node, without its
+/// slot.
 pub(super) fn entry_bytes(key: usize, value: usize) -> usize {
     len_bytes(key) + key + len_bytes(value) + value
 }
@@ -275,7 +278,7 @@ impl Slotted {
             &buf[at..at + len]
         };
         let (mut low, mut high) = (0, self.count);
-        // Appends at the right edge are the most frequent writes, so check the last key first.
+        // Most writes append a key greater than all others, so check the last key first.
         if high > 0 {
             match key.cmp(key_at(high - 1)) {
                 Ordering::Greater => return Err(high),
@@ -405,7 +408,8 @@ impl Slotted {
         let size = entry_bytes(key.len(), value.len());
         assert!(self.heap + size < LIVE as usize, "a node of 2 GiB");
         if self.count == 1 {
-            // The only entry may have needed a large extent, so allocate a buffer for the new size.
+            // The node has one entry, whose old value may have needed a very large buffer, so
+            // allocate a new buffer of the right size.
             let bytes = HEADER_BYTES + SLOT_BYTES + size;
             let mut fresh = Slotted::with_capacity(bytes.next_multiple_of(64).min(max).max(bytes));
             fresh.push(&key, value, live);
@@ -482,7 +486,8 @@ impl Slotted {
     }
 
     /// Appends the node's on-disk image for the extent at `page` to `out`, and returns its range in
-    /// `out`. For an inner node, `record` supplies the child records that must be replaced.
+    /// `out`. For an inner node, `record(i)` returns the record to write for child `i`, or `None`
+    /// to keep the current one.
     pub fn encode(
         &self,
         level: u8,

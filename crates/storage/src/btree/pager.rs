@@ -15,7 +15,7 @@ pub(super) struct Pager {
     pub cache: Cache,
     pub counters: Arc<Counters>,
     pub shape: Shape,
-    /// Memory budget for all nodes, including dirty ones, in bytes.
+    /// Memory budget for all B-tree nodes, including dirty ones, in bytes.
     pub cache_bytes: usize,
     /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
@@ -111,9 +111,9 @@ impl Pager {
         }
     }
 
-    /// Returns the bytes that one scan may add to the cache. With this limit a full scan uses
-    /// little memory and leaves other readers' nodes cached, while a repeated scan finds more of
-    /// its nodes cached each time.
+    /// Returns the bytes that one scan may add to the cache. The limit keeps a full scan from
+    /// evicting other readers' nodes, but still lets a repeated scan cache more of its range each
+    /// time.
     pub fn walk_bytes(&self) -> usize {
         self.cache_bytes / 24
     }

@@ -35,7 +35,7 @@ pub(super) fn relocate(
     budget: usize,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // Always allow enough to reach a leaf, so that every call makes progress.
+    // Raise the budget so that the search can reach a leaf, and every call makes progress.
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
     if node.written().is_some_and(|at| search.is_beyond(&at)) {
@@ -43,7 +43,7 @@ pub(super) fn relocate(
     }
     let next = search.collect_victims(&node, b"")?;
     if !search.victims.is_empty() {
-        // Drop the root's own reference, which would make the node look shared.
+        // Drop the `Arc` in `root`. Otherwise the node would look shared and be copied needlessly.
         root.child = None;
         let touched = search.victims.iter().try_for_each(|victim| touch(pager, &mut node, victim));
         root.child = Some(Child::Mem(node));

@@ -18,18 +18,19 @@ use std::path::{Path, PathBuf};
 use std::sync::MutexGuard;
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// Maximum number of pages of a node with small entries.
+/// Maximum number of pages that a B-tree node takes, unless it holds an oversized entry.
 const NODE_PAGES: u32 = 2;
 /// A low estimate of the average number of entries in a catalogue node.
 const CATALOGUE_ENTRIES_PER_NODE: u64 = 48;
 /// Maximum number of catalogue nodes that one checkpoint moves out of the file's tail, including
 /// their ancestors.
 const CATALOGUE_NODES_MOVED: u64 = 272;
-/// Allowance for the nodes that bulk loaders hold in memory, one per level, and write when they
-/// finish.
+/// Number of extra B-tree nodes to reserve space for. Bulk loaders hold one node per level in
+/// memory, and write them when they finish.
 const LOADER_NODES: usize = 32;
 
-/// The sizes in pages of the extents for which space is reserved.
+/// The lengths in pages of the extents for which disk space is reserved, for the next checkpoint
+/// and for bulk loaders.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     pub checkpoint: Vec<u32>,
@@ -54,8 +55,9 @@ impl StoreInner {
 
 impl Store {
     /// Reserves disk space for a checkpoint of `trees` with metadata for `groups` groups. Returns
-    /// the number of bytes that could not be reserved; the checkpoint may begin if that is 0. With
-    /// `is_short`, every hole is used before the file is extended.
+    /// the number of bytes that could not be reserved; the checkpoint may begin if that is 0.
+    /// `is_short` means that the disk is short of space, so even short runs of free pages are
+    /// reused before the file is extended.
     pub fn reserve_checkpoint(
         &self,
         trees: &[(GroupId, TreeKind, View)],
@@ -114,7 +116,7 @@ impl Store {
         Ok(missing)
     }
 
-    /// Releases the reservation for bulk loaders. Call this when none is left.
+    /// Releases the disk space reservation for bulk loaders. Call this when no loader is left.
     pub fn end_load(&self) {
         self.0.reserved().load = Vec::new();
     }
@@ -137,14 +139,16 @@ impl Store {
     pub fn reusable(&self) -> Reusable {
         let (oldest, stored_pages) = (self.0.epochs.oldest(), self.0.state().meta.used);
         let space = self.0.space();
-        // Until the map is read, the pages that only the older checkpoint uses count as free.
+        // Until the free-space map is read, the pages that only the older checkpoint uses count as
+        // free.
         let unread = (space.pages().saturating_sub(stored_pages), 0);
         let (free, releasable) = space.reusable(oldest).unwrap_or(unread);
         let beyond = self.pager().file.len().unwrap_or(0).saturating_sub(space.pages() * PAGE);
         Reusable { free_bytes: free * PAGE + beyond, releasable_bytes: releasable * PAGE }
     }
 
-    /// Resizes the reserve file to `bytes` if the disk has space. Returns the resulting length.
+    /// Resizes the reserve file, which sets disk space aside for checkpoints, to `bytes` if the
+    /// disk has space. Returns the resulting length.
     pub fn resize_reserve_file(&self, bytes: u64) -> Result<u64, StorageError> {
         let (disk, path) = (&*self.0.disk, reserve_path(self.path()));
         let mode = if disk.exists(&path)? { OpenMode::ReadWrite } else { OpenMode::CreateNew };
@@ -162,7 +166,8 @@ impl Store {
         file.len()
     }
 
-    /// Returns the length of the reserve file, or 0 if there is none.
+    /// Returns the length of the reserve file, which sets disk space aside for checkpoints, or 0 if
+    /// there is none.
     pub fn reserve_file_bytes(&self) -> u64 {
         let file = self.0.disk.open(&reserve_path(self.path()), OpenMode::Read);
         file.and_then(|file| file.len()).unwrap_or(0)
@@ -203,9 +208,9 @@ fn directory(file: &Path) -> &Path {
 fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
     let len = file.len()?;
     let Some(more) = bytes.checked_sub(len).filter(|more| *more > 0) else { return Ok(0) };
-    // Check the free space first, because a failing fallocate takes all of it until it is undone.
-    // If none is free, trying is harmless and may succeed, since blocks that the file system
-    // reserves for root are not counted as free.
+    // Check the free space first, because a failing fallocate fills the disk until the file is
+    // truncated again. If no space is reported free, try anyway: it does no harm, and may succeed
+    // using the blocks that the file system reserves for root.
     let free = disk.free_bytes(directory(file.path())).unwrap_or(u64::MAX);
     if (1..more).contains(&free) {
         return Ok(more - free);

@@ -25,7 +25,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 /// Options for creating or opening a store.
 #[derive(Clone, Copy, Debug)]
 pub struct StoreOptions {
-    /// Memory budget for nodes, including dirty ones, in bytes.
+    /// Memory budget for B-tree nodes, including those not yet checkpointed, in bytes.
     pub cache_bytes: usize,
 }
 
@@ -41,11 +41,12 @@ pub struct Sizes {
     /// Length of the file.
     pub file_bytes: u64,
     /// Bytes of the file that a checkpoint taken now would use, including data not yet written.
-    /// Pages that only old views or the older checkpoint need are not counted.
+    /// Pages that only old read snapshots (`View`) or the previous checkpoint need are not counted.
     pub in_use_bytes: u64,
-    /// Memory of the nodes that no checkpoint has written, including those held only by views.
+    /// Memory of the B-tree nodes that no checkpoint has written, including those held only by read
+    /// snapshots (`View`).
     pub dirty_bytes: u64,
-    /// Memory of all nodes: the dirty ones and the cache of clean ones.
+    /// Memory of all B-tree nodes: the unwritten ones and the cache of written ones.
     pub cache_bytes: u64,
 }
 
@@ -61,13 +62,13 @@ pub(super) struct StoreInner {
     pub space: Mutex<Space>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
-    /// Pages used by the newest checkpoint, plus the trees' growth since then. Each checkpoint
-    /// corrects this count, and only then are loaded or dropped trees reflected in it.
+    /// Pages used by the newest checkpoint, plus the trees' growth since then. Bulk-loaded and
+    /// deleted trees affect this count only when the next checkpoint corrects it.
     pub in_use: AtomicI64,
     /// Set while a checkpoint job is in progress.
     pub busy: AtomicBool,
-    /// Set once a checkpoint has failed or was abandoned. Nodes may then reference pages that were
-    /// never written.
+    /// Set once a checkpoint has failed or was abandoned. B-tree nodes in memory may then reference
+    /// pages that were never written, so later checkpoints must fail.
     pub poisoned: AtomicBool,
 }
 
@@ -80,7 +81,8 @@ pub(super) struct State {
     /// The format for future checkpoints, which may not be durable yet.
     pub format: u32,
     pub catalogue: Catalogue,
-    /// The older valid checkpoint's group metadata, where it differs from the newest.
+    /// The metadata of the previous checkpoint, for the groups where it differs from the newest
+    /// checkpoint's.
     pub older_metas: OlderMetas,
     /// The groups that the most recently begun checkpoint covers, or `None` if it covers all.
     pub part: Option<BTreeSet<GroupId>>,
@@ -177,8 +179,8 @@ impl Store {
     ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
         // A killed process may have left a checkpoint that exists only in the page cache. Sync it
-        // now, because the caller relies on it immediately, for example by starting the WAL after
-        // it.
+        // now, because the caller treats it as durable, for example by starting a WAL that
+        // continues from it.
         let has_marker = disk.exists(&unsynced_marker_path(path))?;
         file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
         let store = Store::open_file(disk, file, options, shape)?;
@@ -280,8 +282,9 @@ impl Store {
     /// Makes future checkpoints write `format`, unless the store already has a newer one.
     ///
     /// A binary that does not know one meta page's format falls back to the other page, so it takes
-    /// two checkpoints to lock out older binaries. If both checkpoints are empty, an older binary
-    /// that opens the store between them loses no data.
+    /// two checkpoints to lock out older binaries. Make both of them empty
+    /// (`begin_empty_checkpoint`), and an older binary that opens the store between them loses no
+    /// data.
     pub fn raise_format(&self, format: u32) {
         assert!(format <= FORMAT, "store format {format} does not exist");
         let mut state = self.0.state();
@@ -293,7 +296,8 @@ impl Store {
         let state = self.0.state();
         state.meta.format.min(state.older_format)
     }
-    /// Returns true if a meta page still lacks the format requested by `raise_format`.
+    /// Returns true if the format requested by `raise_format` has not yet been written to both meta
+    /// pages.
     pub fn is_raising_format(&self) -> bool {
         let state = self.0.state();
         state.format > state.meta.format.min(state.older_format).max(BASE_FORMAT)
@@ -322,8 +326,8 @@ impl Store {
         let older = state.older_metas.get(&group).unwrap_or(&newest).clone();
         (newest.map(Bytes::from), older.map(Bytes::from))
     }
-    /// Returns every group's metadata in the older checkpoint, like the second result of
-    /// `metas_of`.
+    /// Returns every group's metadata in the previous checkpoint, or in the newest if no other is
+    /// valid.
     pub fn older_group_metas(&self) -> BTreeMap<GroupId, Bytes> {
         let differing = self.0.state().older_metas.clone();
         let groups = self.group_metas().into_keys().chain(differing.into_keys());
@@ -353,8 +357,8 @@ impl Store {
         Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
     }
 
-    /// Returns a loader that builds a replacement for a tree. Its result is used instead of the
-    /// handle from `tree`.
+    /// Returns a loader that builds a replacement for a tree from sorted entries. Use the `Tree`
+    /// that the loader returns instead of the one from `Store::tree`.
     pub fn bulk_loader(&self, group: GroupId, kind: TreeKind) -> BulkLoader {
         BulkLoader::new(self.clone(), group, kind)
     }
@@ -365,8 +369,9 @@ impl Store {
     /// `trees` must hold a view of every tree that is to exist. Any tree that is not listed is
     /// deleted, and its handle must not be used afterwards.
     ///
-    /// Take the views immediately before this call. Any view created before it belongs to the
-    /// previous epoch.
+    /// Take the views immediately before this call, not before the previous checkpoint began. Until
+    /// it is dropped, any view created before this call keeps the pages that this checkpoint frees
+    /// from being reused.
     pub fn begin_checkpoint(
         &self,
         trees: Vec<(GroupId, TreeKind, View)>,
@@ -396,9 +401,10 @@ impl Store {
         self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).repeating()
     }
 
-    /// Starts packing the file, or stops with `None`. While packing, checkpoints use every hole,
-    /// move the catalogue and the free-space map below `offset`, and truncate any free tail. The
-    /// trees' writers must move their own nodes with `Tree::relocate`.
+    /// Starts shrinking the file towards `offset` bytes, or stops with `None`. Meanwhile,
+    /// checkpoints reuse even short runs of free pages, move the catalogue and the free-space map
+    /// below `offset`, and truncate any free pages at the end of the file. The trees' writers must
+    /// move their own nodes with `Tree::relocate`.
     pub fn pack(&self, offset: Option<u64>) {
         self.0.space().pack(offset.map(|offset| offset / PAGE_BYTES as u64));
     }
@@ -408,8 +414,8 @@ impl Store {
         self.0.disk.free_bytes(self.path().parent().unwrap_or(Path::new(".")))
     }
 
-    /// Evicts clean nodes until memory use is within the budget. Call this after changes, because
-    /// dirty nodes grow without evicting anything.
+    /// Evicts cached B-tree nodes until memory use is within the budget. Call this after changing
+    /// trees, because changes use more memory but evict nothing themselves.
     pub fn enforce_cache_limit(&self) {
         self.0.pager.enforce_cache_limit();
     }
@@ -442,12 +448,13 @@ pub(super) fn unsynced_marker_path(path: &Path) -> PathBuf {
 }
 
 fn mark_unsynced(disk: &Arc<dyn Disk>, path: &Path) {
-    // Ignore errors. The member stops anyway, and a disk that refuses this will not let the store
-    // be opened for writing either.
+    // Ignore errors. The member stops anyway, and if the disk cannot create the marker, the store
+    // cannot be opened for writing either.
     let _ = disk.open(&unsynced_marker_path(path), OpenMode::CreateNew);
 }
 
-/// Reads both meta pages. Returns the newest valid meta, and its predecessor if that is valid too.
+/// Reads both meta pages. Returns that of the newest valid checkpoint, and that of the previous
+/// checkpoint if it is valid too.
 pub(super) fn read_metas(
     file: &dyn File,
     pages: u64,

@@ -30,7 +30,7 @@ pub struct Tree {
     group: GroupId,
     kind: TreeKind,
     root: Root,
-    /// Pages that a bulk loader wrote for this tree and that no checkpoint owns yet.
+    /// Pages that a bulk loader wrote for this tree and that are not yet part of a checkpoint.
     loose: Option<Arc<Loose>>,
 }
 
@@ -53,7 +53,7 @@ impl Tree {
     pub fn kind(&self) -> TreeKind {
         self.kind
     }
-    /// Returns the number of entries, live or not.
+    /// Returns the number of entries, whatever their `live` flag.
     pub fn len(&self) -> u64 {
         self.root.entries
     }
@@ -61,12 +61,13 @@ impl Tree {
     pub fn is_empty(&self) -> bool {
         self.root.entries == 0
     }
-    /// Returns the number of entries that were put as live.
+    /// Returns the number of entries whose `live` flag is set (see `put`).
     pub fn live(&self) -> u64 {
         self.root.live
     }
-    /// Returns the bytes that the tree would take in the file if checkpointed now. For a tree
-    /// stored by a release that did not count pages, this is only the growth since then.
+    /// Returns the bytes that the tree would take in the file if checkpointed now. Older releases
+    /// did not store this size, so for a tree that they wrote it covers only the growth since the
+    /// upgrade.
     pub fn bytes(&self) -> u64 {
         u64::try_from(self.root.pages).unwrap_or(0) * PAGE_BYTES as u64
     }
@@ -83,8 +84,9 @@ impl Tree {
         }
     }
 
-    /// Inserts or replaces an entry, and returns the previous item. `live` decides whether the
-    /// entry counts toward `live` and `View::count_live`.
+    /// Inserts or replaces an entry, and returns the previous item. `live` is a flag that the
+    /// caller defines, for example to tell values from tombstones. `Tree::live` and
+    /// `View::count_live` count only the entries that have it set.
     pub fn put(
         &mut self,
         key: &[u8],
@@ -105,8 +107,9 @@ impl Tree {
         Ok(old)
     }
 
-    /// Merges the dirty leaves between two keys that removals have left partly empty. This is for
-    /// trees that only grow at the end, where inserts would never refill them.
+    /// Merges the leaves between `from` and `to` that removals since the last checkpoint have left
+    /// partly empty. This is for trees that only grow at the end, where inserts would never refill
+    /// those leaves.
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
@@ -166,8 +169,8 @@ impl Tree {
         }
     }
 
-    /// Replaces the in-memory nodes that the checkpoint has written with page references, so that
-    /// they can be evicted from the cache. Visits only the nodes that changed since the checkpoint
+    /// Replaces the in-memory nodes that the checkpoint `done` has written with page references, so
+    /// that their memory can be freed. Visits only the nodes that changed since the checkpoint
     /// began.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
@@ -212,8 +215,8 @@ struct ViewInner {
     /// Keeps the pages that this root can reach from being reused.
     pin: Arc<Pin>,
     loose: Option<Arc<Loose>>,
-    /// The overwrite buffer, which readers check first. A checkpoint ignores it, because it
-    /// receives the buffer as a separate tree.
+    /// A view of the tree's overwrite buffer (see `buffered`), which readers check first. A
+    /// checkpoint ignores this field, because it receives the buffer as a separate tree.
     buffer: Option<View>,
 }
 
@@ -286,7 +289,7 @@ impl View {
             None => Ok(None),
         }
     }
-    /// Returns the number of entries, live or not.
+    /// Returns the number of entries, whatever their `live` flag.
     pub fn len(&self) -> u64 {
         self.0.root.entries
     }
@@ -294,13 +297,13 @@ impl View {
     pub fn is_empty(&self) -> bool {
         self.0.root.entries == 0
     }
-    /// Returns the number of entries that were put as live.
+    /// Returns the number of entries whose `live` flag is set (see `Tree::put`).
     pub fn live(&self) -> u64 {
         self.0.root.live
     }
 
-    /// Counts the live entries between the bounds. This takes at most two descents, however large
-    /// the range is.
+    /// Counts the entries between the bounds whose `live` flag is set. This takes at most two
+    /// root-to-leaf descents, however large the range is.
     pub fn count_live(
         &self,
         lower: Bound<&[u8]>,

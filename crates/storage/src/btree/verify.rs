@@ -36,7 +36,7 @@ pub struct VerifyReport {
     pub trees: u64,
     /// Number of entries in all trees.
     pub entries: u64,
-    /// Number of live entries in all trees.
+    /// Number of entries in all trees whose `live` flag is set.
     pub live: u64,
     /// Number of referenced pages, including the meta pages and the free-space map.
     pub pages: u64,
@@ -227,7 +227,7 @@ impl Verifier<'_> {
             self.reach(at);
         }
         self.report.pages = self.seen.count();
-        // A store that has never had a tree has no map, and uses only its meta pages.
+        // A store that has never had a tree has no free-space map, and uses only its meta pages.
         for page in (0..META_PAGES).filter(|_| meta.space.is_none()) {
             map.used.set(page, true);
         }

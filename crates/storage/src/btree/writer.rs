@@ -12,8 +12,8 @@ const RUN_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct RunWriter {
     checkpoint: u64,
-    /// Whether this writer belongs to a bulk loader, whose pages stay loose until a checkpoint owns
-    /// them.
+    /// Whether this writer belongs to a bulk loader. Checkpoints store a loader's pages as free
+    /// until one of them includes the loaded tree.
     loose: bool,
     /// The page at which the contents of `buf` start.
     start: u64,
@@ -32,8 +32,8 @@ impl RunWriter {
         self.start + (self.buf.len() / PAGE_BYTES) as u64
     }
 
-    /// Allocates pages for a node and queues its image. The returned reference can be read only
-    /// after `flush`.
+    /// Allocates pages for a node and buffers its encoded bytes. The node can be read through the
+    /// returned reference only after `flush`.
     pub fn node(
         &mut self,
         store: &StoreInner,

@@ -104,8 +104,8 @@ pub trait File: Send + Sync + Debug {
             "the end of the file",
         ))
     }
-    /// Writes all buffers consecutively, starting at `offset`. An error poisons the handle, because
-    /// part of the data may have been written.
+    /// Writes all buffers consecutively, starting at `offset`. An error makes the handle
+    /// permanently unusable (poisons it), because part of the data may have been written.
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError>;
     /// Hints that this range will be synced and will not be read soon, so the operating system may
     /// start writing it back. It guarantees nothing.

@@ -114,7 +114,8 @@ impl Disk for OsDisk {
     fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
         let file = fs::File::open(path).map_err(|e| StorageError::io("open", path, e))?;
         let conflict = rustix::process::fcntl_getlk(&file, &FlockType::WriteLock.into());
-        // A file system without record locks has none that could conflict.
+        // Ignore errors: on a file system without fcntl record locks, no other process can hold
+        // one.
         if matches!(conflict, Ok(Some(_))) {
             return Ok(true);
         }
@@ -164,8 +165,8 @@ impl OsFile {
         StorageError::io(op, &self.path, source)
     }
 
-    /// Poisons the handle unless the disk is full. Use it only for operations that change nothing
-    /// in that case.
+    /// Builds an I/O error, and makes the handle unusable unless the disk is full. Use it only for
+    /// operations that change nothing when the disk is full.
     fn poison_unless_full(&self, op: &'static str, source: io::Error) -> StorageError {
         if source.kind() == ErrorKind::StorageFull {
             return StorageError::io(op, &self.path, source);

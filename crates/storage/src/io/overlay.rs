@@ -31,7 +31,7 @@ struct Names {
 #[derive(Debug, Default)]
 struct Data {
     base: Option<Arc<dyn File>>,
-    /// How much of the base file is still visible.
+    /// Number of leading bytes of the base file that are still visible. Truncation lowers it.
     base_len: u64,
     len: u64,
     blocks: BTreeMap<u64, Vec<u8>>,

@@ -54,7 +54,8 @@ pub enum StorageError {
         /// The file that the handle refers to.
         path: PathBuf,
     },
-    /// A committed entry that this build cannot apply. Skipping it would make the member diverge.
+    /// A committed Raft log entry that this release cannot apply. Skipping it would make the member
+    /// diverge.
     #[error(
         "cannot apply committed log entry {index} of group {group}: {cause}. The entry was \
          probably written by a newer release: start this member with the release that the other \

@@ -20,7 +20,8 @@ pub(super) const COMMIT_BYTES: usize = RECORD_HEAD_BYTES + 4;
 pub(super) const ALIGN: usize = 8;
 /// Maximum size of a batch's head, commit record and padding.
 pub(super) const FRAME_BYTES_MAX: usize = HEAD_BYTES + COMMIT_BYTES + ALIGN - 1;
-/// Size of a batch that holds only a seal. Every segment reserves space for one.
+/// Size of a batch that holds only a seal, the record that ends a segment. Every segment reserves
+/// space for one.
 pub(super) const SEAL_BATCH_BYTES: u64 =
     (HEAD_BYTES + RECORD_HEAD_BYTES + 8 + COMMIT_BYTES).next_multiple_of(ALIGN) as u64;
 /// Entry data of at least this size is passed to the vectored write without copying. Smaller data
@@ -41,13 +42,13 @@ pub(super) struct BatchWriter {
     seed: u32,
     /// The encoded batch, except for the data in `gathered`. The head is filled in by `finish`.
     buffer: Vec<u8>,
-    /// Entry data that is written without copying, each with the position in `buffer` at which it
-    /// belongs.
+    /// Large entry data that is written without copying. Each pair is the position in `buffer` at
+    /// which the data belongs, and the data.
     gathered: Vec<(usize, Bytes)>,
     gathered_bytes: usize,
     /// Running checksum over the checksums of all records so far.
     sum: Hasher,
-    /// The locations of the entries of the most recent run.
+    /// The locations of the entries that the last `put_run` added.
     slots: Vec<Slot>,
 }
 

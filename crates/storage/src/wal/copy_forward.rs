@@ -18,19 +18,19 @@ use std::collections::VecDeque;
 /// Entries are not copied forward while the WAL has at most this many segments.
 const SEGMENTS_MIN: usize = 4;
 /// Entries are copied forward when the WAL is more than this many times the size of its live
-/// entries.
+/// entries, those that are still part of a Raft log.
 const SLACK: u64 = 3;
-/// Maximum bytes of entries copied with one batch, unless a single entry is larger. It is small
-/// because the batch waits for the copy, and large enough to empty a segment in a few hundred
+/// Maximum bytes of entries copied forward with one batch, unless a single entry is larger. It is
+/// small because copying delays the batch, but large enough to empty a segment in a few hundred
 /// batches.
 const STEP_BYTES_MAX: usize = 128 << 10;
 
-/// The size of a WAL and of its live entries.
+/// The size of a WAL and of its live entries, those that are still part of a Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogSizes {
-    /// Number of live segments.
+    /// Number of segments in use, excluding spare files.
     pub segments: usize,
-    /// Total capacity of all live segments except the newest, in bytes.
+    /// Total capacity of all segments in use except the newest, in bytes.
     pub taken_bytes: u64,
     /// Upper bound on the bytes needed to rewrite all live entries.
     pub needed_bytes: u64,
@@ -79,8 +79,8 @@ impl Wal {
         Ok(copies)
     }
 
-    /// Starts a job to empty segment `sequence`. It scans every slot of every group, which is
-    /// acceptable because a segment is emptied only once.
+    /// Starts a job to copy the live entries out of segment `sequence`. It scans the location of
+    /// every entry of every group, which is acceptable because a segment is emptied only once.
     fn begin_copying(&self, sequence: u64) -> CopyJob {
         let mut left = VecDeque::new();
         for (group, index) in &self.groups {

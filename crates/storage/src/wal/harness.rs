@@ -112,7 +112,8 @@ fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
     }
 }
 
-/// Recomputes the entry checksums in the table of a run whose data begins at `data_at`.
+/// Recomputes the entry checksums in `run`, the payload of a record of consecutive entries. The
+/// entries' data begins at `data_at`.
 fn reseal_data(run: &mut [u8], mut data_at: usize) {
     for row in (RUN_FIXED_BYTES..data_at).step_by(RUN_ROW_BYTES) {
         let end = data_at.saturating_add(u32_at(run, row + 1) as usize);
@@ -197,7 +198,7 @@ fn check_group(wal: &Wal, group: GroupId, log: &GroupLog) {
         next = LogIndex(next.0 + some.len() as u64);
         read.extend(some);
     }
-    // Fuzz inputs are small, so the tail holds the whole log.
+    // Fuzz inputs are small, so `log.tail`, the cache of recent entries, holds the whole log.
     assert!(read == log.tail, "group {group} reads back differently");
     let runs = read.chunk_by(|a, b| a.term == b.term);
     let terms: Vec<_> = runs.map(|run| (run[0].index, run[0].term)).collect();

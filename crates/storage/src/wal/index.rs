@@ -50,7 +50,7 @@ impl Slot {
         EntryKind::of_number(kind).expect("a slot was made for a kind")
     }
 
-    /// Returns the entry's `Entry::cost`.
+    /// Returns the entry's size as `Entry::cost` measures it: its data plus a fixed overhead.
     pub fn cost(self) -> usize {
         let empty = Entry {
             term: Term::ZERO,
@@ -61,13 +61,13 @@ impl Slot {
         empty.cost() + self.bytes()
     }
 
-    /// Returns the maximum bytes needed to copy the entry forward.
+    /// Returns the maximum bytes needed to rewrite the entry at the end of the WAL.
     fn disk_bytes(self) -> u64 {
         (self.bytes() + ENTRY_OVERHEAD_MAX) as u64
     }
 }
 
-/// Counts the live entries of each segment.
+/// Counts the live entries of each segment, those that are still part of a Raft log.
 #[derive(Debug)]
 pub(super) struct Live {
     /// Sequence number of the segment that `counts[0]` describes.
@@ -78,8 +78,8 @@ pub(super) struct Live {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveCount {
     pub entries: u64,
-    /// Maximum bytes needed to copy these entries forward. It is an upper bound, so that copying
-    /// always frees more than it writes.
+    /// Maximum bytes needed to rewrite these entries at the end of the WAL. It is an upper bound,
+    /// so that copying them forward always frees more than it writes.
     pub bytes: u64,
 }
 
@@ -147,11 +147,11 @@ impl Live {
     }
 }
 
-/// The index of one group's Raft log.
+/// The in-memory index of where one group's Raft log entries are in the WAL.
 ///
-/// Invariants: `start.0 <= base`, and `slots[i]` locates entry `base + 1 + i`. `terms` holds the
-/// first index of each run of equal terms in `slots`, starting with `base + 1`. After recovery,
-/// `base == start.0` and `kept` is empty.
+/// `start` is the index and term of the last trimmed entry. `slots[i]` locates entry `base + 1 +
+/// i`, and `start.0 <= base`. `terms` holds the first index of each run of equal terms in `slots`,
+/// starting with `base + 1`. After recovery, `base == start.0` and `kept` is empty.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     pub hard: HardState,
@@ -159,9 +159,10 @@ pub(super) struct GroupIndex {
     base: LogIndex,
     slots: VecDeque<Slot>,
     terms: VecDeque<(LogIndex, Term)>,
-    /// Entries at or before `base` that were copied forward; used only during replay. Replay starts
-    /// at a segment whose header gives the log's bounds, but not the locations of its entries.
-    /// Those that are still live at the end of the WAL all appear later as copies.
+    /// The locations of entries at or before `base`; used only during replay. Replay starts at a
+    /// segment whose header gives the log's bounds, but not the locations of its entries. Any of
+    /// those entries that is still needed was copied forward, so replay finds its copy later and
+    /// records it here.
     kept: BTreeMap<LogIndex, (Term, Slot)>,
 }
 
@@ -249,7 +250,8 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Records the new location of an existing entry that was copied forward.
+    /// Records the new location of an existing entry that was copied from an old segment to the end
+    /// of the WAL.
     pub fn keep(
         &mut self,
         index: LogIndex,
@@ -341,8 +343,8 @@ impl GroupIndex {
         self.terms.clear();
     }
 
-    /// Finishes replay by merging in the copied entries. The error is the first index after the
-    /// log's start whose location is unknown.
+    /// Finishes replay by moving the entries in `kept` to the front of `slots`. The error is the
+    /// first index after the log's start whose location is unknown.
     pub fn finish(&mut self) -> Result<(), LogIndex> {
         let mut expected = self.start.0;
         for index in self.kept.keys() {
@@ -365,8 +367,8 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Drops the term runs before `base + 1`, and makes the run that contains that index start
-    /// there.
+    /// Updates `terms` after a trim: drops the terms that end before `base + 1`, and makes the
+    /// first remaining term start at that index.
     fn trim_terms(&mut self) {
         if self.slots.is_empty() {
             self.terms.clear();

@@ -125,7 +125,7 @@
 //! # Reading order
 //!
 //! Start with the format in `record`, `batch` and `segment`. Then read `writer` and `recover`,
-//! followed by `index`, `reader`, `recycle` and `forward`. `harness` is for fuzzing.
+//! followed by `index`, `reader`, `recycle` and `copy_forward`. `harness` is for fuzzing.
 
 mod batch;
 mod copy_forward;
@@ -182,7 +182,7 @@ pub struct WalIdentity {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalOptions {
     /// Size of a segment in bytes; 16 MiB by default. Larger segments need fewer rotations, which
-    /// cost four syncs each, and smaller ones free space sooner. The size may change between
+    /// cost four syncs each, and smaller segments free space sooner. The size may change between
     /// restarts.
     pub segment_bytes: u64,
     /// Maximum number of prepared or recycled segments kept for reuse; 4 by default. With 0, no
@@ -259,7 +259,8 @@ pub struct GroupLog {
     pub last: LogIndex,
     /// The first index and the term of each run of entries with the same term, in ascending order.
     pub terms: Vec<(LogIndex, Term)>,
-    /// The newest entries, up to `LOG_CACHE_BYTES_MAX` as measured by `Entry::cost`.
+    /// The newest entries, for the replica's in-memory cache: up to `LOG_CACHE_BYTES_MAX` bytes as
+    /// measured by `Entry::cost`.
     pub tail: Vec<Entry>,
 }
 
@@ -271,14 +272,15 @@ pub struct Wal {
     dir: PathBuf,
     identity: WalIdentity,
     options: WalOptions,
-    /// The live segments, consecutive and oldest first. Batches are appended to the last one.
+    /// The segments in use, consecutive and oldest first. Batches are appended to the last one.
     segments: VecDeque<Segment>,
-    /// The number and size of the live entries in each of `segments`.
+    /// For each of `segments`, the number and size of its entries that are still part of a Raft
+    /// log.
     live: Live,
     groups: BTreeMap<GroupId, GroupIndex>,
     next_batch: u64,
-    /// Set while a written batch awaits its sync. That sync releases the segments before this
-    /// sequence number.
+    /// Set while a written batch awaits its sync. The value is the oldest segment that is still
+    /// needed once the batch is durable, so the sync releases all earlier ones.
     unsynced: Option<u64>,
     spares: Spares,
     copying: Option<CopyJob>,
@@ -342,7 +344,7 @@ impl Wal {
         Ok(Some(segment::Header::read(&*file, &path, sequence)?.identity))
     }
 
-    /// Durably removes the segments and spares in `dir`. Other files in it stay.
+    /// Durably removes the segments and spare segment files in `dir`. Other files in it stay.
     pub fn remove(disk: &dyn Disk, dir: &Path) -> Result<(), StorageError> {
         for name in disk.list(dir)? {
             if segment::sequence_of_name(&name).is_some() || recycle::is_spare(&name) {
@@ -353,7 +355,7 @@ impl Wal {
     }
 
     /// Checks the WAL in `dir` as `open` does, without changing anything. Returns the number of
-    /// live segments.
+    /// segments in use.
     pub fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
         recover::verify(disk, dir)
     }
@@ -372,8 +374,7 @@ impl Wal {
         &self.identity
     }
 
-    /// Returns the bytes that recovery would replay: the used part of the live segments, without
-    /// their headers.
+    /// Returns the bytes that recovery would replay: the batches in all segments in use.
     pub fn tail_bytes(&self) -> u64 {
         self.segments.iter().map(|s| s.end - s.start).sum()
     }

@@ -10,8 +10,9 @@ use bytes::Bytes;
 /// Maximum bytes read with one call. Entries that are close together are read at once and share the
 /// buffer.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Maximum gap in bytes between two entries that are read together. It spans batch framing, but
-/// rarely another group's entries. It is small because the gap stays in memory with the entries.
+/// Maximum gap in bytes between two entries that are read with one call. It is enough to skip the
+/// framing between batches, but rarely another group's entries. It is small because the gap's bytes
+/// stay in memory as long as the entries do.
 const GAP_BYTES_MAX: u64 = 256;
 
 impl Wal {
@@ -43,8 +44,8 @@ impl Wal {
         Ok(entries)
     }
 
-    /// Returns the slots from `from` on that can be read with one call and fit in `bytes_max`. With
-    /// `at_least_one`, the first slot is included whatever its size.
+    /// Returns the locations of the entries from `from` on that can be read with one call and fit
+    /// in `bytes_max`. With `at_least_one`, the first entry is included whatever its size.
     fn span(
         &self,
         index: &GroupIndex,

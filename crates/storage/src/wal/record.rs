@@ -11,14 +11,15 @@ use quorate_raft::types::variants::{Numbered, numbered};
 
 /// Size of a record's head: length, checksum, kind and group.
 pub(super) const RECORD_HEAD_BYTES: usize = 17;
-/// Size of a run's fixed part: first index, term and entry count.
+/// Size of the fixed part of a run (a record of consecutive entries with one term): first index,
+/// term and entry count.
 pub(super) const RUN_FIXED_BYTES: usize = 20;
-/// Size of one row in a run's table: an entry's kind, length and checksum.
+/// Size of the metadata that a record stores for each of its entries: kind, length and checksum.
 pub(super) const RUN_ROW_BYTES: usize = 9;
-/// Size of a run record up to its first table row.
+/// Size of a record of entries before its per-entry metadata: the record head and the fixed part.
 pub(super) const RUN_HEAD_BYTES: usize = RECORD_HEAD_BYTES + RUN_FIXED_BYTES;
-/// Maximum bytes that an entry needs on disk besides its data, which is when it forms a run by
-/// itself.
+/// Maximum bytes that an entry needs on disk besides its data. It needs that many when it is the
+/// only entry in its record.
 pub(super) const ENTRY_OVERHEAD_MAX: usize = RUN_HEAD_BYTES + RUN_ROW_BYTES;
 /// Maximum log index. No real log reaches it, and it leaves enough headroom that index arithmetic
 /// cannot overflow.
@@ -80,8 +81,8 @@ numbered!(Kind {
 });
 
 /// Returns the 17-byte head of a record, and the record's checksum. `covered` is the part of the
-/// payload that the checksum covers: all of it, or for a run only the fixed part and the table,
-/// since entry data has its own checksums in the table.
+/// payload that the checksum covers. That is all of it, except in a record of entries, where each
+/// entry's data is left out because the record stores a separate checksum for it.
 pub(super) fn record_head(
     seed: u32,
     kind: Kind,
@@ -105,7 +106,8 @@ pub(super) fn record_head(
     (head, crc)
 }
 
-/// Appends a run's fixed part and table to `out`.
+/// Appends the start of a record of entries to `out`: the first index, term and count, then each
+/// entry's kind, length and checksum.
 pub(super) fn put_run_table<'a>(
     out: &mut Vec<u8>,
     first: LogIndex,
@@ -173,7 +175,8 @@ impl<'a> RawRecord<'a> {
     }
 }
 
-/// Returns how many bytes of a run's payload the record's checksum covers.
+/// Returns how many payload bytes of a record of entries the record's checksum covers: everything
+/// before the entries' data.
 pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     if payload.len() < RUN_FIXED_BYTES {
         return Err("a truncated entry list");

@@ -33,7 +33,8 @@ pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
     newest: (Header, Vec<u8>),
-    /// The batch number of the second newest segment's seal, if that seal must be rewritten.
+    /// Set if the seal that ends the second newest segment may not be durable and must be
+    /// rewritten. The value is the seal's batch number.
     reseal: Option<u64>,
 }
 
@@ -43,7 +44,7 @@ impl Scan {
         &self.wal.identity
     }
 
-    /// Returns the number of live segments.
+    /// Returns the number of segments in use.
     pub fn segments(&self) -> usize {
         self.wal.segments.len()
     }
@@ -97,7 +98,8 @@ pub(super) fn scan(
         options,
         segments,
         live,
-        // Rebuild the map, because inserting keys in order leaves its nodes half empty.
+        // Rebuild the `BTreeMap` to save memory, because inserting keys in order leaves its nodes
+        // half empty.
         groups: groups.into_iter().collect(),
         next_batch,
         unsynced: None,
@@ -175,7 +177,7 @@ fn check_unneeded(
             check_identity(&segment.path, &header.identity, identity)?;
             Ok(segment.length)
         }
-        // Corruption is harmless in a released segment.
+        // Corruption is harmless in a segment that is no longer needed.
         Err(StorageError::Corrupt { .. }) => Ok(0),
         Err(error) => Err(error),
     }
@@ -255,7 +257,7 @@ impl Loaded {
 
 /// How the valid part of a segment ends.
 enum End {
-    /// The segment has a seal at this offset.
+    /// The segment has a seal, the record that marks it as complete, at this offset.
     Sealed {
         at: u64,
     },
@@ -284,8 +286,8 @@ fn replace_with_copy(
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
     file.write_at(&[&bytes[..segment.end as usize]], 0)?;
-    // Zero the whole rest, because an interrupted earlier copy may have left later batches of this
-    // same segment in the file.
+    // Zero the rest of the file. If an earlier recovery was interrupted while copying into it, it
+    // may hold later batches of this same segment, which would look valid.
     let mut filled = segment.end;
     while filled < segment.length {
         filled += fill(&*file, filled, segment.length)?;
@@ -304,7 +306,8 @@ struct Replay {
     next_batch: u64,
     /// Offset of the seal in the last replayed segment, or `None` before the first segment.
     previous_end: Option<u64>,
-    /// The batch number of a seal that must be rewritten; becomes `Scan::reseal`.
+    /// Set if the seal that ends the second newest segment may not be durable and must be
+    /// rewritten. The value is the seal's batch number.
     reseal: Option<u64>,
 }
 
@@ -350,7 +353,7 @@ impl Replay {
     }
 
     /// Returns true if a crash interrupted the rotation from `loaded` to the newest segment `tail`:
-    /// the newest segment has its name and no batch, and only the seal before it is missing.
+    /// `tail` has its final file name but no batch yet, and `loaded` lacks only its seal.
     fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
         segment.sequence + 1 == next.sequence
@@ -429,7 +432,7 @@ impl Replay {
         }
     }
 
-    /// Applies one batch. Returns true if it is the seal.
+    /// Applies one batch. Returns true if it is the seal that ends the segment.
     fn batch(&mut self, loaded: &Loaded, batch: &ValidBatch<'_>) -> Result<bool, StorageError> {
         let mut sealed = false;
         for (offset, record) in batch.records() {
@@ -481,8 +484,8 @@ impl Replay {
             DecodedRecord::DropGroup { group } => {
                 self.groups.remove(&group).ok_or(UNKNOWN)?.clear(live);
             }
-            // The caller handles seals, and the first pass has handled the release records that
-            // matter.
+            // The caller handles seals, and `Loaded::oldest_needed` has already used the release
+            // records to find where the WAL starts.
             DecodedRecord::Seal { .. } | DecodedRecord::Release { .. } => {}
             // `ValidBatch::records` does not yield the final commit record.
             DecodedRecord::Commit { .. } => return Err("a commit record inside a batch"),

@@ -8,7 +8,7 @@ use crate::types::StorageError;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Name of the spare that is being filled with zeros.
+/// File name of the spare segment that is being filled with zeros.
 const PREPARING: &str = "preparing.tmp";
 /// Bytes written and synced per step when preparing a spare, so that no step delays a batch for
 /// long.
@@ -43,14 +43,15 @@ pub(super) struct Spares {
     options: WalOptions,
     /// Spares that are ready to become segments. Their names are durable.
     ready: Vec<PathBuf>,
-    /// The path and length of each segment whose release is durable.
+    /// The path and length of each segment that can be recycled, because the WAL durably records
+    /// that it is no longer needed.
     released: Vec<(PathBuf, u64)>,
     /// Leftover files to delete.
     leftovers: Vec<PathBuf>,
     next_number: u64,
     /// The spare being filled with zeros, and the bytes filled so far.
     preparing: Option<(Arc<dyn File>, u64)>,
-    /// Allocated by `reserve` for the `take` that follows.
+    /// A file that `reserve` has allocated, which the next `take` returns.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
 }
 
@@ -154,14 +155,15 @@ impl Spares {
         if length == self.options.segment_bytes && self.bytes() > 0 {
             return Ok(true);
         }
-        // Check the free space first, because a failing fallocate takes all of it until the file is
+        // Check the free space first, because a failing fallocate fills the disk until the file is
         // removed.
         let free = disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
         }
         if free < length {
-            // A batch that is larger than a segment needs the spares' space.
+            // The batch needs a larger segment than the spares, so delete them to make space for
+            // it.
             self.abandon(disk)?;
             self.shed(disk, 0)?;
         }
@@ -202,8 +204,9 @@ impl Spares {
         Ok(())
     }
 
-    /// Returns a file of `length` bytes with arbitrary contents under a temporary name. Released
-    /// segments are not reused here, because their release may not be durable yet.
+    /// Returns a spare or new file of `length` bytes, with arbitrary contents and a temporary name.
+    /// Old segments are not recycled here, because during recovery the record that released them
+    /// may not be durable yet.
     pub fn unused(
         &mut self,
         disk: &dyn Disk,
@@ -309,8 +312,8 @@ impl Wal {
         }
     }
 
-    /// Hands the segments before `oldest` over for recycling. Their release must already be
-    /// durable.
+    /// Queues the segments before `oldest` for recycling. The WAL must already record durably that
+    /// they are no longer needed.
     pub(super) fn release_before(&mut self, oldest: u64) {
         while self.live.oldest() < oldest {
             let gone: Segment = self.segments.pop_front().expect("older than the newest");
@@ -323,8 +326,9 @@ impl Wal {
         self.spares.recycle(&*self.disk)
     }
 
-    /// Writes and syncs a batch of only release and copy records, if any are due and no batch
-    /// awaits its sync. Returns true if it did.
+    /// Writes and syncs a maintenance batch, which only releases old segments and copies entries
+    /// forward. Does nothing if neither is due or a batch awaits its sync. Returns true if it wrote
+    /// the batch.
     pub(super) fn write_upkeep(&mut self) -> Result<bool, StorageError> {
         let live: &Live = &self.live;
         let due = live.oldest_needed() > live.oldest() || self.wants_copying();

@@ -60,7 +60,7 @@ pub(super) struct Header {
     pub length: u64,
     /// The oldest segment that was still needed when this one was created.
     pub oldest: u64,
-    /// Offset of the seal in the previous segment, or 0 in the first segment.
+    /// Offset of the seal batch that ends the previous segment, or 0 if this is the first segment.
     pub previous_end: u64,
     /// The number of the first batch in this segment.
     pub first_batch: u64,
@@ -238,7 +238,7 @@ pub(super) fn sequence_of_name(name: &str) -> Option<u64> {
     (segment_name(sequence) == name).then_some(sequence)
 }
 
-/// One live segment.
+/// One segment file that is in use by the WAL.
 #[derive(Debug)]
 pub(super) struct Segment {
     pub sequence: u64,
@@ -277,7 +277,7 @@ impl Segment {
         }
     }
 
-    /// Returns the bytes available for batches and the seal.
+    /// Returns the bytes available for batches, including the seal batch that ends the segment.
     pub fn usable(&self) -> u64 {
         self.length - self.start
     }
@@ -298,7 +298,7 @@ pub struct SegmentInfo {
 }
 
 impl Wal {
-    /// The live segments, oldest first.
+    /// Returns statistics of the segments in use, oldest first.
     #[cfg(any(test, feature = "inside"))]
     pub fn segments(&self) -> Vec<SegmentInfo> {
         let info = |s: &Segment| SegmentInfo {

@@ -47,7 +47,8 @@ impl Wal {
         })
     }
 
-    /// Removes the spare segments beyond two, so that a store on the same disk can use their space.
+    /// Removes all but two of the spare segments, so that a store on the same disk can use their
+    /// space.
     pub fn shed_spares(&mut self) -> Result<(), StorageError> {
         self.guarded(|wal| wal.spares.shed(&*wal.disk, 2))
     }

@@ -10,9 +10,10 @@ use quorate_raft::types::variants::Numbered as _;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Maximum size of stale data that contains no batch head. Each earlier use of a recycled segment
-/// ended with a seal, so stale data includes a head unless it consists only of the ends of a few
-/// seals, each shorter than 72 bytes.
+/// Maximum size of leftover data from a recycled segment's earlier uses that contains no batch
+/// head. Longer data without a head must be a torn batch. Each earlier use ended with a seal batch,
+/// so leftovers without a head can only be the ends of a few such batches, each shorter than 72
+/// bytes.
 const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
@@ -45,8 +46,9 @@ pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     if !has_heads && written.len() > HEADLESS_STALE_BYTES_MAX {
         return written.len().next_multiple_of(ALIGN).min(rest.len());
     }
-    // The head is lost. The commit record's checksum is seeded with the batch's position, so it
-    // cannot be confused with a stale one.
+    // The torn batch's head may be lost, so search for its commit record. That record's checksum is
+    // seeded with the batch's position, so it cannot be confused with one left over from an earlier
+    // use of the file.
     let seed = batch_seed(segment_seed, end);
     let is_commit = |at: &usize| {
         rest.get(at + 8) == Some(&Kind::Commit.number())

@@ -19,7 +19,7 @@ use std::sync::Arc;
 const BATCH_BYTES_MAX: u64 = 2 << 30;
 /// An encoding buffer that has grown beyond this size is freed instead of reused.
 const BUFFER_KEPT_BYTES_MAX: usize = 4 << 20;
-/// Size of a release record, including its head.
+/// Size of a release record, which names the oldest segment still needed, including its head.
 const RELEASE_RECORD_BYTES: usize = RECORD_HEAD_BYTES + 8;
 
 /// Entries of one group that are being copied forward from an old segment.
@@ -118,7 +118,8 @@ impl Wal {
     /// or a trim past the end.
     pub fn write(&mut self, batch: &Batch) -> Result<(), StorageError> {
         self.guarded(|wal| match &batch.records[..] {
-            // Only `write_upkeep` writes a batch that contains nothing but maintenance records.
+            // An empty batch writes nothing, even if maintenance is due. `write_upkeep` handles
+            // that case.
             [] => Ok(()),
             records => wal.write_with_upkeep(records),
         })
@@ -138,8 +139,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes `records`, together with any pending release record and one chunk of entries to copy
-    /// forward.
+    /// Writes `records` in one batch, together with any due maintenance: a record that releases old
+    /// segments, and one chunk of entries copied forward from the oldest segment.
     pub(super) fn write_with_upkeep(&mut self, records: &[Record]) -> Result<(), StorageError> {
         // Invariant 1 in `wal/mod.rs`: at most one batch is not known to be durable.
         self.try_sync()?;
@@ -155,7 +156,8 @@ impl Wal {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
-            // The copy job has already advanced past the dropped entries, so restart it.
+            // There is no space for the copied entries, so they were dropped. The copy job has
+            // already advanced past them, so restart it.
             self.copying = None;
             if records.is_empty() {
                 return Ok(false);
@@ -231,7 +233,8 @@ impl Wal {
     }
 }
 
-/// Writes and syncs the seal that ends `segment`. `number` is the seal's batch number.
+/// Writes and syncs the seal, the final batch that marks `segment` as complete. `number` is the
+/// seal's batch number.
 pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), StorageError> {
     let (sequence, at) = (segment.sequence, segment.end);
     let mut out = BatchWriter::new(Vec::new(), sequence, segment.seed, at, number);
@@ -344,6 +347,6 @@ fn expect_valid(group: GroupId, change: Result<(), &'static str>) {
     }
 }
 
-// The largest batch and a header for a million groups must fit in one segment.
+// The largest batch and a segment header for a million groups must fit in one segment.
 const _: () = assert!(BATCH_BYTES_MAX + (64 << 20) < SEGMENT_BYTES_MAX);
 const _: () = assert!((ENTRY_DATA_BYTES_MAX as u64) < BATCH_BYTES_MAX);

@@ -62,8 +62,8 @@ fn connections_are_spread_and_stay_on_their_thread() {
     let mut sockets: Vec<Socket> = (0..4)
         .map(|_| {
             let mut socket = Socket::connect(server.addresses()[0]).expect("it listens");
-            // A response proves that the connection has been assigned, so it counts when the next
-            // one is assigned.
+            // Wait for a response, which proves that this connection has been assigned to a thread
+            // before the next one is opened.
             ask(&mut socket, "/0");
             socket
         })

@@ -69,8 +69,8 @@ impl KeyspacesService {
         }
         let local_replica = self.local_replica(group).await?;
         local_replica.read_barrier_in_any_phase().await?;
-        // The order matters: the view must be at least as new as the index, and `has_state` then
-        // detects a replica that was removed meanwhile.
+        // Read the applied index before the view, so that the view is at least as new. Check
+        // `has_state` last, to detect that the replica was removed meanwhile.
         let (applied_index, view) = (local_replica.status().applied_index, local_replica.view());
         if !local_replica.has_state() {
             return Err(ApiError::KeyspaceElsewhere.into());
@@ -129,8 +129,8 @@ fn short_digest(digest: Context) -> u64 {
     u64::from_be_bytes(*digest.finish().as_ref().first_chunk().expect("32 bytes")).max(1)
 }
 
-/// Returns a fingerprint of each member's data directory. The incarnation is a secret, so only its
-/// hash is exposed.
+/// Returns a fingerprint of each member's data directory: a hash of the directory's random ID (its
+/// incarnation), which must itself stay secret.
 fn member_fingerprints(node: &NodeHandle) -> Vec<u64> {
     let incarnations = node.members().into_iter().filter_map(|member| member.incarnation);
     let fingerprints = incarnations.map(|incarnation| {

@@ -44,7 +44,8 @@ pub fn label(state: State) -> &'static str {
 pub(in crate::api) struct Observer {
     pub root: Arc<ClusterState>,
     member: NodeId,
-    /// The cluster's voting members, which are the voters of every keyspace without a placement.
+    /// The cluster's voting members. They are also the voters of each keyspace that is replicated
+    /// on every member.
     voters: Members,
     /// The members that this member is connected to, including itself.
     reachable: Members,

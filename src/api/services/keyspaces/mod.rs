@@ -66,8 +66,9 @@ impl KeyspacesService {
         }
         let destroy =
             |only_in| self.node.propose_cluster(ClusterCommand::DestroyGroup { group, only_in });
-        // A partly restored keyspace is not worth recovering, so it is destroyed at once. The
-        // command checks the phase again, because the last chunk may be in flight.
+        // A partly restored keyspace is not worth recovering, so it is destroyed at once instead of
+        // being marked as deleted. The command checks the phase again on apply, because the
+        // restore's last chunk may be in flight.
         if only_loading || self.phase(group) == Phase::Loading {
             match destroy(Some(Phase::Loading)).await {
                 Err(ApiError::KeyspaceNotFound) if !only_loading => {}

@@ -37,7 +37,8 @@ impl KeyspacesService {
         let catalogue = &observer.root.catalogue;
         let wanted = catalogue.groups.iter().filter(|(group, listed)| {
             let is_named = name.is_empty() || listed.keyspace.name == *name;
-            // A forwarding member already has the keyspaces that are replicated on every member.
+            // For a forwarded request, omit the keyspaces that are replicated on every member. The
+            // forwarding member has its own statistics for those.
             is_named && (!is_relayed(request) || catalogue.placement(**group).is_some())
         });
         let mut keyspaces: BTreeMap<GroupId, pb::Keyspace> = wanted

@@ -45,8 +45,8 @@ pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
 struct Chunker {
     /// The response header, which is sent with the last chunk and is `None` afterwards.
     header: Option<pb::ResponseHeader>,
-    /// The stream's slot among the long reads. It is acquired once a chunk needs more than one time
-    /// slice, and released on suspension.
+    /// The permit that counts this stream against the limit on concurrent long reads. It is
+    /// acquired once a chunk needs more than one time slice, and released on suspension.
     place: Option<Place>,
     /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,

@@ -73,8 +73,8 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
     while !pending.is_empty() {
-        // Fetch remote keyspaces first, because a local view prevents its pages from being reused
-        // until the snapshot ends.
+        // Fetch remote keyspaces first. Taking a view of a local keyspace keeps its pages from
+        // being reused until the snapshot ends, so that is done as late as possible.
         let (local, remote): (Vec<_>, Vec<_>) =
             std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
@@ -91,8 +91,8 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
-    // Refresh the catalogue: exports are requested by name, and a new keyspace can take over the
-    // name of a destroyed one.
+    // Refresh this member's list of keyspaces. Exports are requested by name, and a new keyspace
+    // can take over the name of a destroyed one.
     if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
         gathering.confirm_default().await;
     }
@@ -212,8 +212,9 @@ impl Gathering<'_> {
         match local {
             Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
-                // The other replicas depend on the same quorum, so they are tried only if the local
-                // replica is unusable.
+                // The local read barrier failed, and the other replicas need the same quorum for
+                // theirs. So try them only if a majority is reachable and the local replica cannot
+                // serve as a fallback.
                 if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
                     others.clear();
                 }
@@ -221,7 +222,8 @@ impl Gathering<'_> {
             }
             None => {}
         }
-        // An export also needs the default keyspace's quorum.
+        // Exporting from another member needs a quorum in the default keyspace as well as in this
+        // one.
         let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
         let began = node.now();
         for member in others {

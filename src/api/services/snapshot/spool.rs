@@ -38,7 +38,7 @@ pub struct Spool {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
     file: Option<Arc<dyn File>>,
-    /// Bytes of the file that the kept sections occupy.
+    /// Bytes of the spool file that hold completed exports (the sections passed to `keep`).
     file_bytes: u64,
     memory_bytes: u64,
 }

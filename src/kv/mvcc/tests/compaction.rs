@@ -150,7 +150,8 @@ fn hash_kv_is_etcds_where_a_restore_has_skipped_revisions() {
     assert_eq!(kit.keyspace.view().live_keys(), 3);
     kit.put("x", "y");
     assert_eq!(kit.keyspace.view().hash_kv(0).unwrap().hash, 2_392_559_016);
-    // A later compaction keeps the marker version, and the next skip replaces it.
+    // A later compaction keeps the version that marks the skipped revisions. Skipping revisions
+    // again replaces that marker, so the record count stays the same.
     kit.compact(1012).unwrap();
     kit.compact_fully();
     assert_eq!(records(&mut kit), 5);

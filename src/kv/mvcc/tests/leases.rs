@@ -110,7 +110,8 @@ fn a_leader_expires_and_checkpoints_only_grants_it_has_applied() {
     assert_eq!(kit.apply(&left(granted.0)).lease_changes.len(), 1);
     // After a move to a new Raft log, the lease counts as granted before all of its entries.
     kit.keyspace.rebase(LogIndex(1), Term(1)).unwrap();
-    // That holds even when the new log passes the lease's grant index in the old log.
+    // The lease can be expired even by a leader whose applied index is below the lease's grant
+    // index in the old log.
     let at = ApplyContext { index: granted.next(), term: Term(1) };
     let applied = kit.keyspace.apply_for(None, &end(granted.0 - 1), &at).unwrap();
     assert_eq!(applied.lease_changes, [LeaseChange::Revoked { id: LeaseId(1) }]);

@@ -288,8 +288,8 @@ proptest! {
 
     #[test]
     fn twins_agree(steps in steps()) {
-        // `busy` removes compacted versions and restarts as the steps say. `lazy` removes them only
-        // at the end, and has no overwrite buffer.
+        // The `busy` keyspace runs physical compaction and restarts whenever the generated steps
+        // say so. The `lazy` one compacts physically only at the end, and has no overwrite buffer.
         let mut busy = Kit::new();
         let mut lazy = Kit::new();
         lazy.keyspace.set_buffer_bytes(u64::MAX);

@@ -144,7 +144,7 @@ fn a_key_changed_twice_in_one_revision() {
     check_txn(&txn, 128).unwrap();
     let applied = kit.apply(&Command::Txn(txn));
     assert_eq!(applied.revision, 3);
-    // Both events have the version before the revision, not the one in between.
+    // In both events, `prev_kv` is the version from before the txn, not the one that the txn put.
     let before = Some(kv("a", "1", 2, 2, 1));
     assert_eq!(
         applied.events.iter().map(|e| e.prev_kv.clone()).collect::<Vec<_>>(),

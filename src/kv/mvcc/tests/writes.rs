@@ -125,7 +125,7 @@ fn no_space_refuses_what_adds() {
     kit.reopen();
     assert_eq!(kit.refused(put("b", "1")), ApiError::NoSpace);
     assert_eq!(kit.grant(2), Err(ApiError::NoSpace));
-    // A put in the branch that is not taken counts too.
+    // NOSPACE rejects a txn even if its only put is in the branch that is not taken.
     let txn = TxnRequest { compare: vec![], success: vec![], failure: vec![op_put("a", "")] };
     assert_eq!(kit.refused(Command::Txn(txn)), ApiError::NoSpace);
     kit.txn(then(vec![op_delete("x", "")]));

@@ -1,4 +1,5 @@
-//! Catches up unsynced watchers, in groups that share one read of the feed.
+//! Catches up unsynced watchers from the stored history (the feed). Several watchers share each
+//! read.
 
 use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_for};
 use super::index::WatcherKey;

@@ -16,8 +16,8 @@ use std::sync::Arc;
 /// Bytes charged to a stream's buffer per message, in addition to its events.
 const MESSAGE_BYTES: usize = 96;
 
-/// New events are appended to their watcher's queued message up to this size, because a message
-/// costs more than an event. It is far below the message size limit of any client.
+/// Maximum size to which a watcher's queued message grows by appending new events. Appending is
+/// cheaper than sending another message. The size is far below any client's message size limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of watchers for which `Hub::check` runs in debug builds.
@@ -182,7 +182,8 @@ pub(super) struct Watcher {
     pub(super) sent_ms: u64,
     /// The watcher's deadline in `Hub::progress`, if it requested progress notifications.
     pub(super) due_ms: u64,
-    /// Sequence number of the watcher's last events message; see `Stream::taken`.
+    /// Sequence number, within the stream's queue, of the watcher's last events message. New events
+    /// may be appended to that message.
     pub(super) message: Option<u64>,
 }
 
@@ -193,12 +194,13 @@ pub(super) struct Stream {
     pub(super) queue: VecDeque<(WatchOut, usize)>,
     /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
     pub(super) taken: u64,
-    /// Sequence number of the first message to which events may be appended. Any other kind of
-    /// message, such as a progress notification, closes all earlier messages to keep the order
-    /// correct.
+    /// Sequence number of the first message to which events may still be appended. Queuing any
+    /// other kind of message, such as a progress notification, advances it, so that events cannot
+    /// overtake that message.
     pub(super) open_from: u64,
     /// Header revision of the last events message dequeued. Appending events can raise an earlier
-    /// message's revision above a later one's, and this keeps a stream's headers from decreasing.
+    /// message's revision above a later one's, so later headers are raised to this value to keep
+    /// them from decreasing.
     pub(super) header: i64,
     /// Total size of the messages in `queue`.
     pub(super) bytes: usize,

@@ -1,4 +1,5 @@
-//! The table of certificate chains. Each form is one change to a root CA and a leaf that it signed.
+//! The table of certificate chains to test. Each test case ("form") makes one change to a default
+//! chain, which consists of a root CA and a leaf that the root signed.
 
 mod extensions;
 mod names;
@@ -13,11 +14,12 @@ pub struct Chain {
     /// The intermediate CAs, from the root down.
     pub intermediates: Vec<Spec>,
     pub leaf: Spec,
-    /// Whether the first certificate after the root signs itself.
+    /// Whether the certificate directly below the root is self-signed instead of signed by the
+    /// root.
     pub is_detached: bool,
-    /// Chooses the trusted certificates from the path, which begins with the root.
+    /// Given the whole chain (root first), returns the certificates that the verifier trusts.
     pub trust: fn(&[Vec<u8>]) -> Vec<Vec<u8>>,
-    /// Chooses the presented certificates from the path, which begins with the root.
+    /// Given the whole chain (root first), returns the certificates to present in the handshake.
     pub present: fn(&[Vec<u8>]) -> Vec<Vec<u8>>,
     /// Whether the handshake is signed with a key that is not the leaf's.
     pub has_wrong_key: bool,
@@ -77,7 +79,8 @@ impl Chain {
 pub struct Form {
     pub name: String,
     pub change: Arc<dyn Fn(&mut Chain) + Send + Sync>,
-    /// Part of the error with which Quorate refuses this chain from a client, or `OK`.
+    /// A substring of the error with which Quorate refuses a client that presents this chain, or
+    /// `OK` if the chain is accepted.
     pub refusal: &'static str,
 }
 
@@ -104,7 +107,8 @@ impl Table {
         self.0.push(Form { name: name.to_string(), change: Arc::new(change), refusal });
     }
 
-    /// Adds one form each for the root, an intermediate and the leaf, with refusals in that order.
+    /// Adds three test cases, which apply `change` to the root, an intermediate and the leaf.
+    /// `refusals` has their expected errors in that order.
     fn everywhere(
         &mut self,
         name: &str,
@@ -252,7 +256,7 @@ pub const KEY_TYPES: [(&str, &str); 15] = [
     ("RSA-2560", OK),
     ("RSA-2048-e3", OK),
     ("RSA-2048-3primes", OK),
-    // More primes make a large key quick to generate.
+    // An RSA key with five primes is much quicker to generate than one with two.
     ("RSA-8192-5primes", OK),
     ("RSA-768", "768 bits is too weak"),
     ("P-224", "P-224 is too weak"),

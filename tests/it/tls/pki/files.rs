@@ -1,4 +1,5 @@
-//! The tables of a server's own certificate and key files, and of subjects that name a user.
+//! Tables of test cases: a server's own certificate and key files, and client certificate subjects
+//! that identify a user.
 
 use super::chains::{KEY_TYPES, OK};
 use super::der::{self, UTF8, attribute, children, common_name, name, sequence, tagged};
@@ -151,7 +152,7 @@ pub fn forms() -> Vec<Form> {
     forms
 }
 
-/// Subjects, each with the user that it names.
+/// Returns the test cases as (description, DER subject, user that the subject identifies).
 pub fn subjects() -> Vec<(&'static str, Vec<u8>, &'static str)> {
     let cn = |text: &str| common_name(UTF8, text.as_bytes());
     let organization = attribute("2.5.4.10", UTF8, b"root");

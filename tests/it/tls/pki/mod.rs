@@ -1,6 +1,6 @@
-//! Keys, certificates and tokens of any form, including invalid ones, for the product tests and the
-//! differential tests. OpenSSL generates keys and signs, so that the forms do not depend on the
-//! code under test.
+//! Builds valid and invalid keys, certificates and tokens for the integration tests and the
+//! differential tests. OpenSSL generates the keys and signs, so that these inputs do not depend on
+//! the code under test.
 
 pub mod chains;
 pub mod der;
@@ -28,7 +28,8 @@ pub fn openssl(arguments: &str, input: &[u8]) -> Vec<u8> {
     output.stdout
 }
 
-/// Generated keys are kept between runs, because large RSA keys take seconds.
+/// Returns the directory that caches generated keys between runs, because large RSA keys take
+/// seconds to generate.
 fn key_directory() -> PathBuf {
     let directory = Path::new(env!("CARGO_TARGET_TMPDIR")).join("keys");
     std::fs::create_dir_all(&directory).expect("created");
@@ -190,7 +191,7 @@ pub struct Spec {
     pub version: u8,
     pub serial: Vec<u8>,
     pub subject: Vec<u8>,
-    /// Replaces the subject of the issuer.
+    /// Overrides the issuer name, which is otherwise the subject of the signing certificate.
     pub issuer: Option<Vec<u8>>,
     /// The start and end of the validity, in DER's time format. A time with a four-digit year
     /// becomes a GeneralizedTime.
@@ -199,7 +200,7 @@ pub struct Spec {
     pub extensions: Vec<(&'static str, bool, Vec<u8>)>,
     /// How the issuer signs this certificate.
     pub signing: Signing,
-    /// Changes the finished encoding.
+    /// Modifies the DER bytes of the finished certificate, to corrupt it.
     pub damage: fn(&mut Vec<u8>),
 }
 

@@ -24,7 +24,8 @@ pub struct Server {
     pub member: Member,
     /// `host:port` of the TLS port.
     pub secure: String,
-    /// `peer-` if the TLS port is the peer port, else empty.
+    /// Prefix of the TLS flags' names: `peer-` if the TLS port is the peer port, and otherwise
+    /// empty.
     prefix: &'static str,
     pub dir: TempDir,
 }
@@ -72,7 +73,8 @@ impl Server {
         path.display().to_string()
     }
 
-    /// Writes the file that a flag of the TLS port names.
+    /// Writes `contents` to a file, and points the TLS flag `flag` (such as `cert-file`) at that
+    /// file.
     pub fn set_file(&mut self, flag: &str, contents: impl AsRef<[u8]>) {
         let flag = format!("--{}{flag}={}", self.prefix, self.write(flag, contents));
         if !self.member.args.contains(&flag) {
@@ -110,7 +112,8 @@ impl Server {
         self.member.log_text().lines().last().unwrap_or_default().to_string()
     }
 
-    /// The log line for a failed handshake. It is written after the client has been answered.
+    /// Returns the log line for a failed handshake. Waits for it on Quorate, which logs the failure
+    /// only after it has answered the client.
     fn rejection(&self) -> String {
         const REJECTED: &str = "rejected connection";
         if self.member.binary == quorate() {
@@ -298,7 +301,8 @@ pub fn client(
 pub fn get(address: &str, config: &Arc<rustls::ClientConfig>) -> Option<rustls::HandshakeKind> {
     let name = ServerName::try_from("127.0.0.1").expect("an address");
     let session = rustls::ClientConnection::new(config.clone(), name).expect("a session");
-    // etcd serves its plain port for a moment before it exits over a bad file.
+    // The connection may fail although the member seemed to start: etcd serves its plaintext port
+    // for a moment before it exits because of a bad TLS file.
     let socket = TcpStream::connect(address).ok()?;
     socket.set_read_timeout(Some(WAIT_TIMEOUT)).expect("set");
     socket.set_nodelay(true).expect("set");
@@ -319,7 +323,7 @@ fn resolver(issued: &Issued) -> Arc<SingleCertAndKey> {
     Arc::new(CertifiedKey::new(chain, Arc::new(issued.key)).into())
 }
 
-/// A key signs with the scheme that suits it, whether or not the other end offers that.
+/// Always signs with the signature scheme for this key's type, even if the peer did not offer it.
 impl SigningKey for Key {
     fn choose_scheme(&self, _: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         Some(Box::new(*self))

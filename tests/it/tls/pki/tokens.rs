@@ -16,13 +16,15 @@ type Contents = fn(Key) -> Vec<u8>;
 
 pub struct Form {
     pub name: String,
-    /// The value of the flag. The key files are `private` and `public` in the working directory.
+    /// The value of `--auth-token`. The key files are `private` and `public` in the working
+    /// directory.
     options: String,
     method: &'static str,
     key: Key,
     private: Contents,
     public: Contents,
-    /// The effect that `try_on` reports for Quorate, or a part of its refusal.
+    /// What `try_on` should return for Quorate: its description of which tokens work, or a
+    /// substring of the startup error.
     pub expected: Result<&'static str, &'static str>,
 }
 
@@ -212,12 +214,12 @@ fn options(forms: &mut Vec<Form>) {
     });
 }
 
-/// The configuration for which `tokens` are signed.
+/// Returns the HS256 configuration whose secret signs the test tokens of `tokens()`.
 pub fn with_secret() -> Form {
     Form::new(OK, "HS256", "a secret", PRIVATE)
 }
 
-/// Names, tokens, and whether Quorate accepts each.
+/// Returns the test cases as (description, token, whether Quorate accepts the token).
 pub fn tokens() -> Vec<(String, String, bool)> {
     const HEADER: &str = r#"{"alg":"HS256","typ":"JWT"}"#;
     let (form, mut all) = (with_secret(), Vec::new());

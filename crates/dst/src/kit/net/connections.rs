@@ -11,15 +11,16 @@ pub const SILENCE_US: u64 = 5 * SECOND;
 
 #[derive(Default)]
 pub struct Sessions {
-    /// The two processes that completed a handshake on each link. A cut does not close the
-    /// connection, because neither side notices it.
+    /// For each link (sender, receiver), the numbers of the two processes that completed a
+    /// handshake on it. Cutting the link does not close the connection, because neither side
+    /// notices the cut.
     handshakes: BTreeMap<(usize, usize), (u64, u64)>,
     dialled_us: BTreeMap<(usize, usize), u64>,
     /// Members whose machine died silently, and until when their peers consider the connection
     /// open.
     vanished: BTreeMap<usize, u64>,
-    /// Members that do not read from their sockets, each with its process and the time when it
-    /// resumes.
+    /// Members that have stopped reading from their sockets, each with the number of the affected
+    /// process and the time when it resumes reading.
     deaf: BTreeMap<usize, (u64, u64)>,
 }
 
@@ -47,8 +48,8 @@ impl<F: LinkFault> Net<F> {
             }
         }
     }
-    /// Delays redialing until after `at_us`, when the member notices the broken connection, so that
-    /// it sees the two events in order.
+    /// Prevents `a` and `b` from redialing each other until after `at_us`, when the broken
+    /// connection is noticed. A member thus sees the disconnect before the reconnect.
     pub fn notices_break(&mut self, a: usize, b: usize, at_us: u64) {
         for pair in [(a, b), (b, a)] {
             let last = self.sessions.dialled_us.entry(pair).or_insert(0);
@@ -100,7 +101,8 @@ impl<F: LinkFault> Net<F> {
         deaf.is_some_and(|(whose, until)| *whose == process && now_us < *until)
     }
 
-    /// Clears the member's half-open and deaf states, when it restarts or the network heals.
+    /// Forgets that the member died silently or stopped reading. Called when it restarts or the
+    /// network heals.
     pub fn clear_connection_faults(&mut self, member: usize) {
         self.sessions.vanished.remove(&member);
         self.sessions.deaf.remove(&member);

@@ -42,7 +42,7 @@ impl Class {
     }
 }
 
-/// The size of the outbox for a peer that is not reading.
+/// The number of messages and bytes queued in the outbox for a peer that is not reading.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Waiting {
     pub messages: usize,
@@ -122,8 +122,8 @@ pub fn sift(
                 group: group_of(&other, extension_group),
                 class: class_of(&other),
                 urgent: false,
-                // In production, bulk messages have their own queue. Here it only matters that they
-                // are limited too.
+                // In production, non-Raft messages such as snapshot chunks have their own queue.
+                // Here a fixed cost is enough to subject them to a limit too.
                 cost: 1_000,
             };
             keep(&part).then_some(other)

@@ -29,7 +29,7 @@ use quorate_raft::types::prng::Prng;
 pub const SLOTS_MAX: usize = 12;
 /// Maximum delay that the `heavy-tail` fault gives a message.
 const HEAVY_US_MAX: u64 = 2 * SECOND;
-/// Maximum time from a member's election until a copy that was held for it arrives.
+/// Maximum delay of a `turn-replay` copy, counted from when its receiver becomes leader.
 const TURN_US_MAX: u64 = 400 * MS;
 
 /// Delays of one link, in microseconds.
@@ -47,7 +47,7 @@ pub struct Delay {
 
 crate::fields_of!(Delay: min_us mean_us tail_one_in tail_us);
 
-/// Returns the group that a message of the state machine's extension concerns, if any.
+/// A function that returns the group, if any, that an encoded `NodeMessage::Extension` concerns.
 pub type ExtensionGroup = fn(&Bytes) -> Option<GroupId>;
 
 /// A blockage of a link. Messages wait until `until_us`, as long as the outbox has space.
@@ -115,7 +115,7 @@ impl<F: LinkFault> Link<F> {
     }
 }
 
-/// All links of a run. `F` is the simulator's list of faults.
+/// The simulated network: all links of a run. `F` is the simulator's fault enum.
 pub struct Net<F> {
     links: Vec<Link<F>>,
     sessions: Sessions,
@@ -141,11 +141,11 @@ pub struct Net<F> {
 /// One copy of a message in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight<F> {
-    /// The arrival time. For a `turn-replay` copy, the offset from now is the delay after its
-    /// receiver becomes leader.
+    /// The arrival time. A `turn-replay` copy is held until its receiver becomes leader, and is
+    /// then delayed by this time minus the send time.
     pub arrives_us: u64,
-    /// The fault that created this copy, or `None` for the original. A late copy is delivered even
-    /// after its connection has closed.
+    /// The fault that created this copy, or `None` for the original. A `late-replay` or
+    /// `turn-replay` copy is delivered even after its connection has closed.
     pub copy: Option<F>,
     /// The connection that carries the message, which `Net::arrives` checks.
     pub stream: u64,
@@ -239,8 +239,8 @@ impl<F: LinkFault> Net<F> {
             link.cut = None;
             link.groups_cut = 0;
             link.slow = false;
-            // Drop held-back messages with their connection, because waiting for them would delay
-            // later ones.
+            // Reset a clogged link, which drops its held-back messages. Otherwise later messages
+            // would have to wait behind them.
             if let Some(clog) = link.clogged {
                 let (from, to) = (at / SLOTS_MAX, at % SLOTS_MAX);
                 self.reset(from, to, clog.why);
@@ -281,11 +281,11 @@ impl<F: LinkFault> Net<F> {
     /// Draws a message's normal delay. On a slow link, every message is slow.
     fn usual_us(&self, noise: &mut Prng, slow: bool) -> u64 {
         let delay = self.delay;
-        // Two uniform draws multiplied: a cheap skewed distribution with the wanted mean.
+        // The product of two uniform draws is a cheap skewed distribution with mean `mean_us`.
         let skewed = noise.below(2 * delay.mean_us + 1) * (1 + noise.below(3)) / 2;
         let base = delay.min_us + skewed;
-        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
-        // healing.
+        // The slow-link factor does not apply to the heavy-tail delay, because such long delays
+        // would block an ordered link long after the network heals.
         let heavy = if self.heavy_tail && !self.calm {
             // Half of the messages keep their delay, a quarter take twice as long, an eighth four
             // times, and so on.
@@ -296,8 +296,8 @@ impl<F: LinkFault> Net<F> {
         if slow { base * 20 + 50 * MS } else { base }.max(heavy)
     }
 
-    /// Returns the faults that affect one message. They come from the tape, or are drawn from the
-    /// message's link and send time.
+    /// Returns the faults that affect one message. They come from the tape being replayed, or else
+    /// from a generator seeded with the message's link and send time.
     fn fates_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
         if self.calm {
             return Vec::new();
@@ -307,7 +307,8 @@ impl<F: LinkFault> Net<F> {
         }
         let mut rng = Prng::new(place(self.faults_key, from, to, at));
         let mut roll = |one_in: u64| {
-            // Always draw, so that disabling one fault does not shift the others.
+            // Always draw a number, so that disabling one fault does not change the numbers that
+            // the other faults get.
             let draw = rng.next_u64();
             (one_in > 0 && draw.is_multiple_of(one_in)).then_some(draw / one_in.max(1))
         };
@@ -316,8 +317,8 @@ impl<F: LinkFault> Net<F> {
         fates.extend(roll(self.duplicate_one_in).map(|_| Fate::Duplicate));
         let replay = roll(self.replay_one_in);
         fates.extend(replay.map(|draw| Fate::Replay(10 * MS + draw % (8 * SECOND))));
-        // Do not scale the tail on a slow link, or it would keep a stream busy long after the
-        // healing.
+        // The slow-link factor does not apply to this extra delay, because such long delays would
+        // block an ordered link long after the network heals.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
         let turn = roll(self.turn_one_in);
@@ -328,7 +329,7 @@ impl<F: LinkFault> Net<F> {
         fates
     }
 
-    /// Takes the recorded decisions about messages, in order.
+    /// Takes the message faults that were recorded for the tape, in order.
     pub fn take_fates(&mut self) -> Vec<Decision> {
         match &mut self.fates {
             Fates::Drawn(Some(kept)) => std::mem::take(kept),
@@ -444,14 +445,15 @@ impl<F: LinkFault> Net<F> {
         out
     }
 
-    /// Returns bit flags for whether any link among the first `members` members is cut or slow.
+    /// Returns flags for the links among the first `members` members: bit 0 is set if any is cut,
+    /// and bit 2 if any is slow.
     pub fn fault_bits(&self, members: usize) -> u64 {
         let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
         links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
     }
 
-    /// Checks whether a message sent on `stream` can be delivered now. The error is the fault that
-    /// loses it.
+    /// Checks whether a message sent on connection number `stream` can be delivered now. If not,
+    /// returns the fault that causes its loss.
     pub fn arrives(&self, from: usize, to: usize, stream: u64) -> Result<(), F> {
         let link = &self.links[self.at(from, to)];
         if let Some(why) = link.reset_by
@@ -463,9 +465,9 @@ impl<F: LinkFault> Net<F> {
     }
 }
 
-/// Returns whether the message may be duplicated. A proposal may not, since the copy would be a
-/// second command, and neither a stream nor the sender ever repeats one. Everything else must be
-/// idempotent.
+/// Returns whether the message may be duplicated. A proposal or membership request may not, because
+/// the copy would be a second command, and in production neither the connection nor the sender
+/// repeats one. All other messages must be idempotent.
 fn is_repeatable(message: &NodeMessage) -> bool {
     match message {
         NodeMessage::Raft(messages) => {

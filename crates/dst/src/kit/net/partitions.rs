@@ -6,8 +6,8 @@ pub fn sides(side: u64) -> impl Fn(usize, usize) -> bool {
     move |a, b| (side >> a & 1) != (side >> b & 1)
 }
 
-/// Splits the cluster into two halves that are connected only through the member `middle`. Unless
-/// `mirrored` is set, three members lose only one direction of the link between the halves.
+/// Splits the cluster into two halves that are connected only through the member `middle`. In a
+/// cluster of three, only one direction between the halves is cut, unless `mirrored` is set.
 pub fn bridge(n: usize, middle: usize, mirrored: bool) -> impl Fn(usize, usize) -> bool {
     let half = move |m: usize| (m + n - middle) % n > n / 2;
     move |a, b| a != middle && b != middle && (half(a) != half(b)) && (mirrored || a < b || n > 3)

@@ -26,7 +26,8 @@ pub struct CommittedLog {
 }
 
 impl CommittedLog {
-    /// Returns the log of a new group, which ends at `BOOT_INDEX`. No member applies that entry.
+    /// Returns the log of a new group. It ends at `BOOT_INDEX`, the implicit initial entry that no
+    /// member applies.
     pub fn born() -> CommittedLog {
         let born = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
         CommittedLog { entries: vec![born; BOOT_INDEX.0 as usize] }

@@ -115,16 +115,16 @@ impl Confs {
         self.groups.get(&group).is_some_and(|track| track.pending.is_empty())
     }
 
-    /// Returns the configuration that preceded `conf`.
+    /// Returns the configuration that preceded `conf` in the group's history.
     pub fn before(&self, group: GroupId, conf: &ConfState) -> Option<&ConfState> {
         let made = &self.groups.get(&group)?.made;
         let at = made.iter().rposition(|(_, there)| there == conf)?;
         Some(&made[at.checked_sub(1)?].1)
     }
 
-    /// Returns the configurations under which the entry at `index` may have been committed. There
-    /// are at most two, because its leader may not have applied the latest change yet, but cannot
-    /// propose another until it has.
+    /// Returns the configurations under which the entry at `index` may have been committed. These
+    /// are the last two before that index: the leader may not have applied the latest change yet,
+    /// but it cannot propose another change until it has.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
         let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
         let behind = made.partition_point(|(at, _)| *at < index);

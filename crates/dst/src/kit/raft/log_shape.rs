@@ -16,7 +16,7 @@ pub struct LogShape {
 }
 
 impl LogShape {
-    /// Returns the shape of a log that was read from the WAL.
+    /// Returns the hard state and entry terms of a log that was read from the WAL.
     pub fn of(log: &GroupLog) -> LogShape {
         let mut shape = LogShape { hard: log.hard, start: log.start, ..LogShape::default() };
         let mut runs = log.terms.iter().peekable();

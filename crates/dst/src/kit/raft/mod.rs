@@ -98,8 +98,9 @@ pub struct Safety {
     seen: Map<(NodeId, GroupId), Seen>,
     /// The logs that each member has synced.
     durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
-    /// Destroyed groups. Members that know of the destruction have dropped their logs, while the
-    /// others may still rely on what those logs held.
+    /// Destroyed groups, which are exempt from the quorum checks. Members that know of the
+    /// destruction have dropped their logs, while the others may still count the votes and entries
+    /// in those logs.
     destroyed: BTreeSet<GroupId>,
     /// The records that each member has written since its last sync.
     unsynced: BTreeMap<NodeId, Vec<Record>>,
@@ -185,7 +186,8 @@ impl Safety {
             raft_state.conf,
             expected
         );
-        // A leader commits an entry by counting replicas in its current configuration.
+        // When a leader advances its commit index, a quorum of its current configuration must have
+        // synced that entry.
         let reigned = seen.process == process && seen.leads && seen.term == raft_state.term;
         let lives = !self.destroyed.contains(&group);
         if raft_state.is_leader
@@ -364,7 +366,8 @@ impl Safety {
     pub fn on_write(&mut self, node: NodeId, records: &[Record]) {
         self.unsynced.entry(node).or_default().extend_from_slice(records);
         for record in records {
-            // If the group returns to this member, it is a new replica.
+            // Forget the dropped replica's status. If this member hosts the group again, that is a
+            // new replica.
             if let Record::DropGroup { group } = record {
                 self.seen.remove(&(node, *group));
             }
@@ -399,7 +402,8 @@ impl Safety {
         for (group, had) in self.durable.get(&node).into_iter().flatten() {
             let Some(has) = found.get(group) else {
                 ensure!(
-                    // A dropped log may disappear even if the drop was not synced.
+                    // A group's log may be missing if it was empty, or if the member had written a
+                    // record to drop it, even an unsynced one.
                     !intended.contains_key(group)
                         || had.hard.term == Term::ZERO && had.last() == LogIndex::ZERO,
                     "durable-after-restart",
@@ -420,9 +424,9 @@ impl Safety {
             );
             // Unsynced writes may have survived, including a suffix that replaces synced entries.
             let intended = intended.get(group);
-            // A fetched snapshot can be durable before its WAL record is. If it conflicts with the
-            // log at its last index, the later entries belong to an uncommitted history and may be
-            // gone.
+            // A fetched Raft snapshot can be durable before its WAL record is. If the old log has a
+            // different term at the snapshot's index, the log's later entries were never committed
+            // and may be gone.
             let parted = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
@@ -469,10 +473,10 @@ impl Safety {
             }
             // Index 0 acknowledges nothing: it only tells a stale leader of a newer term.
             MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
-                // A member may handle many messages before one write, so a newer leader may already
-                // have replaced the entries that this reply acknowledges to the older one. Those
-                // entries never reached the disk on their own, but the result is indistinguishable
-                // from their having been synced and the reply delayed.
+                // A member may handle many messages before one WAL write. A newer leader may
+                // therefore have replaced the acknowledged entries before they ever reached the
+                // disk. That is safe: the old leader cannot tell it from a case in which the
+                // entries were synced and the reply was delayed.
                 let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),

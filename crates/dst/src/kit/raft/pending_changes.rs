@@ -47,8 +47,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Returns whether any member for which `counts` is true has a change after `applied` in its
-    /// log.
+    /// Returns whether any member for which `counts` is true has a configuration change after index
+    /// `applied` in its log.
     pub fn is_open(
         &self,
         group: GroupId,
@@ -61,7 +61,8 @@ impl Changes {
         self.logs.iter().any(|((node, of), log)| *of == group && counts(*node) && open(log))
     }
 
-    /// Resets a restarted member's changes to those in its recovered logs.
+    /// Resets the configuration changes tracked for a restarted member to those in its recovered
+    /// logs.
     pub fn on_recovered(&mut self, node: NodeId, found: &BTreeMap<GroupId, LogShape>) {
         for (group, shape) in found {
             let known = self.known.get(group).into_iter().flatten();

@@ -217,8 +217,8 @@ fn disks(a: &Entry) {
         let other = [(1, 1), (2, 3)];
         found(log(5, B, if corrupt { &other } else { &whole }))
     });
-    // Entries after a fetched snapshot may be gone if it conflicts with the log, and must remain if
-    // it matches.
+    // After a restart, the entries that follow a fetched Raft snapshot may be gone if the snapshot
+    // conflicts with the log, and must remain if it matches.
     control("durable-log", |corrupt| {
         let mut logs = log(5, B, &[]);
         let fetched = (index(1), Term(if corrupt { 1 } else { 2 }));

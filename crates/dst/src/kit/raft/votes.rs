@@ -3,8 +3,8 @@
 //! A vote or pre-vote may go only to a candidate whose log is at least as up to date as the voter's
 //! (Raft paper, 5.4.1). A wrong vote eventually loses committed entries. A wrong pre-vote only
 //! disrupts the cluster, which no invariant about logs would detect. Both are therefore checked
-//! against the request as it arrived. The ends of both logs are as the members report them, and
-//! `safety` checks the logs' contents.
+//! against the request as it arrived. This checker trusts the last term and index that the members
+//! report; `Safety` checks the logs' contents.
 
 use super::{Checked, ensure};
 use crate::kit::invariants::control::control;
@@ -34,7 +34,8 @@ pub struct Votes {
 
 impl Votes {
     /// Records the vote requests in a frame for `voter`. `log_end` returns the end of the voter's
-    /// log, which is not used if an earlier message in the frame may change it.
+    /// log before the frame. That end counts as unknown for a request that follows another message
+    /// of the same group, which may have changed the log.
     pub fn on_frame(
         &mut self,
         voter: NodeId,

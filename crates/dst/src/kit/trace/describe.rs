@@ -6,7 +6,8 @@ use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::{Entry, EntryKind, LogIndex, Message, MessageBody, NodeId};
 use quorate_storage::wal::Record;
 
-/// Describes the engine's values, given how to describe the bytes that belong to the application.
+/// Formats log entries, messages and WAL records. Its fields format the payloads that only the
+/// application can decode.
 #[derive(Clone, Copy, Debug)]
 pub struct Describer {
     /// Describes an encoded proposal.

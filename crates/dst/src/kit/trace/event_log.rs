@@ -1,5 +1,5 @@
-//! The event log of a run: the newest events in a ring buffer, and older landmark events that help
-//! a reader to navigate.
+//! The event log of a run. The newest events are in a ring buffer. Of the older events only the
+//! *landmarks* are kept: notes, client marks, and changes of role, term, leader or configuration.
 //!
 //! Events are stored as values and formatted at the end, because most are never read. Memory use is
 //! bounded for any run.
@@ -12,7 +12,8 @@ use std::rc::Rc;
 
 /// Capacity of the ring buffer of recent events.
 const EVENTS_MAX: usize = 50_000;
-/// Maximum number of landmark events kept after they leave the ring buffer.
+/// Maximum number of landmark events (see `EventKind::is_landmark`) that are kept after they leave
+/// the ring buffer.
 const LANDMARKS_MAX: usize = 20_000;
 const BARS_MAX: usize = 5_000;
 
@@ -36,7 +37,7 @@ pub enum Fate {
 }
 
 impl Fate {
-    /// Returns the reason why the frame has not arrived, or nothing if it has.
+    /// Returns the reason why the frame has not arrived, or an empty string if it has.
     pub fn words(self) -> &'static str {
         match self {
             Fate::Flying => "on its way",
@@ -300,7 +301,7 @@ impl EventLog {
 
     pub fn begin_work(&mut self, now_us: u64, m: usize, work: &'static str) {
         let queue = self.working.entry((m, work)).or_default();
-        // Jobs of a crashed process never end, so bound the queue.
+        // The jobs of a crashed process never end, so limit the length of the queue.
         if queue.len() == 64 {
             queue.pop_front();
         }
@@ -369,7 +370,8 @@ impl EventLog {
     pub fn dropped(&self) -> u64 {
         self.dropped - self.landmarks.len() as u64
     }
-    /// Returns each lasting fault with its start time and, unless it is still active, its end time.
+    /// Returns the timeline's bars: each fault that has a duration, with its start time and, unless
+    /// it is still active, its end time.
     pub fn bars(&self) -> impl Iterator<Item = (ActiveFault, u64, Option<u64>)> {
         let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
         over.chain(self.standing.iter().map(|(s, from)| (*s, *from, None)))

@@ -87,7 +87,8 @@ pub fn check_page(seed: &str, violation: &Violation, data: &str) -> Result<(), S
     require(page.len() < PAGE_BYTES_MAX, &format!("{} bytes are too many", page.len()))
 }
 
-/// Checks that strings which could break out of the page's markup survive unchanged.
+/// Checks that strings which could break out of the page's markup are escaped, and read back
+/// unchanged.
 pub fn self_check() {
     let nasty = "</script><script>alert(1)</script><!-- \u{2028} \"\\ \u{1} ü";
     let violation = Violation { rule: "canary", detail: nasty.to_owned() };

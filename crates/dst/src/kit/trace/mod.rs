@@ -4,9 +4,9 @@
 //! hashes agree. The event log (`EventLog`) is recorded only in verbose runs. It affects neither
 //! the hash nor any decision.
 //!
-//! To trace something new, call `note` for a line of text or `client` for a mark in a client's row.
-//! A note that begins with a member's number is drawn in that member's row. Lasting faults are
-//! reported together, with `standing`.
+//! To trace something new, call `note` for a line of text or `client` for a mark in a client's row
+//! of the timeline. A note that begins with a member's number is drawn in that member's row. For
+//! faults that have a duration, pass all the active ones to `standing`.
 
 mod describe;
 mod event_log;
@@ -75,8 +75,8 @@ impl Trace {
         }
     }
 
-    /// Records a sent frame. Returns the event number to pass to `record_fate`, or 0 if the event log is
-    /// off.
+    /// Records a sent frame. Returns the event number to pass to `record_fate`, or 0 if the event
+    /// log is off.
     pub fn sent(
         &mut self,
         now_us: u64,
@@ -196,8 +196,8 @@ impl Trace {
         self.events
     }
 
-    /// Takes the event log, and returns its text lines and its other renderings. Both are empty if
-    /// the event log is off.
+    /// Takes the event log, and returns its full text as lines, plus its key events and timeline
+    /// data. All are empty if the event log is off.
     pub fn take_event_log(
         &mut self,
         now_us: u64,
@@ -216,7 +216,7 @@ impl Trace {
     }
 }
 
-/// The renderings of an event log other than its full text (whose columns are `text::HEAD`).
+/// The key events and the timeline data of an event log. The full text is returned separately.
 #[derive(Debug, Default)]
 pub struct Renderings {
     /// The text lines of the key events: notes, commits, and changes of role, term, leader or

@@ -25,7 +25,7 @@ struct Line {
     group: Option<GroupId>,
     term: String,
     what: String,
-    /// Whether this is a key event, which also appears in the short log.
+    /// Whether the line also appears in the short list of key events.
     is_key_event: bool,
 }
 
@@ -197,8 +197,8 @@ fn columns(line: &Line, row: Option<&Row>) -> String {
 /// The column headings.
 pub const HEAD: &str = "       time  who  role  group term  last/commit/applied  what (F follower, P/C candidate, L leader)";
 
-/// Returns the newest `lines_max` of `lines`. If `detail` names a group, the lines of other groups
-/// are omitted.
+/// Returns the newest `lines_max` of `lines`. If `detail`, the description of a violation, names a
+/// group, the lines of other groups are omitted.
 pub fn tail<'a>(lines: &'a [String], detail: &str, lines_max: usize) -> Vec<&'a str> {
     let group: String = match detail.split_once("group ") {
         Some((_, rest)) => rest.chars().take_while(char::is_ascii_digit).collect(),

@@ -3,7 +3,8 @@
 //! `viewer/data.js` reads this format, and depends on the order of the fields.
 //!
 //! The size is bounded. Only the newest events include their full `Debug` text. If the data is
-//! still too large, the oldest events are omitted, and landmarks are the last to go.
+//! still too large, the oldest events are omitted. Notes and changes of role, term, leader or
+//! configuration are the last to go.
 
 use super::event_log::{
     CallRecord, Event, EventKind, EventLog, FinalState, FrameCopy, LogTerms, Row,

@@ -10,10 +10,11 @@
 //! | `Cleared` | the group's leader | A destroys its replica, including its trees and its log |
 //! | `Forgotten` | A | A can be chosen as a target again |
 //!
-//! Invariant: every member of the group's configuration is in `Placement::holders`. The target may
-//! change at any time, and the group's leader may know only an old one. A leader therefore changes
-//! nothing until it has seen the root group accept its own term, by which time it knows everything
-//! that its predecessors knew. Reports for other terms or other targets are ignored.
+//! Invariant: every member of the group's Raft configuration is in `Placement::holders`, the set of
+//! members that have a replica. The target set of members may change at any time, and the group's
+//! leader may know only an old one. A leader therefore changes no configuration until it has seen
+//! the root group apply its `Taken` report, which records its term. By then it knows every target
+//! that earlier leaders knew. Reports for other terms or other targets are ignored.
 
 pub mod plan;
 
@@ -67,8 +68,8 @@ impl Catalogue {
     pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
         let rotation = match self.placement(group) {
             None => group.0,
-            // A placed group's voters were also assigned in rotation, so hash the ID to avoid a
-            // correlation.
+            // The planner spreads placed groups over the members in turn, so rotating by group ID
+            // too could keep choosing the same leaders. Hash the ID instead.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
         let from_there =
@@ -76,8 +77,8 @@ impl Catalogue {
         from_there.take(voters.len()).copied().find(|id| !self.is_drained(*id))
     }
 
-    /// Returns the member to which `member` relays the group's clients, or `None` if it serves them
-    /// itself.
+    /// Returns the member to which `member` should relay client requests for the group, or `None`
+    /// if `member` serves the group itself.
     pub fn home_for(
         &self,
         group: GroupId,
@@ -187,8 +188,8 @@ impl ClusterState {
         self.catalogue.store(tree, group).map(|()| Ok(ClusterReply::Done))
     }
 
-    /// Makes `member` the only holder of each placed group that it `has`, and destroys the other
-    /// placed groups. It is used when all other members are lost.
+    /// Makes `member` the only host of each placed group for which `has` returns true, and destroys
+    /// the other placed groups. It is used when all other members are lost.
     pub(crate) fn keep_only_on(
         &mut self,
         tree: &mut Tree,

@@ -1,5 +1,5 @@
-//! Chooses the members for replicas, as a function of the root state and the set of unreachable
-//! members.
+//! Chooses which members host each placed group's replicas, from the root group's state and the set
+//! of unreachable members.
 //!
 //! A replica goes to a voter that is reachable, not full and not drained. The planner prefers the
 //! zone with the fewest replicas of that group, and then the member with the lowest load. Every
@@ -22,7 +22,8 @@ pub struct Planner<'a> {
     away: &'a Members,
     /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
-    /// For each voter that is not departing, the total load of the groups whose target includes it.
+    /// For each voter that is not being removed, the total load of the replicas that it will host
+    /// once the current moves are complete.
     loads: BTreeMap<NodeId, usize>,
 }
 
@@ -44,11 +45,11 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Chooses the members for a new group. Returns fewer than `copies` if too few are eligible,
-    /// and none unless they form a majority of `copies`.
+    /// Chooses the members that host a new group with `copies` replicas. Returns fewer if too few
+    /// members are eligible, and an empty set if they would not be a majority of `copies`.
     ///
-    /// Every member must compute the same result, including one whose older release ignored
-    /// weights. So this counts replicas and does not weigh them.
+    /// This counts each replica as 1 and ignores `Placement::weight`, because every member must
+    /// compute the same result, including members whose older release has no weights.
     pub fn first_homes(mut self, copies: u64) -> Members {
         for (_, placement) in self.root.catalogue.placements() {
             self.count(&placement.target, 1 - placement.load() as isize);
@@ -97,8 +98,8 @@ impl<'a> Planner<'a> {
         for &id in &placement.target {
             let Some(reason) = self.reason_to_leave(id) else { continue };
             let mut target = without(&placement.target, id);
-            // If no other member is eligible, fall back to the member that `id` was meant to
-            // replace.
+            // If no other member is eligible and `id` was itself the destination of an unfinished
+            // move, fall back to the member that the replica was moving from.
             let former = placement
                 .homes
                 .difference(&placement.target)
@@ -109,7 +110,9 @@ impl<'a> Planner<'a> {
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));
             }
-            // Without a replacement, keep a replica that may come back.
+            // Without a replacement, drop `id` only if it is being removed from the cluster or does
+            // not serve the group yet. Otherwise keep its replica, because the member may come
+            // back.
             let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
             if replacement.is_some() || is_no_loss && !target.is_empty() {
                 return Some((target, reason));
@@ -191,8 +194,9 @@ impl<'a> Planner<'a> {
         free.copied().min_by_key(|id| (self.cost(placement, others, *id), tie_break(*id)))
     }
 
-    /// Returns the cost of a replica on `id`, where lower is better: whether the member is not
-    /// pinned, how many of `others` share its zone, and its load.
+    /// Returns the cost of a replica on `id`, where lower is better. In order of importance:
+    /// whether `id` is outside the operator's pinned members, how many of `others` share its zone,
+    /// and its load.
     fn cost(&self, placement: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
         let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
         let shared =

@@ -47,7 +47,7 @@ impl<M: StateMachine> Core<M> {
         })
     }
 
-    /// Has a query dispatched again once its group has a leader.
+    /// Queues the query `seq`, to be dispatched again once its group has a leader.
     pub fn park_query(&mut self, group: GroupId, seq: u64) {
         self.group_mut(group).parked.push_back(seq);
     }

@@ -65,7 +65,8 @@ impl PrivateKey {
     pub fn supports(&self, scheme: Scheme) -> bool {
         match (&self.public, scheme) {
             (PublicKey::Rsa { .. }, Scheme::RsaPkcs1(_)) => true,
-            // The padded message holds the hash, the salt and two more bytes.
+            // The key must be large enough for the PSS-padded message: the hash, a salt of the same
+            // size and two more bytes.
             (PublicKey::Rsa { .. }, Scheme::RsaPss(hash) | Scheme::RsaPssAnySalt(hash)) => {
                 self.public.rsa_bits() > Some(8 * (2 * hash.bytes() + 1) + 1)
             }

@@ -52,7 +52,8 @@ pub fn verify(
     Ok(from..=path.iter().map(|it| it.not_after).fold(i64::MAX, i64::min))
 }
 
-/// How far an attempt got. The failure of the furthest attempt is the one that is reported.
+/// The stage at which an attempt to build a path failed. If all attempts fail, the error from the
+/// latest stage is reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Signature,

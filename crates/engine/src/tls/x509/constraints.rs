@@ -27,7 +27,7 @@ enum Subtree {
     },
 }
 
-/// A name of a certificate below the CA.
+/// A subject alternative name to check against a CA's constraints.
 enum Candidate<'a> {
     Dns(&'a str),
     Email { local: &'a str, domain: &'a str },
@@ -173,7 +173,8 @@ impl Subtree {
         })
     }
 
-    /// Whether `name` is a wildcard that matches the root of this subtree.
+    /// Whether `name` is a wildcard that covers this subtree's domain, as `*.example.com` covers
+    /// `a.example.com`.
     fn overlaps(&self, name: &Candidate<'_>) -> bool {
         let (Subtree::Dns(root), Candidate::Dns(name)) = (self, name) else { return false };
         let parents = name.split_once('.').zip(root.split_once('.'));

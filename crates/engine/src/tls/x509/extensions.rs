@@ -52,7 +52,8 @@ impl Extensions {
 
     /// Parses one extension into `self`, and returns whether all of it was understood.
     fn add(&mut self, oid: &str, is_critical: bool, value: &[u8]) -> Result<bool, String> {
-        // Extensions that have no effect here need only have the right outer type.
+        // For extensions that verification does not use, check only the critical flag and the outer
+        // ASN.1 tag.
         let unused = |name: &str, tag: u8, may_be_critical: bool| {
             if is_critical && !may_be_critical {
                 return Err(format!("the {name} extension must not be marked critical"));

@@ -37,13 +37,14 @@ pub struct Certificate {
     /// Start of the validity period. Like `not_after`, it is in seconds since the Unix epoch.
     pub not_before: i64,
     pub not_after: i64,
-    /// The public key, or why it is unusable. That is an error only when the key is needed.
+    /// The public key, or why it is unusable. An unusable key causes an error only when it is
+    /// needed.
     pub public_key: Result<PublicKey, String>,
     pub extensions: Extensions,
     /// The bytes that the issuer signed.
     signed: Vec<u8>,
-    /// The signature algorithm, or why it is unusable. That is an error only when the signature is
-    /// verified, which never happens for a root.
+    /// The signature algorithm, or why it is unusable. An unusable algorithm causes an error only
+    /// when the signature is verified, which never happens for a root CA.
     scheme: Result<Scheme, String>,
     signature: Vec<u8>,
 }

@@ -13,7 +13,8 @@ pub struct Name {
     pub der: Vec<u8>,
     /// The name in the style of RFC 4514: `CN=root,O=acme`.
     pub text: String,
-    /// The last common name, as in Go. LDAP directories put containers first: `CN=Users/CN=alice`.
+    /// The common name. If there are several, this is the last, as in Go: LDAP directories put
+    /// containers first, as in `CN=Users/CN=alice`.
     pub common_name: String,
 }
 
@@ -74,7 +75,7 @@ fn string(value: &Any<'_>) -> Result<String, String> {
         Some(Tag::NumericString) => {
             ("NumericString", limited(|byte| byte.is_ascii_digit() || *byte == b' '))
         }
-        // `*` and `&` are not in the standard's alphabet, but are common.
+        // The standard does not allow `*` and `&` in a PrintableString, but they are common.
         Some(Tag::PrintableString) => (
             "PrintableString",
             limited(|byte| byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(byte)),

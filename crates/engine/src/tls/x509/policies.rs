@@ -1,7 +1,8 @@
 //! Certificate policies (RFC 5280, 6.1), for a verifier that accepts any policy.
 //!
-//! Such a verifier fails only if a CA requires an explicit policy and no policy runs through the
-//! whole path. The deepest level of the RFC's policy tree is enough to decide that.
+//! Such a verifier fails only if a CA requires an explicit policy and no policy is valid for the
+//! whole path. Deciding that needs only the deepest level of the RFC's policy tree, so only that
+//! level is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -301,7 +301,8 @@ fn stays_whole(seed: u64) {
             let page = newest % 2 * PAGE_BYTES as u64;
             forked.corrupt(PATH, page + 20, |bytes| bytes[0] ^= 1, 1);
             let older = open(&forked, Shape::TINY);
-            // The job's own meta page may already be on disk, in which case the store opens at it.
+            // The running checkpoint's meta page may already be on disk, in which case the store
+            // opens at that checkpoint.
             let at = older.checkpoint();
             let expected = if at > newest { &model } else { &states[at as usize] };
             assert_eq!(contents(&older.tree(GROUP, KIND).view()), *expected);

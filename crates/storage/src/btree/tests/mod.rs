@@ -42,7 +42,7 @@ pub fn assert_clean(store: &Store) {
     assert!(report.is_clean(), "{report:#?}");
 }
 
-/// Runs a checkpoint of `trees` to completion, and lets them adopt it.
+/// Runs a checkpoint of `trees` to completion, and calls `Tree::adopt` on each.
 pub fn checkpoint(store: &Store, trees: &mut [&mut Tree]) -> CheckpointDone {
     checkpoint_with(store, trees, BTreeMap::new())
 }

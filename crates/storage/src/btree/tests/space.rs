@@ -378,8 +378,8 @@ fn a_checkpoint_writes_only_what_changed() {
     };
     assert_eq!(written(&mut tree), PAGE_BYTES as u64, "nothing but a meta");
     tree.put(&number(77), vec![2; 100].into(), true).unwrap();
-    // Expect the leaf (two pages), the inner nodes, the catalogue, the map, its index and the meta
-    // page.
+    // Expect the leaf (two pages), the inner nodes, the catalogue, the free-space map, its index
+    // and the meta page.
     let bytes = written(&mut tree);
     assert!(bytes <= 9 * PAGE_BYTES as u64, "{bytes}");
     // Removing a missing key changes nothing.

@@ -190,7 +190,7 @@ fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> 
 fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     let pending = std::mem::take(&mut inode.pending);
     if pending.is_empty() {
-        // Data that a failed sync dropped is still visible in the live image, and is lost here.
+        // A failed sync drops data that reads still return. Discard that data too.
         inode.live = inode.durable.clone();
         return;
     }
@@ -228,8 +228,8 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
             Pending::Length { len, .. } => {
                 lengths_seen += 1;
                 if lengths_seen <= lengths_kept {
-                    // The final length is set below. Only truncation matters here, because it
-                    // zeroes the bytes beyond it.
+                    // The final length is set below. Apply only truncations here, because they zero
+                    // the bytes beyond the new length.
                     if len < length {
                         image.set_len(len);
                     }

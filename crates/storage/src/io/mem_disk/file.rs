@@ -95,7 +95,7 @@ fn inode(state: &mut State, id: u64) -> &mut Inode {
     state.inodes.get_mut(&id).expect("an open handle keeps its file")
 }
 
-/// Writes `data` to the live image, and records it as a change that a crash may lose.
+/// Writes `data` to the contents that reads see, and records it as a change that a crash may lose.
 fn write_pending(state: &mut State, id: u64, offset: u64, data: Arc<[u8]>) {
     if data.is_empty() {
         return;
@@ -185,8 +185,9 @@ impl File for MemFile {
         let (mut state, permit) = self.state_to_write("sync")?;
         state.ops.syncs += 1;
         if let Some(kind) = state.fault(FaultOp::Sync, &self.path) {
-            // Like a real kernel, treat the unwritten pages as clean, while reads still show their
-            // new contents. A random subset of them has reached the disk.
+            // After a failed sync, a real kernel marks the unwritten pages as clean, although reads
+            // still show their new contents. Do the same, and let a random subset of them reach the
+            // disk.
             let mut prng = state.prng.clone();
             let inode = inode(&mut state, self.inode);
             for change in std::mem::take(&mut inode.pending) {

@@ -1,7 +1,7 @@
-//! The contents of one file, as copy-on-write pages that images share.
+//! The contents of one in-memory file, stored as copy-on-write pages that its copies share.
 //!
-//! Sharing makes a file's durable image and a fork of a disk almost free, and pages of zeros are
-//! not stored.
+//! Sharing makes it almost free to keep a file's synced contents next to its current ones, and to
+//! fork a disk. Pages of zeros are not stored.
 
 use std::sync::Arc;
 
@@ -78,8 +78,8 @@ impl Image {
         self.len = len;
     }
 
-    /// Shares the pages of `from` that cover `offset..offset + len`. The length is unchanged, so
-    /// the caller must finish with `set_len`.
+    /// Copies the pages of `from` that cover `offset..offset + len` into this image, by sharing
+    /// them. The length is unchanged, so the caller must finish with `set_len`.
     pub fn share_pages(&mut self, from: &Image, offset: u64, len: u64) {
         if len == 0 {
             return;

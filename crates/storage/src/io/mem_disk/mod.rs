@@ -200,7 +200,8 @@ struct State {
     dir_ops: Vec<DirOp>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
-    /// The latest sequence number. It orders the changes of all files for the crash modes.
+    /// The sequence number of the latest change. It orders the changes of all files, so that a
+    /// crash can keep those before or after some point.
     next_seq: u64,
     /// Counts crashes and process kills. Handles from an earlier generation are invalid.
     generation: u64,
@@ -208,8 +209,8 @@ struct State {
     ops: Ops,
     /// Mutating operations left until the power fails. `Some(0)` means that the power is off.
     power_left: Option<u64>,
-    /// The trigger set by `set_crash_at`: the labels of two consecutive operations, and the number
-    /// of matches left until the power fails.
+    /// The trigger set by `set_crash_at`: the labels (see `watch`) of two consecutive operations,
+    /// and how many more times that pair must occur until the power fails.
     power_at: Option<(Option<u8>, u8, u64)>,
     capacity: Option<u64>,
     /// What the last power failure lost.
@@ -458,7 +459,8 @@ impl MemDisk {
         MemDisk { state: Arc::new(Mutex::new(copy)) }
     }
 
-    /// Starts recording each mutating operation under the label that `name` returns for it.
+    /// Starts recording a label for each mutating operation. `name` computes the label from the
+    /// operation's name and path, and `watched` returns the recorded labels.
     pub fn watch(&self, name: fn(&str, &Path) -> u8) {
         self.state().watch = Some(name);
     }
@@ -481,9 +483,9 @@ impl MemDisk {
         self.state().power_left = Some(nth);
     }
 
-    /// Like `set_crash_after`, but counts only operations labelled `second` that directly follow
-    /// one labelled `first` (see `watch`). If `first` is `None`, it counts those that are the first
-    /// since `watched` was last called.
+    /// Makes the power fail during the `nth` operation labelled `second` that directly follows one
+    /// labelled `first` (`watch` assigns the labels). If `first` is `None`, an operation labelled
+    /// `second` counts only if it is the first since `watched` was last called.
     pub fn set_crash_at(&self, first: Option<u8>, second: u8, nth: u64) {
         assert!(nth > 0, "the first operation to fail is number 1");
         self.state().power_at = Some((first, second, nth));
@@ -564,7 +566,7 @@ impl MemDisk {
     /// Returns whether a crash may lose anything: file contents, a length or a name.
     pub fn has_unsynced_changes(&self) -> bool {
         let state = self.state();
-        // Losing the name of a lock file does not matter.
+        // Ignore the unsynced creation of a lock file, since losing it does no harm.
         let means = |op: &DirOp| match &op.change {
             DirChange::Link { path, .. } => !state.locks.contains(path),
             _ => true,
@@ -587,8 +589,8 @@ impl MemDisk {
         Some(bytes)
     }
 
-    /// Simulates bit rot: silently applies `change` to `len` bytes at `offset`, in both the live
-    /// and the durable image. The file must exist and be long enough.
+    /// Simulates bit rot: silently applies `change` to `len` bytes at `offset`, in both the current
+    /// and the synced contents. The file must exist and be long enough.
     pub fn corrupt(
         &self,
         path: impl AsRef<Path>,
@@ -618,7 +620,7 @@ impl MemDisk {
         self.corrupt(path, offset, |old| old.copy_from_slice(bytes), bytes.len());
     }
 
-    /// Silently truncates or extends a file, in both the live and the durable image.
+    /// Silently truncates or extends a file, in both its current and its synced contents.
     pub fn resize(&self, path: impl AsRef<Path>, len: u64) {
         let mut state = self.state();
         let inode = state.file_at(path.as_ref()).expect("the file to resize exists");

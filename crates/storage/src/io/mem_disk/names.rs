@@ -127,7 +127,8 @@ impl Disk for MemDisk {
         if !self.list(dir)?.is_empty() {
             return Err(StorageError::io("rmdir", dir, io::ErrorKind::DirectoryNotEmpty.into()));
         }
-        // Removing a directory is durable immediately, so a crash must not bring back a file in it.
+        // Removing a directory is durable immediately, so sync it first. Otherwise a crash could
+        // bring back a deleted file inside it.
         self.sync_dir(dir)?;
         self.state().dirs.remove(&normal(dir));
         Ok(())

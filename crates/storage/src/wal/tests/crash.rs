@@ -216,8 +216,8 @@ fn old_bytes_of_a_recycled_segment_never_replay() {
     let mut model = Model::default();
     let mut recycled = 0;
     for round in 0..60 {
-        // All batches have the same size, so stale ones lie exactly where recovery looks for the
-        // next batch.
+        // All batches have the same size, so those left over in a recycled segment lie exactly
+        // where recovery looks for the next batch.
         let index = round + 1;
         let mut records = vec![append(1, vec![entry(1, index, vec![round as u8; 200])])];
         if round > 0 {

@@ -135,11 +135,13 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
     let copy = disk.fork();
     copy.flip_bit(segment(1), (seal + 30) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // This holds even if only the head of the next segment's first batch is intact.
+    // The damaged seal is still reported if only the head of the next segment's first batch is
+    // intact.
     let start = Wal::open(Arc::new(disk.fork()), dir(), tiny()).unwrap().0.segments[1].start;
     copy.flip_bit(segment(2), (start + 60) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // Without that head, the state looks like an interrupted rotation.
+    // With that head damaged too, the WAL looks as if a crash had interrupted the rotation, and
+    // opens.
     copy.flip_bit(segment(2), start * 8);
     let (wal, logs) = Wal::open(Arc::new(copy.clone()), dir(), tiny()).unwrap();
     assert_eq!(logs[&group(1)].last.0 as usize, logs[&group(1)].tail.len());

@@ -1,4 +1,4 @@
-//! Forms that vary the extensions, apart from names.
+//! Certificate chain test cases that vary the X.509 extensions, except those about names.
 
 use super::super::der::{boolean, integer, oid, sequence, tagged};
 use super::super::{BASIC_CONSTRAINTS, Spec};

@@ -1,4 +1,4 @@
-//! Forms that vary subjects, alternative names and name constraints.
+//! Certificate chain test cases that vary subjects, alternative names and name constraints.
 
 use super::super::ALT_NAMES;
 use super::super::der::{UTF8, attribute, common_name, name, oid, sequence, tagged};
@@ -114,7 +114,8 @@ fn constraints(table: &mut Table) {
     let value = |is_permitted: bool, base: Vec<u8>| {
         sequence(&[tagged(if is_permitted { 0xa0 } else { 0xa1 }, &sequence(&[base]))])
     };
-    // The last two columns: whether the name is inside the subtree, and whether it overlaps it.
+    // `is_inside` is whether the constraint's subtree covers all of `name`, and `overlaps` whether
+    // it covers any of it. They differ for a wildcard name.
     for (tag, subtree, name, is_inside, overlaps) in [
         (DNS, &b"b.test"[..], &b"b.test"[..], true, true),
         (DNS, b"b.test", b"A.B.test", true, true),
