@@ -338,7 +338,7 @@ pub struct KeyspaceLoadRequest {
     /// The cluster ID that `Create` returned. This protects a later keyspace with the same name.
     #[prost(uint64, tag = "2")]
     pub cluster_id: u64,
-    /// One chunk of the snapshot, in the internal encoding that `quorate ctl keyspace restore` produces (`src/codec/load.rs`).
+    /// One chunk of the snapshot, in the internal encoding that `quorate ctl keyspace restore` produces (`src/kv/codec/load.rs`).
     #[prost(bytes = "bytes", tag = "3")]
     pub piece: ::prost::bytes::Bytes,
 }

@@ -260,7 +260,7 @@ mod tests {
             (moved, &roster(), ["error validating peerURLs", "unmatched member", "10.0.0.3:9"]),
             (ALL, &taken, ["already been bootstrapped", "member 3", "add it again"]),
             (ALL, &newer, ["incompatible with current running cluster", "version is 3", "1 to 2"]),
-            (ALL, &learners, ["too many learner members", "--max-learners", "it has 2"]),
+            (ALL, &learners, ["too many learner members", "--max-learners", "the cluster has 2"]),
         ] {
             let error = assigned(cluster, roster).expect_err(parts[1]);
             for part in parts {

@@ -39,7 +39,7 @@ pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
         format!("set -eu -o pipefail\ntrap 'kill -9 $(jobs -p) 2>/dev/null' EXIT\n{commands}");
     // Send the output to a file, because members that outlive a failed script would hold a pipe
     // open.
-    let output_path = dir.path().join("output");
+    let output_path = dir.path().join("script.log");
     let file =
         || Stdio::from(std::fs::File::options().append(true).open(&output_path).expect("opened"));
     std::fs::write(&output_path, "").expect("written");

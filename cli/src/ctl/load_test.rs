@@ -23,7 +23,7 @@ pub enum Check {
     Datascale(Load<'d'>),
 }
 
-/// `WHAT` keeps the keys of the two apart.
+/// Options of a load test. `WHAT` gives each kind of test its own default key prefix.
 #[derive(Args)]
 pub struct Load<const WHAT: char> {
     /// Size of the workload: s, m, l or xl

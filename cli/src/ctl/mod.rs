@@ -83,7 +83,7 @@ struct Cli {
     command: Command,
 }
 
-/// What every command is given.
+/// The options that all commands share, and the command to run.
 #[derive(Args)]
 struct Ctl {
     #[command(flatten, next_help_heading = "Global options")]

@@ -99,8 +99,8 @@ fn warn_if_plaintext<'a>(options: &TlsOptions, urls: impl Iterator<Item = &'a Ur
     for url in urls.filter(|url| options.is_enabled() && !url.scheme().is_secure()) {
         tracing::warn!(
             %url,
-            "this URL is served without TLS although a certificate is configured, because its \
-             scheme is http or unix"
+            "scheme is http or unix while key and cert files are present; this URL is served \
+             without TLS"
         );
     }
 }

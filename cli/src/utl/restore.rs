@@ -130,7 +130,7 @@ impl Restore {
         let mut text: String = warnings.iter().map(|warning| format!("{warning}\n")).collect();
         text.push_str(&state);
         for member in &wanted.members {
-            let is_this = if member.id == node { " (the restored member)" } else { "" };
+            let is_this = if member.id == node { ", which is this one" } else { "" };
             writeln!(
                 text,
                 "added member {} ({}) to cluster {}{is_this}",
