@@ -145,7 +145,8 @@ fn read_chunks(tree: &Tree) -> Result<Option<Vec<u8>>, StorageError> {
 }
 
 fn write_chunks(tree: &mut Tree, bytes: &[u8]) -> Result<(), StorageError> {
-    // An empty state gets one empty chunk, which distinguishes it from a new group.
+    // A state that serializes to no bytes gets one empty chunk, because an empty tree would be read
+    // as a new group.
     let chunks: Vec<&[u8]> =
         if bytes.is_empty() { vec![bytes] } else { bytes.chunks(CHUNK_BYTES).collect() };
     for number in chunks.len() as u64..tree.len() {

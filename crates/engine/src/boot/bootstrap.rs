@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Size of the WAL's first segment. It is small because no client is served until this segment has
-/// been zero-filled, and then copied by WAL recovery. The next segment is prepared while the member
-/// serves.
+/// Size of the WAL's first segment. It is small to keep the first start fast: before any client is
+/// served, this segment is filled with zeros and then copied by WAL recovery. The next segment is
+/// prepared while the member serves.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Returns the store file's temporary path during a bootstrap.
@@ -54,8 +54,8 @@ pub fn is_leftover_wal(
     Ok(Wal::scan(disk.clone(), wal_dir, WalOptions::default())?.0.batches() <= 1)
 }
 
-/// Bootstraps the member. The caller holds the lock, and has checked that there is no store and at
-/// most a leftover WAL.
+/// Bootstraps the member. The caller holds the data directory's lock. It has checked that there is
+/// no store, and no WAL except one left by an incomplete bootstrap.
 pub(super) fn run<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,
@@ -71,8 +71,8 @@ pub(super) fn run<M: StateMachine>(
     let snap_dir = path.parent().expect("the store is in a directory");
     disk.create_dir_all(snap_dir)?;
     if disk.exists(&path)? {
-        // Remove the WAL first, and durably. If a crash left the WAL without `db.bootstrapping`,
-        // nothing would prove that the WAL is a leftover.
+        // Clean up after an incomplete bootstrap. Remove its WAL first, and durably: only the file
+        // `db.bootstrapping` proves that the WAL may be removed, so that file must outlive it.
         if disk.exists(&wal_path)? {
             Wal::remove(&**disk, &wal_path)?;
         }
@@ -93,6 +93,6 @@ pub(super) fn run<M: StateMachine>(
     let identity = WalIdentity { cluster, node, incarnation };
     let mut wal = Wal::create(disk.clone(), &wal_path, identity, options)?;
     init_wal(&mut wal, groups, initial)?;
-    // Recovery syncs the directory before the member runs.
+    // The rename needs no sync here: recovery syncs the directory before the member runs.
     Ok(disk.rename(&path, &config.store_path())?)
 }

@@ -48,7 +48,8 @@ pub fn caught_up<M: StateMachine>(
 ) -> Result<Engine<M>, BootError> {
     config.bootstrap = Bootstrap::Never;
     let mut member = boot(disk, config)?;
-    // Go in ascending order, because the root group's log may create and destroy other groups.
+    // Apply the groups in ascending order of ID. That puts the root group first, whose log may
+    // create and destroy the others.
     let mut next = Some(GroupId::ROOT);
     while let Some(group) = next {
         // Read from the WAL directly and bypass the Raft replica, which must not decide or send
@@ -58,8 +59,8 @@ pub fn caught_up<M: StateMachine>(
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;
-            // Stop when the WAL has no more entries, even before `end`. A sole voter has already
-            // appended the first entry of a new term, but only in memory.
+            // The WAL may end before `end`: at boot, a sole voter appends the first entry of a new
+            // term, and that entry is still only in memory.
             if entries.is_empty() {
                 break;
             }
@@ -70,9 +71,11 @@ pub fn caught_up<M: StateMachine>(
     Ok(member)
 }
 
-/// Makes this member the only member of its cluster. It is idempotent. A crash leaves either the
-/// old or the new membership: the checkpoint is the commit point, and if the WAL records that
-/// follow it are lost, `boot` writes each Raft log's new start.
+/// Makes this member the only member of its cluster. It is idempotent.
+///
+/// A crash leaves either the old or the new membership, because the change takes effect with one
+/// checkpoint. The WAL records written after that checkpoint give each Raft log its new start; if a
+/// crash loses them, `boot` writes the new starts.
 pub fn stand_alone<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
@@ -84,7 +87,8 @@ pub fn stand_alone<M: StateMachine>(
     if !member.state.applier.root().members.contains_key(&node) {
         return Err(BootError::NotAMember { path, node });
     }
-    // The entries just applied may have changed the membership; `stand_alone` below overrides that.
+    // Any membership changes that `caught_up` applied are overridden by `Applier::stand_alone`
+    // below.
     log_dropped_groups(&member.state.applier);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;

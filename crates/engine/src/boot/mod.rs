@@ -195,9 +195,9 @@ pub enum BootError {
          {store} and {wal}); check --data-dir and --wal-dir"
     )]
     Mixed {
-        /// The directory ID in the store.
+        /// The data directory's random ID, as recorded in the store.
         store: Incarnation,
-        /// The directory ID in the WAL.
+        /// The data directory's random ID, as recorded in the WAL.
         wal: Incarnation,
     },
     /// Entries are missing between the store's applied index and the start of the Raft log.
@@ -277,9 +277,9 @@ pub enum BootError {
     },
 }
 
-/// Returns the IDs that own a data directory, and the membership and catalogue in its last
-/// checkpoint. Those are empty if the member had not joined yet. Returns `None` if the directory
-/// was not completely bootstrapped.
+/// Returns a data directory's identity (its cluster, member and directory IDs), and the membership
+/// and catalogue in its last checkpoint. The membership and catalogue are empty if the member had
+/// not joined yet. Returns `None` if the directory was not completely bootstrapped.
 pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -321,8 +321,8 @@ pub fn boot<M: StateMachine>(
     let lock = match lock_existing(&*disk, &config.data_dir)? {
         Some(lock) => lock,
         None => {
-            // Check first, so that a refused start does not leave a lock file behind. The result is
-            // discarded because it was read without the lock.
+            // Examine the directory before creating the lock file, so that a refused start does not
+            // leave that file behind. The result is discarded because it was read without the lock.
             examine(&disk, &config)?;
             disk.create_dir_all(&config.data_dir.join("member"))?;
             disk.lock(&config.data_dir.join("member/lock"))?
@@ -466,7 +466,7 @@ struct Recovery {
     /// The Raft logs in the WAL whose groups are not in the store's checkpoint: they were created
     /// after it, or were destroyed or moved away.
     orphans: BTreeMap<GroupId, GroupLog>,
-    /// Records that a crash prevented from being written, and that recovery appends to the WAL.
+    /// Records for recovery to append to the WAL, because a crash kept them from being written.
     amends: Vec<Record>,
 }
 
@@ -489,8 +489,8 @@ impl Recovery {
         if ours.incarnation != theirs.incarnation {
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
-        // The store is renamed to `db` only after the WAL's first batch, so an empty WAL has lost
-        // data.
+        // Bootstrap renames the store to `db` only after syncing the WAL's first batch. That store
+        // exists, so an empty WAL means that data was lost.
         if logs.is_empty() {
             return Err(BootError::LogMissing { path: wal_path });
         }
@@ -504,9 +504,10 @@ impl Recovery {
             let meta = GroupMeta::decode(&bytes, &path)?;
             let mut log = match logs.remove(&group) {
                 Some(log) => log,
-                // The group was checkpointed just after its creation or a snapshot install, before
-                // any of its log was synced. So this replica has not sent a vote or an
-                // acknowledgement.
+                // The WAL has no log for the group: it was checkpointed just after its creation or
+                // a snapshot install, before any of its log was synced. Starting a new log is safe,
+                // because a replica that has synced nothing has neither voted nor acknowledged
+                // entries.
                 None if meta.is_as_installed() => {
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
                     amends.push(Record::HardState { group, hard });
@@ -519,14 +520,15 @@ impl Recovery {
             let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
-        // The remaining logs are of groups that the checkpoint does not contain. A trimmed log
-        // proves that its group was once checkpointed. Unless that group was destroyed or moved
-        // away, this store does not match the WAL.
+        // The remaining logs belong to groups that are not in the store's checkpoint. A log is
+        // trimmed only after its group was checkpointed, so a trimmed log here means that the store
+        // does not match the WAL, unless the group was destroyed or moved away.
         let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-                // `cleared` is the group's log position at which this member had left the group. A
-                // log that starts later belongs to a new replica that has since moved back here.
+                // By the log position `cleared`, this member had been removed from the group. A log
+                // that starts later belongs to a new replica, created when the group moved back
+                // here.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
             if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
@@ -554,7 +556,8 @@ impl Recovery {
         }
         let store = Store::open(disk.clone(), &path, config.store)?;
         config.core.incarnation = store.identity().incarnation;
-        // Open the applier before modifying the WAL, because this reads pages that may be damaged.
+        // Open the applier before modifying the WAL: opening it reads store pages, and fails if
+        // they are damaged.
         let mut applier = Applier::open(
             store.clone(),
             path,
@@ -603,8 +606,8 @@ impl Recovery {
 }
 
 /// Returns whether this is an initial member of a new or restored cluster that has no log entries
-/// yet. Such a member has no earlier release to roll back to, so it can prepare for the newest
-/// cluster version at once.
+/// yet. Such a member has no earlier release to roll back to, so it can raise its store format for
+/// the newest cluster version at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())

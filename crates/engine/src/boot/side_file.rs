@@ -5,7 +5,7 @@ use crate::io::{Disk, OpenMode};
 use crate::types::StorageError;
 use std::path::Path;
 
-/// Maximum size of a side file: enough to hold any path.
+/// Maximum size of one of these one-line files: enough to hold any path.
 const BYTES_MAX: usize = 8 << 10;
 
 /// The line in the file; `None` if the file is missing or does not end with a newline.

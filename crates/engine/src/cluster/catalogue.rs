@@ -33,8 +33,8 @@ pub struct CatalogueEntry {
     pub born: Arc<BTreeSet<NodeId>>,
     /// The group's name and settings.
     pub keyspace: GroupInfo,
-    /// Identifies the backup, if the group was created to restore one. An empty replica of such a
-    /// group is known to be lagging, and is not mistaken for a group that really has no data.
+    /// Identifies the backup, if the group was created to restore one. Such a group has data, so an
+    /// empty replica of it is known to be lagging.
     pub load: Option<LoadId>,
     /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
@@ -87,9 +87,9 @@ impl Catalogue {
         Catalogue { groups, newest, ..Catalogue::default() }
     }
 
-    /// Turns a group in a new cluster's catalogue into a placed group with `copies` replicas. The
-    /// group starts on all of its initial voters. The planner then removes replicas, or adds some
-    /// when members join.
+    /// Limits a group in a new cluster's catalogue to `copies` replicas. The group starts on all of
+    /// its initial voters. The placement planner then removes surplus replicas, or adds missing
+    /// ones when members join.
     pub fn place_on_initial_voters(&mut self, group: GroupId, copies: u64) {
         let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
         let voters = &*listed.born;
@@ -211,7 +211,8 @@ impl Catalogue {
     }
 }
 
-/// Returns the default settings for a group that has no name, which is called `group-<id>`.
+/// Returns the default settings for a group that was created without a name. They name it
+/// `group-<id>`.
 pub fn unnamed(group: GroupId) -> GroupInfo {
     GroupInfo { name: format!("group-{}", group.0), ..GroupInfo::default() }
 }
@@ -235,9 +236,9 @@ impl ClusterState {
         let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
         let keyspace = GroupInfo { name, quota_bytes, phase, ..GroupInfo::default() };
         if let Some(group) = self.catalogue.find(&keyspace.name) {
-            // Creation is idempotent, so that a client can retry after a lost reply. A retried
-            // restore must name the same backup (`LoadId`), or the chunks of two backups would be
-            // mixed.
+            // Creation is idempotent, so that a client can retry after a lost reply. If the group
+            // is created to restore a backup, the retry must name the same backup (`LoadId`).
+            // Otherwise the group would receive chunks of two backups.
             let CatalogueEntry { keyspace: existing, load: loaded, .. } =
                 &*self.catalogue.groups[&group];
             let copies = |it: Option<&Placement>| it.map(|it| it.copies);

@@ -42,8 +42,9 @@ pub enum RootChange {
     },
     /// Leaves a joint configuration that was entered without `auto_leave`.
     LeaveJoint,
-    /// The first step of a removal: marks the members that the inner change removes as departing.
-    /// Once they have left all non-root groups, the leader proposes the inner change itself.
+    /// The first step of a removal. The inner change is the removal itself, and this step only
+    /// marks the affected members as departing. Once they have left all non-root groups, the leader
+    /// proposes the inner change.
     Depart(Box<RootChange>),
 }
 
@@ -173,7 +174,8 @@ fn encode_change(change: &RootChange, out: &mut BytesMut) {
     }
 }
 
-/// Maximum nesting depth: a `Depart` may contain a `Joint`, which contains plain changes.
+/// Maximum nesting depth of changes: a `Depart` may contain a `Joint`, which contains changes of
+/// single members.
 const DEPTH_MAX: usize = 2;
 
 fn decode_change(reader: &mut Reader, depth: usize) -> Option<RootChange> {

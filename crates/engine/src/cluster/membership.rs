@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 /// A requested change of the membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Adds a member. As in etcd, `unix_seconds` is hashed into its ID.
+    /// Adds a member. As in etcd, the member's ID is a hash of `peer_urls` and `unix_seconds`.
     Add {
         /// The URLs at which the other members reach the new member.
         peer_urls: Vec<String>,
@@ -165,8 +165,8 @@ pub fn check_change(
                 // Removals and demotions are validated below, as part of the whole change.
                 MembershipChange::Remove { id } => Ok(RootChange::Remove(id)),
                 MembershipChange::Demote { id } => Ok(RootChange::Demote(id)),
-                // Defer the health checks too, because one step of a replacement may look unhealthy
-                // on its own.
+                // Run the quorum checks only on the whole joint change, because one step of
+                // replacing a member may fail them on its own.
                 other => check_change(root, other, &Health { strict: false, ..health.clone() }),
             };
             let changes = changes.into_iter().map(plain).collect::<Result<Vec<_>, _>>()?;
@@ -234,7 +234,8 @@ pub(crate) fn check_learners(
 fn check_connected(root: &ClusterState, health: &Health) -> Result<(), Error> {
     let connected = root.voters().filter(|m| health.connected.contains(&m.id)).count();
     let voters = root.voters().count();
-    // Growing from one voter to two needs only the existing voter.
+    // The connected voters must be a quorum of the enlarged cluster. As an exception, growing from
+    // one voter to two needs only the existing voter.
     let needed = quorum(voters + 1).min(voters);
     if connected < needed { Err(Error::Unhealthy) } else { Ok(()) }
 }
@@ -249,8 +250,8 @@ fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), 
     if left == 0 || started < quorum(left) {
         return Err(Error::NotEnoughStarted);
     }
-    // Removing a member that is down cannot hurt the quorum. A connected member may be needed for
-    // it.
+    // Check the connected quorum only if the member to remove is up. If it is down, the quorum does
+    // not depend on it.
     if health.up.contains(&id) {
         let active = root.voters().filter(|m| health.connected.contains(&m.id)).count();
         // Subtract the removed member from `active`. To be safe, do so even if it reconnected too
@@ -294,7 +295,8 @@ fn check_promote(root: &ClusterState) -> Result<(), Error> {
 /// Checks that a learner's match index is at least 90% of the leader's last index.
 fn check_in_sync(member: &Member, health: &Health) -> Result<(), Error> {
     let known = health.matched.iter().find(|(peer, _)| *peer == member.id);
-    // A voter that is missing from `matched` is the leader itself, which has the whole log.
+    // `matched` omits the leader, which has the whole log. So a missing voter is the leader itself,
+    // and a missing learner counts as having no entries.
     let own = if member.is_learner { 0 } else { health.leader_matched };
     let matched = known.map_or(own, |&(_, matched)| matched);
     let enough = u128::from(matched) * 10 >= u128::from(health.leader_matched) * 9;

@@ -40,14 +40,16 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// IDs of removed members, which can never be used again. Disjoint from `members`.
     pub removed: BTreeSet<NodeId>,
-    /// A removal in progress: the request that waits for it, and the change that will remove the
-    /// members. While the root group's configuration is joint, this holds the joint change.
+    /// The membership change in progress, if any, with the request that waits for it. It is either
+    /// a removal whose members are still leaving the non-root groups or, while the root group's
+    /// configuration is joint, the joint change.
     pub departing: Option<(RequestId, RootChange)>,
     /// The non-root groups.
     pub catalogue: Catalogue,
     /// The target version of a requested downgrade, or empty if there is none.
     pub downgrade: String,
-    /// The cluster version. Version 1 is not stored, so that release 0.1 can read the tree.
+    /// The cluster version. The root group's tree has no record for version 1, so that release 0.1,
+    /// which does not know such a record, can read the tree.
     pub version: ClusterVersion,
 }
 
@@ -94,8 +96,8 @@ impl ClusterState {
                 if self.departing.is_some() || matches!(**change, RootChange::Depart(_)) {
                     return Err(Error::Unhealthy);
                 }
-                // The non-root groups drop the departing members before the change itself is
-                // applied, so at least one current voter must stay.
+                // At least one current voter must stay, because the non-root groups drop the
+                // departing members before any voter that the change adds has joined.
                 let leaving = change.removes();
                 if self.voters().all(|member| leaving.contains(&member.id)) {
                     return Err(Error::NotEnoughStarted);
@@ -198,8 +200,8 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks a committed configuration change against the membership. Returns `Ok(true)` if it
-    /// also changes Raft's configuration.
+    /// Checks a committed configuration change against the membership. Returns whether it changes
+    /// Raft's configuration too, which a URL update or a `Depart` does not.
     pub fn verdict(&self, conf: &ConfChange, change: &RootChange) -> Result<bool, Error> {
         self.check(change)?;
         let joint = matches!(change, RootChange::Joint { .. });
@@ -358,9 +360,9 @@ impl ClusterState {
         version: ClusterVersion,
         prepared: &[NodeId],
     ) -> Result<Result<(), Error>, StorageError> {
-        // Check this before the version itself. If this member was added after the entry was
-        // proposed, it may not support the version, and must refuse the command like the others
-        // instead of failing.
+        // Check the member list before the version. A member that was added after the entry was
+        // proposed may not support the version. It must refuse the command here, as all other
+        // members do, instead of stopping with the error below.
         if self.members.keys().any(|id| !prepared.contains(id)) {
             return Ok(Err(Error::Unhealthy));
         }
@@ -425,7 +427,7 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Loads the root state from its tree.
+    /// Loads the cluster state from the root group's tree (`ROOT_TREE`).
     pub fn load(tree: &Tree) -> Result<ClusterState, StorageError> {
         let mut root = ClusterState::default();
         let mut cursor = tree.view().cursor_once();

@@ -22,7 +22,7 @@ use quorate_raft::types::variants::Numbered;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-/// The format number of the envelope.
+/// The format number: the first byte of every proposal that the engine encodes.
 pub const FORMAT: u8 = 1;
 const MACHINE_COMMAND: u8 = 0;
 const PUBLISH_MEMBER: u8 = 9;

@@ -15,8 +15,6 @@ const ENTRY_BYTES_MIN: usize = 4;
 /// Minimum size of an encoded message: group, from, to, term and tag.
 pub const MESSAGE_BYTES_MIN: usize = 19;
 
-// WAL records use these entry kind numbers too.
-
 fn term(r: &mut Reader<'_>) -> Result<Term, DecodeError> {
     r.varint("term").map(Term)
 }

@@ -12,8 +12,8 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 /// Descriptors reserved for files, outbound connections and thread wake-ups. etcd reserves the same
 /// number.
 const RESERVE: usize = 150;
-/// Divisor for the peers' share: inbound peer connections get an eighth of the descriptors left
-/// after the reserve, up to `PEERS_MAX`.
+/// Inbound peer connections get one in this many of the descriptors left after `RESERVE`, up to
+/// `PEERS_MAX`.
 const PEERS_SHARE: usize = 8;
 const PEERS_MAX: usize = 2048;
 
@@ -49,7 +49,8 @@ pub fn raise_limit() -> usize {
 }
 
 fn shares(limit: usize) -> (usize, usize) {
-    // If the limit is below twice the reserve, split it evenly between the reserve and connections.
+    // Set `RESERVE` descriptors aside, but never more than half of the limit. Connections get the
+    // rest.
     let left = limit - RESERVE.min(limit / 2);
     let peers = (left / PEERS_SHARE).clamp(1, PEERS_MAX);
     (left - peers, peers)

@@ -15,8 +15,8 @@ pub trait Net: Send + Sync {
     fn listen(&self, addr: String) -> BoxFuture<io::Result<Box<dyn Listener>>>;
     /// Connects to `host:port`. Small writes are sent immediately (TCP_NODELAY).
     fn dial(&self, addr: String) -> BoxFuture<io::Result<Connection>>;
-    /// Resolves a host name. A network without a resolver returns no addresses, and names are then
-    /// compared as text.
+    /// Resolves a host name. The default returns no addresses, for a network without a resolver.
+    /// Callers then compare host names as text.
     fn resolve(&self, _host: String) -> BoxFuture<io::Result<Vec<IpAddr>>> {
         Box::pin(std::future::ready(Ok(Vec::new())))
     }

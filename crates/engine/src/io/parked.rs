@@ -4,8 +4,8 @@
 //! Waking the future takes one system call, or none if it is already awake, and timers need no
 //! timer wheel. A runtime that supports sockets costs more: it needs an event descriptor and a
 //! poll, and often two wake-ups per timer. The price is that the future can wait only for wakers
-//! and `alarm`, not for sockets, and the thread runs no other tasks. An alarm calls no waker, so
-//! combinators that poll only their woken futures miss it.
+//! and `alarm`, not for sockets, and the thread runs no other tasks. An alarm polls the top-level
+//! future without calling a waker, so a combinator that polls only its woken children misses it.
 
 #![allow(
     clippy::disallowed_methods,
@@ -22,8 +22,8 @@ use std::thread::Thread;
 use std::time::Instant;
 
 thread_local! {
-    /// When to poll the future again even without a wake-up. The outer `Option` is `Some` only on a
-    /// thread inside `run`.
+    /// The time at which `run` polls its future even without a wake-up. It is `None` on a thread
+    /// outside `run`, and `Some(None)` inside `run` while no timer is pending.
     static ALARM: Cell<Option<Option<Instant>>> = const { Cell::new(None) };
 }
 

@@ -174,8 +174,9 @@ impl Acceptor {
         }
     }
 
-    /// Returns the next connection within the connection limit, and closes those beyond it
-    /// immediately. An error affects only one connection, or means that no descriptor is free.
+    /// Returns the next connection. Connections that would exceed the connection limit are closed
+    /// immediately. The listener stays usable after an error, which either affects one connection
+    /// or means that no descriptor is free.
     pub async fn accept(&self) -> io::Result<AcceptedSocket> {
         loop {
             let (socket, from): (OwnedFd, Origin) = match &self.listener {

@@ -240,7 +240,8 @@ mod tests {
         let clock = io.clock.clone();
         let task = Box::pin(async move {
             let (began, wait) = (clock.now(), Duration::from_millis(2));
-            // The earlier of two timers fires, whichever was set last.
+            // Of two timers, the one with the earlier deadline fires, regardless of the order in
+            // which they were set.
             let (soon, late) = (began + wait, began + Duration::from_secs(60));
             assert_eq!(until(&*clock, soon, clock.sleep_until(late)).await, None);
             assert!(clock.now() - began >= wait);

@@ -69,8 +69,9 @@ where
 
     /// Returns a view of this member's applied state, which may lack any number of recent commands.
     ///
-    /// The view is never older than one that this member returned earlier, even before a crash. So
-    /// after a crash, and on a new replica, this needs a quorum once. Otherwise it needs none.
+    /// The view is never older than one that this member returned earlier, even before a crash. To
+    /// ensure that, a replica that is new or has crashed must first catch up, which needs a quorum.
+    /// Later calls need no quorum.
     pub async fn stale_read(&self) -> Result<M::View, RequestError> {
         self.wait_current().await?;
         Ok(self.load().await?.view())
@@ -95,8 +96,8 @@ where
         self.check_hosted()?;
         let shared = &self.member.shared;
         // A sole voter has applied every command that it acknowledged, so it can skip the
-        // read-index round. The root group cannot: the core publishes its membership and catalogue,
-        // possibly after the apply worker has published the view.
+        // read-index round. The root group always runs the round: its callers also read the
+        // membership and catalogue, which the core may publish later than the state machine's view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
             && shared.slot(self.id).is_some_and(|it| it.standing.alone.load(Ordering::Acquire))
@@ -139,7 +140,8 @@ where
     /// Returns the group's published state, loading the group if it is evicted.
     pub(super) async fn load(&self) -> Result<Arc<GroupSlot<Logger<M>>>, RequestError> {
         let slot = self.member.shared.load(self.id).await;
-        // Checked afterwards, because the group may have left this member in the meantime.
+        // Check after loading, because the group may have left this member while it was being
+        // loaded.
         self.check_hosted()?;
         Ok(slot.ok_or(Error::Stopped)?)
     }
@@ -165,8 +167,8 @@ where
         }
         let state = lock(&shared.root);
         let entry = state.catalogue.groups.get(&self.id).ok_or(Error::GroupNotFound)?;
-        // During a move, a replica exists here before this member serves the group and after it has
-        // stopped serving it. Only the members in `homes` serve.
+        // Having a replica is not enough: during a move, a member has one before it starts serving
+        // the group and after it stops. `homes` lists the members that serve it.
         match entry.placement.as_ref().is_none_or(|it| it.homes.contains(&shared.node)) {
             true => Ok(()),
             false => Err(self.not_hosted(&state)),

@@ -72,8 +72,8 @@ pub(super) fn record_name(
     let dir = &config.data_dir;
     disk.create_dir_all(&dir.join("member"))?;
     let _lock = disk.lock(&dir.join("member/lock"))?;
-    // If a store exists, its WAL was lost and this is not a new member. Leave the name file
-    // unchanged; `boot` refuses the directory.
+    // A store here means an existing member that has lost its WAL, not a new member. Leave the
+    // cluster-name file unchanged; `boot` will refuse the directory.
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
@@ -84,9 +84,9 @@ pub(super) fn record_name(
     )
 }
 
-/// Returns the server version to send in handshakes and member lists. A hash of the cluster's name
-/// is appended as the `Fingerprint`, so that a joining member can check the name without a change
-/// to the protocol.
+/// Returns the server version to send in handshakes and member lists. It ends with a hash of the
+/// cluster's name (a `Fingerprint`), so that a joining member can check the name although the
+/// protocol has no field for it.
 pub(super) fn server_version(config: &Config) -> String {
     fingerprint(config).append_to(QUORATE_VERSION)
 }
@@ -161,7 +161,8 @@ fn check_url(
     Ok(())
 }
 
-/// Refuses a restart if the configured peers turn out to form another cluster of the same name.
+/// Refuses a restart if the configured peers report that they belong to a different cluster than
+/// `stored`, the cluster of the data directory.
 async fn check_peers(
     io: &Io,
     config: &Config,
@@ -171,7 +172,7 @@ async fn check_peers(
     if initial_cluster(config, urls) == stored {
         return Ok(());
     }
-    // An unreachable peer proves nothing.
+    // Ignore peers that do not answer, because their cluster is unknown.
     let (answers, _) = ask_peers(io, urls).await;
     match answers.first() {
         Some((url, other)) if answers.iter().all(|(_, roster)| roster.cluster != stored) => {

@@ -63,7 +63,8 @@ impl<M: StateMachine> Handle<M> {
     /// Waits until the member has released its port and its data directory.
     pub async fn exited(&self) -> Result<(), ExitError> {
         loop {
-            // Created before the check, so that an exit in between is not missed.
+            // Start listening before checking `exit`, so that an exit right after the check is not
+            // missed.
             let notified = self.signals.on_exit.notified();
             if let Some(exit) = self.signals.exit.get() {
                 return exit.clone();
@@ -106,10 +107,11 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
     signals.on_exit.notify_waiters();
 }
 
-/// Identifies the member, opens its data directory and starts it. The peer port is bound before
-/// anything is written, so that a wrong address leaves no data behind. It is bound after
-/// `identify`, because members that start together would otherwise wait for each other's member
-/// lists on ports that do not answer yet.
+/// Identifies the member, opens its data directory and starts it.
+///
+/// The peer port is bound before anything is written, so that a wrong address leaves no data
+/// behind. But it is bound only after `identify`, which asks the peers for their member lists.
+/// Otherwise members that start together would wait on each other's bound but silent ports.
 async fn open<M: StateMachine>(
     mut io: Io,
     config: &Config,
@@ -155,7 +157,8 @@ async fn supervise<M: StateMachine>(
         () = shared.stopping() => {},
     }
     let first = running.close(&*shared.io.clock).await;
-    // `close` gives up on a slow checkpoint, but the directory must stay locked until that ends.
+    // `close` may return while a slow final checkpoint is still running. Wait for every task,
+    // because the data directory must stay locked until that checkpoint ends.
     let last = running.ended().await;
     match if matches!(first, ExitReason::Asked) { last } else { first } {
         ExitReason::Asked => Ok(()),

@@ -113,7 +113,7 @@ fn log_cluster_event(event: &ClusterEvent, name: &dyn Fn(GroupId) -> String) {
             "dropped a forwarded command that this member cannot decode; the sender may run a \
              newer version of the application"
         ),
-        // Only a state machine with an extension stores alarms.
+        // Nothing to log: alarms are stored only by a state machine that has an extension.
         ClusterEvent::AlarmRaised { .. } | ClusterEvent::AlarmDisarmed { .. } => {}
     }
 }

@@ -14,8 +14,9 @@ where
 {
     /// Returns the members, ordered by ID. The list is linearizable.
     ///
-    /// A member's `name` is its peer URL, or empty if it has not started yet. Its `incarnation` is
-    /// always `None` here, because members authenticate each other with it.
+    /// A member's `name` is its peer URL, or empty if it has not started yet. Its `incarnation`
+    /// (the ID of its data directory) is always `None` here, because it is a secret with which
+    /// members authenticate each other.
     pub async fn members(&self) -> Result<Vec<Member>, RequestError> {
         self.root.barrier().await?;
         Ok(self.root.member.cluster_state().members.values().map(without_secret).collect())
@@ -42,8 +43,9 @@ where
         self.change_membership(MembershipChange::Promote { id }).await.map(drop)
     }
 
-    /// Removes a member permanently, after moving its replicas of placed groups. If the member is
-    /// running, it exits with [`ExitError::Removed`](crate::ExitError::Removed).
+    /// Removes a member permanently. Its replicas of groups from
+    /// [`create_placed_group`](Self::create_placed_group) are first moved to other members. If the
+    /// member is running, it exits with [`ExitError::Removed`](crate::ExitError::Removed).
     pub async fn remove_member(&self, id: NodeId) -> Result<(), RequestError> {
         self.change_membership(MembershipChange::Remove { id }).await.map(drop)
     }
@@ -66,9 +68,9 @@ where
 
     async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
         let peer_urls = self.peer_urls(url)?;
-        // Pass a random number instead of the time. It is only hashed into the new member's ID, and
-        // the real time could reproduce the ID of a member that was added and removed in the same
-        // second.
+        // Pass a random number instead of the time; the value is only hashed into the new member's
+        // ID. With the real time, adding, removing and adding the same URL within one second would
+        // reproduce the removed ID.
         let unix_seconds = self.root.member.shared.io.entropy.u64();
         let added =
             self.change_membership(MembershipChange::Add { peer_urls, learner, unix_seconds });

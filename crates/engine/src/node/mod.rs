@@ -119,7 +119,8 @@ where
         self.root.wait_current().await?;
         let id = match member.cluster_state().catalogue.find(name) {
             Some(id) => id,
-            // Another member may have created the group a moment ago.
+            // The local catalogue may not have a group that was just created, so retry with a
+            // linearizable lookup.
             None => self.find_group(name).await?,
         };
         let group = Group::new(member.clone(), id, name);

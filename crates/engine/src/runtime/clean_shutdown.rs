@@ -34,8 +34,8 @@ impl Position {
     /// Returns whether the replica still has the applied index and last log index that were
     /// recorded at shutdown.
     pub fn matches<M: StateMachine>(&self, core: &Core<M>) -> bool {
-        // The log may also end at the applied index: if a snapshot was installed just before the
-        // shutdown, recovery moves the log's end there.
+        // Also accept a log that ends at the applied index. If a snapshot was installed just before
+        // the shutdown, recovery has moved the log's end to that index.
         core.applied_index(self.group) == Some(self.applied)
             && core.logged(self.group).is_some_and(|(_, last)| last <= self.last.max(self.applied))
     }
@@ -48,7 +48,7 @@ pub(super) struct Marker {
 }
 
 impl Marker {
-    /// Creates a reference to the marker file of a data directory, without accessing the disk.
+    /// Creates a handle to a data directory's clean-shutdown file, without accessing the disk.
     pub fn new(data_dir: &Path, incarnation: Incarnation) -> Marker {
         Marker { path: data_dir.join("member/clean-shutdown"), incarnation }
     }

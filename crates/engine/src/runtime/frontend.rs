@@ -33,7 +33,7 @@ pub enum Observation<'a, M: StateMachine> {
     WalSynced(Duration),
     /// A batch was applied in this time, and is about to be published.
     Applied(&'a AppliedBatch<M>, Duration),
-    /// An apply job was applied and published in this time.
+    /// A batch of committed entries was applied and made visible to readers, in this time.
     Published(&'a ApplyJob, Duration),
     /// The time at which the oldest entry that is not yet checkpointed was applied, or `None` if
     /// there is no such entry.
@@ -54,7 +54,8 @@ pub enum Observation<'a, M: StateMachine> {
     RoundTrip(NodeId, Duration, Duration),
 }
 
-/// The application's side of a running member. Its value is in [`Shared::frontend`].
+/// The hooks and state that an application adds to a running member. The implementing value is
+/// stored in [`Shared::frontend`].
 #[expect(unused_variables, reason = "the default hooks ignore their arguments")]
 pub trait Frontend: Sized + Send + Sync + 'static {
     /// The state machine of every group.
@@ -95,7 +96,7 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     fn interrupt(slot: &Self::Slot) {}
 
     /// Frees what `view` keeps in memory after its group has left this member. Clients may still
-    /// hold the group's slot, so the view itself cannot be dropped yet.
+    /// hold the [`GroupSlot`] that owns the view, so the view itself cannot be dropped yet.
     fn release_view(view: &mut ViewOf<Self>) {}
 
     /// Runs on the apply worker before it applies a job of the group.
@@ -107,7 +108,8 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// Executes an effect of the state machine's extension.
     fn execute(shared: &Shared<Self>, effect: EffectOf<Self::Machine>) {}
 
-    /// Runs after a batch of the group was published and its clients were answered.
+    /// Runs after a batch of the group's applied entries became visible to readers, and the clients
+    /// that proposed them were answered.
     fn after_publish(shared: &Shared<Self>, group: GroupId) {}
 
     /// Spawns the frontend's own tasks. The member's shutdown waits for them to exit.

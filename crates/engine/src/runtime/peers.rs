@@ -85,7 +85,8 @@ impl<F: Frontend> Streams<F> {
         let _ = self.shared.set(Arc::downgrade(shared));
         let root = lock(&shared.root).clone();
         self.fill_book(&root);
-        // A joining member with no address to ask must trust the first peer that connects.
+        // A joining member with no address to ask for the member list knows no peers, so it must
+        // accept unknown ones.
         lock(&self.book).admit_unknown(root.members.is_empty() && ask.is_empty());
         let this = Arc::downgrade(self);
         let sink = Arc::new(move |event: PeerEvent| {
@@ -132,8 +133,9 @@ impl<F: Frontend> Streams<F> {
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
         }
-        // A peer may be known only from another member's list. Keep it until the applied membership
-        // lists it as removed, or is recent enough to contain this member's own incarnation.
+        // A peer that is not in the applied membership may have come from another member's newer
+        // list. Drop it only if the membership marks it as removed, or is recent enough to contain
+        // this member's own incarnation (data directory ID).
         let is_gone = |id: &&NodeId| {
             !root.members.contains_key(id) && (self.is_bound(root) || root.removed.contains(id))
         };
@@ -335,8 +337,8 @@ impl<F: Frontend> Streams<F> {
                             "the member has been permanently removed from the cluster"
                         );
                     }
-                    // Leave the decision to stop to the core, which keeps running while other
-                    // members still need this one to learn of the removal.
+                    // Let the core decide when to stop. It keeps this member running while other
+                    // members still need it in order to learn of the removal.
                     shared.core.send(Action::RemovalReported { by: peer, agreed });
                 }
                 _ => {}

@@ -29,12 +29,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// A request waits for its replica to catch up for this long plus two election timeouts. With the
-/// default timeouts that is less than the 5 s after which a typical client gives up, so the client
-/// receives the error that explains the wait.
+/// A request waits for its replica to catch up for this long plus two election timeouts, which is 4
+/// s by default. A typical client gives up after 5 s, so it still receives the error that explains
+/// the wait.
 const WAIT: Duration = Duration::from_secs(2);
-/// Bounds of the backoff between failed read-index rounds. The minimum is short because the first
-/// round can fail just because the core learns of a new replica slightly after this module does.
+/// Minimum and maximum backoff between failed read-index rounds. The minimum is short because the
+/// core may learn of a new replica slightly after this module does, which fails the first round.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 /// Interval between warnings about groups that are still catching up. Each lists at most
@@ -141,8 +141,9 @@ impl Readiness {
         self.added.notify_one();
     }
 
-    /// Sets the cause to `Cause::NewReplica` for every replica that is catching up. Used at the
-    /// first start on a data directory, so that it is not reported as an unclean shutdown.
+    /// Sets the cause to `Cause::NewReplica` for every replica that is catching up. The first start
+    /// on a data directory calls this, so that its replicas are not reported as recovering from an
+    /// unclean shutdown.
     pub fn mark_all_new(&self) {
         lock(&self.state).pending.values_mut().for_each(|it| it.cause = Cause::NewReplica);
     }

@@ -187,8 +187,9 @@ impl<F: Frontend> Shared<F> {
         }
     }
 
-    /// Sends a request to the core and waits for its answer, which `wake_queue` delivers if there is
-    /// one. Dropping the future cancels the request, although a proposal may still be applied.
+    /// Sends a request to the core and waits for its answer. If `wake_queue` is given, the answer
+    /// is delivered through that queue. Dropping the future cancels the request, although a
+    /// proposal may still be applied.
     pub async fn request(
         &self,
         wake_queue: Option<Arc<WakeQueue<F::Machine>>>,
@@ -217,7 +218,8 @@ impl<F: Frontend> Shared<F> {
         self.stopping.store(true, Ordering::Release);
         self.on_stop.notify_waiters();
         self.waiters.fail_all(&Error::Stopped.into());
-        // Response streams check `is_stopping` when they are woken.
+        // Wake the clients' response streams (such as watches), which then see `is_stopping` and
+        // end.
         for slot in self.slots() {
             F::interrupt(&slot.frontend);
         }

@@ -1,9 +1,9 @@
 //! The per-group state that a member publishes to its client tasks.
 //!
-//! Every group has a `RaftStatus` with its Raft status. A group that is not evicted
-//! (`apply::eviction`) also has a `GroupSlot` with its view and the frontend's state. Holding a
-//! slot prevents eviction. A task that needs the slot of an evicted group asks the apply worker to
-//! load it, and waits.
+//! Every group has a `RaftStatus`. A group that is not evicted from memory (`apply::eviction`) also
+//! has a *slot*, a `GroupSlot`, which holds the frontend's state and a read-only view of the state
+//! machine. Holding a slot prevents eviction. A task that needs the slot of an evicted group asks
+//! the apply worker to load it, and waits.
 
 use super::shared::{Shared, lock};
 use super::{Frontend, Observation, ViewOf};
@@ -94,8 +94,9 @@ impl<F: Frontend> GroupSlot<F> {
     fn follow(&self, root: &ClusterState, node: NodeId) {
         if let Some(listed) = root.catalogue.groups.get(&self.group) {
             F::on_settings(&self.frontend, &listed.keyspace);
-            // Stop serving before this replica stops receiving entries, so that clients' streams
-            // (such as watches) resume on the group's new replicas instead of stalling here.
+            // If the group is moving away, stop serving it before this replica stops receiving
+            // entries. Clients' streams (such as watches) then resume on the new replicas instead
+            // of stalling here.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
@@ -163,9 +164,9 @@ impl<F: Frontend> Shared<F> {
         slots
     }
 
-    /// Calls `tell` with the Raft status of each item's group, skipping groups that are not on this
-    /// member. Takes the lock only once, because one iteration of the core may update thousands of
-    /// groups.
+    /// For each `(group, item)`, calls `tell` with the group's Raft status and the item. Groups
+    /// that are not on this member are skipped. Takes the lock only once, because one iteration of
+    /// the core may update thousands of groups.
     pub fn update_statuses<T>(
         &self,
         items: impl Iterator<Item = (GroupId, T)>,
@@ -230,8 +231,8 @@ impl<F: Frontend> Shared<F> {
         }
     }
 
-    /// Evicts the group's slot unless a task holds it or `Frontend::may_evict` returns false.
-    /// Returns whether the slot was evicted.
+    /// Drops the group's published state (`GroupSlot`) from memory, unless a task holds it or
+    /// `Frontend::may_evict` returns false. Returns whether it was dropped.
     pub fn evict(&self, group: GroupId) -> bool {
         let (now, mut slots) = (self.io.clock.now(), self.slots.write());
         let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
@@ -255,8 +256,8 @@ impl<F: Frontend> Shared<F> {
     pub fn show(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
         let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
         let mut shown = lock(&slot.view);
-        // Run the hook under the view's lock, so that a reader that sees the new view also sees
-        // what the hook derived from it, such as a flag that auth is enabled.
+        // Run `on_view` under the view's lock, so that a reader that sees the new view also sees
+        // what `on_view` derived from it, such as a flag that auth is enabled.
         F::on_view(&slot.frontend, &view);
         // Drop the old view after unlocking, so that readers do not wait while its pages are freed.
         let _old = std::mem::replace(&mut *shown, view);
@@ -288,11 +289,12 @@ impl<F: Frontend> Shared<F> {
         slots.insert(group, SlotEntry::Slot(Arc::new(slot)));
     }
 
-    /// Publishes a new membership and catalogue, and updates or removes the slots of the groups
-    /// that have changed.
+    /// Publishes a new membership and catalogue. Updates the published state (`GroupSlot`) of each
+    /// group that has changed, and removes that of each group that has left this member.
     pub fn follow(&self, root: Arc<ClusterState>) {
-        // Remove only the slots that this change takes away. The apply worker may be ahead, and may
-        // have published a group that this root state does not place here yet.
+        // Remove only the groups that were on this member before and are not in `root`. Absence
+        // from `root` is not enough: the apply worker may be ahead, and may already have published
+        // a group that a later catalogue places here.
         let before = lock(&self.root).clone();
         let (was, now) = (&before.catalogue, &root.catalogue);
         let is_gone =
@@ -307,7 +309,8 @@ impl<F: Frontend> Shared<F> {
                 SlotEntry::Slot(slot) => {
                     slot.applied.store(0, Ordering::Release);
                     slot.close(true);
-                    // Empty the view, so that tasks that still hold the slot pin no pages.
+                    // Empty the view, so that tasks that still hold this `GroupSlot` keep no store
+                    // pages in use.
                     F::release_view(&mut lock(&slot.view));
                 }
             }

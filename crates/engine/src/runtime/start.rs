@@ -70,8 +70,8 @@ pub async fn start<F: Frontend>(
     streams.start(io.clone(), local, listen, ask, &shared).await.map_err(OpenError::Peers)?;
     let _ = shared.streams.set(streams.clone());
 
-    // Reading the clean-shutdown file removes it. Do that last, so that a failed start keeps the
-    // file.
+    // Reading the clean-shutdown file removes it, so read it only after the other steps that can
+    // fail. A failed start then keeps the file.
     let marker = Marker::new(data_dir, incarnation);
     let positions = marker.take(&*io.disk).map_err(|error| {
         streams.stop();

@@ -43,12 +43,12 @@ use std::time::Duration;
 
 /// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
 const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL bytes per tick at which maintenance is skipped. A WAL this busy grows through its own
-/// writes, and soon has old segments to reuse, so preparing segments in advance is unnecessary.
+/// WAL maintenance, which prepares segments in advance, is skipped once this many bytes are written
+/// per tick. Such a busy WAL grows through its own writes, and soon has old segments to reuse.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
-/// Ratio of pause to work in a checkpoint that is not urgent. WAL syncs queue behind the store's
-/// writes to the same disk, so such a checkpoint syncs in small chunks, and after each one pauses
-/// for this multiple of the time that the chunk took.
+/// A checkpoint that is not urgent syncs in small chunks, and after each one pauses for this
+/// multiple of the time that the chunk took. Without the pauses, WAL syncs would queue behind the
+/// checkpoint's writes to the same disk.
 const PAUSE_PER_WORK: u32 = 3;
 /// Time after which a checkpoint stops pausing between chunks and continues at full speed.
 const PACING_MAX: Duration = Duration::from_secs(5);
@@ -235,8 +235,8 @@ impl<F: Frontend> CoreTask<F> {
         let mut next_tick = clock.now();
         let mut inbox = Vec::new();
         let mut appended = 0;
-        // Set after an iteration with effects, because WAL results may have given the core more to
-        // do.
+        // Whether to start the next iteration without waiting. It is set after an iteration that
+        // produced effects, because the results of WAL jobs may have given the core more to do.
         let mut is_busy = false;
         while !shared.is_stopping() {
             if !is_busy && shared.core.is_empty() {
@@ -246,8 +246,9 @@ impl<F: Frontend> CoreTask<F> {
                 }
             }
             let now = clock.now();
-            // Handle the clock before the queue in every iteration, so that heartbeats go out even
-            // under load. Requests and the extension's timers are timed from this value too.
+            // In every iteration, handle the clock before the queued actions, so that heartbeats go
+            // out even under load. The core also uses this time for requests and for the
+            // extension's timers.
             self.core.at(now.0 / 1_000_000);
             let is_tick = now >= next_tick;
             if is_tick {
@@ -315,8 +316,8 @@ impl<F: Frontend> CoreTask<F> {
     }
 
     /// Runs a few steps of WAL maintenance while the core's queue is empty. `bytes` is the amount
-    /// appended since the last call. Does nothing without a leader, because there are no writes
-    /// then and maintenance would delay the election.
+    /// appended since the last call. Does nothing while the root group has no leader, because there
+    /// are no writes then and maintenance would delay the election.
     fn maintain_wal(&mut self, bytes: u64) -> Result<(), StorageError> {
         if self.core.soft(GroupId::ROOT).is_some_and(|soft| soft.leader.is_none()) {
             return Ok(());
@@ -349,8 +350,9 @@ impl<F: Frontend> CoreTask<F> {
         });
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // Store `alone` before the apply task can make a configuration change visible, so that
-            // reads stop skipping the read-index round before a second voter appears.
+            // While `alone` is set, reads skip the read-index round. Update it before the apply
+            // task can make a configuration change visible, so that it is cleared before a second
+            // voter appears.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });
@@ -423,7 +425,7 @@ impl<F: Frontend> StoreTask<F> {
         if let Err(error) = self.run_loop().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
             self.router.shared.end(ExitReason::Storage(error));
-            // Otherwise the apply task would wait forever for the failed checkpoint.
+            // Notify the apply task, which would otherwise wait forever for the failed checkpoint.
             self.router.shared.state.send(StateJob::Abandon);
         }
     }

@@ -12,8 +12,8 @@ use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
 /// Number of responses to deliver before yielding, so that clients can process the first responses
-/// of a batch while the rest are produced. With 100 requests on one connection, this measured an
-/// eighth more puts per second than delivering all at once.
+/// of a batch while the rest are produced. With 100 requests on one connection, yielding gave about
+/// an eighth more puts per second than delivering the whole batch at once.
 const ANSWERS_PER_YIELD: usize = 16;
 
 /// A client thread's queue of pending wake-ups.
@@ -57,8 +57,8 @@ pub async fn attend<M: StateMachine>(wake_queue: &WakeQueue<M>) {
     }
 }
 
-/// A batch of wake-ups, grouped by client thread. Wake-ups that belong to no thread's queue are
-/// delivered directly.
+/// A batch of wake-ups, grouped by the client thread whose `WakeQueue` delivers them. A wake-up
+/// without such a queue is delivered directly.
 #[must_use]
 pub struct WakeBatch<M: StateMachine>(Vec<ThreadWakeups<M>>);
 

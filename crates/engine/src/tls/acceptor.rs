@@ -12,8 +12,10 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
 /// Whether `seen` starts a TLS handshake record of version 1.0 to 1.3. Returns `None` if more bytes
-/// are needed. A plain-text peer connection never matches: read as its first frame's length prefix,
-/// these bytes would exceed the maximum size of a peer's hello message.
+/// are needed.
+///
+/// A plain-text peer connection never matches. It starts with the length of its hello frame, and
+/// these bytes would be a length above the limit for that frame.
 fn is_handshake(seen: &[u8]) -> Option<bool> {
     match seen {
         [0x16, 0x03, minor, ..] => Some((1..=4).contains(minor)),

@@ -42,7 +42,8 @@ const PENDING_PER_IP_MAX: usize = 32;
 
 /// Passes HTTP connections that arrive on a peer port to the API server.
 pub type HttpSender = mpsc::Sender<AcceptedConnection>;
-/// Maximum number of HTTP connections queued for the API server. Any more are closed.
+/// Maximum number of HTTP connections that arrived on a peer port and are queued for the API
+/// server. Any more are closed.
 const GUESTS_MAX: usize = 64;
 
 /// Creates the channel that passes HTTP connections from the peer ports to the API server.
@@ -134,7 +135,8 @@ fn host(place: &SocketAddress) -> String {
     let (SocketAddress::Tcp(text) | SocketAddress::Unix(text)) = place;
     let host = text.rsplit_once(':').map_or(text.as_str(), |(host, _)| host);
     match place {
-        // A socket path is not a host name, unless it has the form `host:port`.
+        // Use `localhost` for a Unix socket path with a slash, which cannot be a host name. A
+        // socket named like `host:port` is treated as that host.
         SocketAddress::Unix(_) if host.contains('/') => "localhost".to_string(),
         _ => host.trim_matches(['[', ']']).to_string(),
     }

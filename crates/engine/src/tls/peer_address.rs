@@ -31,7 +31,8 @@ async fn resolves(names: &[String], from: IpAddr, dns: Option<ReverseDns>) -> bo
     if matches_any(names, &listed) {
         return true;
     }
-    // The lookups run concurrently, so that one that times out does not use up the handshake's time.
+    // Run the DNS lookups concurrently, so that a hanging lookup cannot delay the others until the
+    // handshake times out.
     let mut lookups = JoinSet::new();
     let owned = names.to_vec();
     lookups.spawn_blocking(move || {

@@ -86,8 +86,8 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
     Ok(Arc::new(provider))
 }
 
-/// Whether Go calls `suite` by `name`. rustls uses the same names, except for its `TLS13_` prefix
-/// and for the `_SHA256` suffix of the ChaCha suites, which is optional in Go.
+/// Whether `name` is Go's name for `suite`. The names in rustls differ in two ways: they have
+/// `TLS13_` where Go has `TLS_`, and Go allows the ChaCha suites' `_SHA256` suffix to be omitted.
 fn is_named(suite: &SupportedCipherSuite, name: &str) -> bool {
     let own = format!("{:?}", suite.suite());
     let own = own.replace("TLS13_", "TLS_");

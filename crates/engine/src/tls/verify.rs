@@ -149,8 +149,8 @@ impl Rules {
 #[derive(Debug)]
 pub struct Verifier {
     rules: Arc<Rules>,
-    /// The host that was dialed; empty on the accepting end. rustls's `ServerName` cannot hold
-    /// every name that Go matches.
+    /// The host that was dialed; empty on the accepting end. It is kept as text, because rustls's
+    /// `ServerName` cannot hold every name that Go accepts.
     host: String,
     leaf: OnceLock<Arc<Certificate>>,
     refused: OnceLock<Box<Rejection>>,
@@ -269,8 +269,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verdict = if self.rules.options.auto {
-            // Other members' self-signed certificates cannot be verified, so only check that the
-            // certificate parses and has a usable key.
+            // With `auto`, every member has a self-signed certificate, which cannot be verified.
+            // Only check that the certificate parses and has a usable key.
             let leaf = Certificate::parse(end_entity);
             let usable = leaf.and_then(|leaf| leaf.public_key.clone().map(|_| Arc::new(leaf)));
             usable.map_err(|error| Rejection::new(None, RejectReason::Invalid(error)))

@@ -174,7 +174,8 @@ async fn run_handshake(
     };
     if let Verdict::Refuse(refusal) = verdict {
         if let Refusal::NotMet { id } = refusal {
-            // The new member seems to have started, so dial it now.
+            // A new member is accepted only after this member has dialed it. It seems to have
+            // started, so dial it now.
             if let Some(peer) = inner.peer(id) {
                 peer.dial_now();
             }

@@ -1,8 +1,8 @@
 //! The peers that this member accepts, and the peers that have refused it. This module does no I/O,
 //! so the simulator's `members` tier runs it too.
 //!
-//! The book records only members of the cluster, so an unknown peer cannot add anything to it. It
-//! holds no addresses to dial, and `handshake` makes the decisions.
+//! `PeerBook` records only members of the cluster, so an unknown peer cannot add anything to it.
+//! It holds no addresses to dial. `handshake` consults it to decide whether to accept a peer.
 
 use super::handshake::{DirectoryMark, Hello};
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
@@ -15,7 +15,7 @@ struct Known {
     /// The random ID of the peer's data directory, if the peer has published it in the root group.
     published: Option<Incarnation>,
     /// The hash of the peer's data directory ID, as seen when the peer was first dialed. It
-    /// identifies the peer until the peer publishes its incarnation.
+    /// identifies the peer until the peer publishes that ID in the root group.
     pinned: Option<DirectoryMark>,
 }
 
@@ -40,8 +40,8 @@ impl Release {
 /// numbers are far shorter.
 const RELEASE_NAME_MAX: usize = 32;
 
-/// What the handshake needs to know about the cluster's members. The node updates it as membership
-/// changes are applied.
+/// What the handshake needs to know about the cluster's members. The runtime updates it as
+/// membership changes are applied.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PeerBook {
     known: BTreeMap<NodeId, Known>,
@@ -62,9 +62,9 @@ impl PeerBook {
         PeerBook::default()
     }
 
-    /// Adds or updates a member, with its incarnation (data directory ID) if it has published one.
-    /// This undoes a removal of the same ID. A published incarnation replaces the directory that
-    /// `pin` recorded.
+    /// Adds or updates a member, and clears any record that it was removed. `published` is its data
+    /// directory's ID, if the member has published one. That ID replaces the hash that `pin`
+    /// recorded.
     pub fn add(&mut self, id: NodeId, published: Option<Incarnation>) {
         self.removed.remove(&id);
         let known = self.known.entry(id).or_default();
@@ -116,7 +116,7 @@ impl PeerBook {
     pub fn admit_unknown(&mut self, admit: bool) {
         self.admits_unknown = admit;
     }
-    /// Returns whether unknown IDs are accepted without proof.
+    /// Returns whether peers that are not known members are accepted without proof of identity.
     pub fn admits_unknown(&self) -> bool {
         self.admits_unknown
     }

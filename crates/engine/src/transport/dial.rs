@@ -241,14 +241,14 @@ async fn run_handshake(
         ctx.book().note_release(&reply.hello);
     }
     if verdict == Verdict::Accept {
-        // The peer replied at its own address, so remember its data directory even if it refuses
-        // this member.
+        // The peer replied at its address in the membership, which identifies it. So record its
+        // data directory, even if the peer refuses this member.
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
-        // If this member was wiped or removed from a restored cluster, its initial state differs
-        // from the peer's too. Prefer the peer's refusal, so that this member learns the real
-        // cause.
+        // Both sides refuse. In a restored cluster, a member that was wiped or removed also has a
+        // different initial state, which is only a symptom. Report the peer's refusal, which names
+        // the real cause.
         (
             Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
             Verdict::Refuse(
@@ -256,7 +256,8 @@ async fn run_handshake(
             ),
         ) => (RefusedBy::Peer, refusal),
         (Verdict::Refuse(refusal), _) => (RefusedBy::Us, refusal),
-        // This member is new to the peer, which accepts it only after dialing it. Just retry later.
+        // This member is new, and the peer accepts it only after dialing it at its URL. Retry
+        // later, without reporting a refusal.
         (Verdict::Accept, Verdict::Refuse(Refusal::NotMet { .. })) => {
             return Err(DialError::Refused);
         }

@@ -33,7 +33,8 @@ const AGAIN: u8 = 0x55;
 pub enum PeerFrame {
     /// Raft messages of any groups, in order.
     Raft(Vec<Message>),
-    /// A message between the node layers, opaque to the transport.
+    /// An encoded message between members that is not a Raft message. The transport does not
+    /// interpret it.
     Node(Bytes),
     /// The sender's monotonic time, to be echoed. Pings are internal to the transport.
     Ping(u64),
@@ -51,7 +52,7 @@ pub enum PeerFrame {
 pub enum Greeting {
     /// The dialer's introduction. It is sent twice, the second time with proofs of identity.
     Hello(Hello),
-    /// The acceptor's challenge, which asks the dialer to repeat its hello with proofs.
+    /// The acceptor's challenge, which asks the dialer to repeat its hello with proofs of identity.
     Again {
         /// The acceptor's nonce, which the proofs must cover.
         nonce: u64,

@@ -50,7 +50,7 @@ pub const PROTOCOL_VERSION_MIN: u32 = 1;
 /// The purpose of a stream between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
-    /// Raft and node messages.
+    /// Raft messages, and the other messages between members that are not bulk data.
     Messages,
     /// Snapshots and other transfers that are not latency-sensitive.
     Bulk,
@@ -76,10 +76,10 @@ impl fmt::Display for DirectoryMark {
     }
 }
 
-/// Identifies the state that a member's Raft logs start from.
+/// A hash that identifies the initial state from which a member's Raft logs start.
 ///
-/// It travels as build metadata of the server version, `0.1.0+state.0123456789abcdef`, which
-/// releases that do not know it ignore.
+/// It is sent as build metadata in the server version, as in `0.1.0+state.0123456789abcdef`.
+/// Releases that do not know about fingerprints ignore that suffix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint(pub u64);
 
@@ -112,9 +112,10 @@ impl fmt::Display for Fingerprint {
 /// valid for one stream only. 0 means no proof.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
-    /// Proves that the sender knows its own incarnation.
+    /// Proves that the sender knows the secret ID of its own data directory.
     pub own: u64,
-    /// Proves that the sender knows the receiver's incarnation, and so has read the cluster's log.
+    /// Proves that the sender knows the receiver's secret data directory ID. That ID is published
+    /// only in the root group's log, so the sender must have read that log.
     pub yours: u64,
 }
 
@@ -137,7 +138,7 @@ pub struct Hello {
     pub proofs: Proofs,
     /// The purpose of the stream.
     pub kind: StreamKind,
-    /// The sender's release, possibly followed by a `Fingerprint`.
+    /// The sender's release, possibly followed by a hash of its initial state (`Fingerprint`).
     pub server_version: String,
     /// The sender's peer URLs. They let a lagging member dial a member that it does not know yet.
     pub peer_urls: Vec<String>,
@@ -161,7 +162,7 @@ pub struct LocalIdentity {
     pub node: NodeId,
     /// The random ID of this member's data directory.
     pub incarnation: Incarnation,
-    /// This member's release, possibly followed by a `Fingerprint`.
+    /// This member's release, possibly followed by a hash of its initial state (`Fingerprint`).
     pub server_version: String,
     /// The URLs at which peers can dial this member.
     pub peer_urls: Vec<String>,
@@ -195,8 +196,8 @@ impl LocalIdentity {
     }
 }
 
-/// A side of the handshake. It is hashed into each proof, so that one side's proof cannot be
-/// replayed as the other's.
+/// A side of the handshake. It is hashed into each proof of identity, so that one side's proof
+/// cannot be replayed as the other's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Side {
     /// The side that opened the connection.
@@ -217,8 +218,8 @@ fn proof(secret: Incarnation, known: Known, side: Side, hello: &Hello, peer_nonc
     keyed(secret, &about)
 }
 
-/// Hashes `about`, keyed with an incarnation. The result cannot be computed without the
-/// incarnation, and does not reveal it.
+/// Hashes `about`, keyed with a data directory's secret ID. The result cannot be computed without
+/// that ID, and does not reveal it.
 fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     let mut hash = Sha1::new();
     hash.update(secret.0.to_le_bytes());
@@ -405,9 +406,10 @@ fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusa
     (local != remote).then_some(Refusal::InitialStateMismatch { id: hello.from, local, remote })
 }
 
-/// Decides whether the dialer accepts a reply. It must come from the dialed member, with proofs
-/// that cover the dialer's `nonce`. A member that has not published its incarnation is trusted,
-/// because it was dialed at the address in the membership.
+/// Decides whether the dialer accepts a reply. The reply must come from the dialed member, with
+/// proofs of identity that cover the dialer's `nonce`. A member that has not published its data
+/// directory's ID cannot prove it, and is trusted because it was dialed at its address in the
+/// membership.
 pub fn check_reply(
     local: &LocalIdentity,
     book: &PeerBook,
@@ -423,8 +425,8 @@ pub fn check_reply(
     }
 }
 
-/// Appends a hello: `version u32 | cluster, from, to, directory, nonce, proofs: 7 u64 | kind |
-/// version | URLs`.
+/// Appends a hello: `protocol version u32 | cluster, from, to, directory, nonce and two proofs,
+/// each u64 | stream kind | server version | peer URLs`.
 pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
     out.put_u32_le(hello.protocol_version);
     let Proofs { own, yours } = hello.proofs;
@@ -486,8 +488,8 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            // `InitialStateMismatch` shares the tag of `NotMet`: the dialer detects the mismatch
-            // itself, from the fingerprint in this reply's hello.
+            // `InitialStateMismatch` needs no tag of its own, and is sent as `NotMet`. The dialer
+            // detects the mismatch itself, from the fingerprint in this reply's hello.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };
@@ -605,7 +607,8 @@ mod tests {
         let wiped = hello_from(Side::Dialer, PEER, Incarnation(78), true);
         let (expected, found) = (DirectoryMark::of(DIR), DirectoryMark::of(Incarnation(78)));
         assert_eq!(refused(wiped), Refusal::IncarnationMismatch { id: PEER, expected, found });
-        // A newer peer decides for itself whether it can talk to an older one.
+        // A peer with a newer protocol version is accepted: that peer decides whether it can talk
+        // to this member.
         let newer = Hello { protocol_version: PROTOCOL_VERSION + 1, ..hello() };
         assert_eq!(judged(&known, &newer), Verdict::Accept);
     }

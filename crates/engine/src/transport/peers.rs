@@ -80,9 +80,9 @@ pub enum PeerEvent {
         /// The intended recipient.
         peer: NodeId,
     },
-    /// A member to which there is no outbound stream has connected. Either it has moved from the
-    /// address in the membership, or it was never passed to `set_peer` but has proved that it
-    /// belongs to the cluster. Call `set_peer` before replying to it.
+    /// A member has connected to this one, but this one has no outbound stream to it. Either the
+    /// member has moved from its address in the membership, or it was never passed to `set_peer`
+    /// but has proved that it belongs to the cluster. Call `set_peer` before replying to it.
     Met {
         /// The member that connected.
         peer: NodeId,
@@ -232,8 +232,8 @@ impl Inbound {
     /// Registers a new stream and returns its number, or `None` if the limit is reached or the
     /// transport has stopped.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Count tunnels (streams that relay clients) separately. A peer opens one per thread, and
-        // they must not crowd out the Raft streams.
+        // Tunnels (streams that relay clients) do not count toward the stream limit, up to a much
+        // higher one. A peer opens one per thread, and they must not crowd out the Raft streams.
         let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
@@ -249,7 +249,8 @@ impl Inbound {
     /// same kind, because the peer dials again only after giving up on them.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
-        // Do not cancel tunnels, because a peer has one for each of its threads.
+        // A new tunnel cancels nothing, because a peer keeps one tunnel open for each of its
+        // threads.
         for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
             if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
                 stream.cancel.notify_one();

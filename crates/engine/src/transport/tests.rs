@@ -200,7 +200,7 @@ async fn another_cluster_is_refused_on_both_sides_until_the_right_one_returns() 
     let addr = b.addr();
     b.peers.stop();
     drop(b.peers);
-    // The channel closes when the last task drops the sink, which shows that no task is left.
+    // Every task holds the event sender, so the channel closes only once all tasks have ended.
     let all = async {
         while let Some(event) = b.events.recv().await {
             assert!(!matches!(event, PeerEvent::Frame { .. }), "{event:?} from another cluster");
@@ -291,7 +291,8 @@ async fn new_members_find_each_other_at_their_addresses() {
     a.book.lock().unwrap().add(B, None);
     b.book.lock().unwrap().add(A, None);
     a.peers.set_peer(B, vec![b.addr()]);
-    // B has not dialed A yet, so it refuses A. A sees only an unreachable peer, not a refusal.
+    // A new member is accepted only after it has been dialed, so B refuses A until B dials A. A
+    // reports that as an unreachable peer, not as a refusal.
     a.expect(|event| (event == PeerEvent::Unreachable { peer: B }).then_some(())).await;
     assert!(!a.peers.is_up(B));
     b.peers.set_peer(A, vec![a.addr()]);

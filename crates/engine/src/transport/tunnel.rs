@@ -35,8 +35,9 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
 
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
     let (near, far) = duplex(BUFFER_BYTES);
-    // Accept only a peer with a published incarnation, which the handshake has made it prove. This
-    // member will trust what the peer says about its clients' certificates.
+    // This member will trust what the peer says about its clients' certificates, so the peer must
+    // have proved its identity. The handshake requires that proof only from a peer that has
+    // published its data directory's ID.
     let is_proven = inner.ctx.book().published(from).is_some();
     if is_proven && inner.opened.try_send(near).is_ok() {
         carry(stream, far).await;

@@ -104,7 +104,7 @@ pub enum ClusterCommand {
     SetClusterVersion {
         /// The new cluster version.
         version: ClusterVersion,
-        /// The members that have prepared for `version`.
+        /// The members that have prepared for `version`, by raising their store format.
         members: Vec<NodeId>,
     },
 }

@@ -81,7 +81,7 @@ pub enum Error {
     /// The group is suspended.
     #[error("the group is suspended")]
     GroupSuspended,
-    /// The group is still being loaded.
+    /// The group is still being restored from a backup.
     #[error("the group is still being loaded")]
     GroupLoading,
     /// This member has no replica of the group.

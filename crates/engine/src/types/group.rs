@@ -35,9 +35,9 @@ impl Phase {
     }
 }
 
-/// Identifies the backup that a group is restored from. The group's creator chooses it. 0 means
-/// that the backup is unknown, so a retry of the create request cannot be recognized and is
-/// refused.
+/// Identifies the backup that a group is restored from. The client that creates the group chooses
+/// it. With 0, the backup is unknown: a retry of the create request cannot be matched to the first
+/// request, and is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 

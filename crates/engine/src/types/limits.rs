@@ -25,20 +25,20 @@ pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
 /// Default storage quota, the same as etcd's.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
-/// Free disk space below which only requests that free space are accepted. It is enough for two WAL
-/// segments, plus a checkpoint of the pages that those deletes change.
+/// When free disk space falls below this, only requests that delete data are accepted. It is enough
+/// for two WAL segments, plus a checkpoint of the pages that those requests change.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
-/// The store file is defragmented automatically once it exceeds 1.25 times the size of its contents
-/// by this many bytes.
+/// The store file is defragmented automatically once it is larger than 1.25 times the size of its
+/// contents plus this many bytes.
 pub const STORE_SLACK_BYTES: u64 = 32 << 20;
 
 /// A checkpoint is due after this many bytes have been written to the WAL since the last one. At
-/// twice this, proposals wait.
+/// twice this amount, new proposals wait for the checkpoint.
 pub const WAL_TAIL_BYTES: u64 = 64 << 20;
 
-/// A checkpoint is due after this many entries since the last one. Startup replays this many in two
-/// seconds.
+/// A checkpoint is due after this many entries since the last one. Replaying this many entries at
+/// startup takes about two seconds.
 pub const WAL_TAIL_ENTRIES: u64 = 400_000;
 
 /// Entries kept below the applied index for slow followers (etcd: 5,000).

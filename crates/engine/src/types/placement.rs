@@ -28,19 +28,19 @@ pub struct Placement {
     /// The members that have a replica: those that serve the group (`homes`), those that it is
     /// moving to (`target`), and any others that may still be in its Raft configuration.
     pub holders: Members,
-    /// The members that have held a replica since the group was created. Any other member starts
-    /// with an empty replica.
+    /// The members that have held a replica continuously since the group was created. Their
+    /// replicas start from the group's initial state, and any other member's replica starts empty.
     pub natives: Members,
     /// Former holders that may still have the replica on disk, each with the index of the root
     /// group's entry that removed its replica. These members cannot be chosen as targets.
     pub left: BTreeMap<NodeId, LogIndex>,
     /// How many times `target` has changed. It identifies the current move.
     pub moves: u64,
-    /// The term of the group's leader that last took charge of the move (`Stage::Taken`). Only that
-    /// leader may change the group's configuration.
+    /// The term of the last leader of the group that reported `Stage::Taken` to take charge of a
+    /// move. Only that leader may change the group's configuration.
     pub mover: Term,
-    /// The index and term of a committed entry in the group's log at which all members in `left`
-    /// had been removed from its configuration.
+    /// The index and term of a committed entry in the group's log. By that entry, all members in
+    /// `left` had been removed from the group's configuration.
     pub cleared: (LogIndex, Term),
     /// The extra load that one replica puts on its member, compared with an empty group. It is
     /// derived from the group's size and write rate (`core::weights`).
@@ -48,8 +48,8 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Returns whether `member` is giving up its replica. If so, it cannot become a target again
-    /// until it has deleted the replica from its disk.
+    /// Returns whether `member` is giving up its replica. If so, the group cannot move back to that
+    /// member until it has deleted the replica from its disk.
     pub fn is_left_by(&self, member: NodeId) -> bool {
         let stays = self.homes.contains(&member) || self.target.contains(&member);
         self.left.contains_key(&member) || self.holders.contains(&member) && !stays
@@ -71,8 +71,10 @@ impl Placement {
     }
 
     /// Returns whether this group prevents the members in `removed` from leaving the cluster. It
-    /// does if one of them has a replica and either the group has no quorum, so it could never drop
-    /// that replica, or they include all members that serve it, so there may be none to take over.
+    /// does if one of them has a replica, and either of these holds:
+    ///
+    /// - The group has no quorum, so it could never drop that replica.
+    /// - `removed` includes every member that serves the group, so there may be none to take over.
     pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
         !self.holders.is_disjoint(removed)
             && (!self.has_quorum(up) || self.homes.is_subset(removed))
@@ -122,8 +124,8 @@ impl Reason {
 pub struct Site {
     /// The member's failure domain. If empty, the member counts as a zone of its own.
     pub zone: String,
-    /// Whether the operator has drained the member. It should then lead no non-root group, and host
-    /// only the groups that are on every member.
+    /// Whether the operator has drained the member. A drained member should lead at most the root
+    /// group, and host only the groups that are replicated on every member.
     pub is_drained: bool,
     /// Whether the member has reported that it is full. A full member gets no new replicas.
     pub is_full: bool,
@@ -182,7 +184,7 @@ pub enum PlaceCommand {
     Report {
         /// The group's ID.
         group: GroupId,
-        /// Identifies the move being reported, by the value of the group's counter
+        /// Identifies the move being reported: the value of the group's move counter,
         /// `Placement::moves`.
         moves: u64,
         /// The reporting leader's term.
@@ -192,7 +194,7 @@ pub enum PlaceCommand {
         /// How far the move has come.
         stage: Stage,
     },
-    /// Reports that a member that the group has moved away from has deleted its replica from disk.
+    /// Reports that a former host of the group has deleted its replica from disk.
     Forgotten {
         /// The group's ID.
         group: GroupId,
@@ -215,10 +217,11 @@ pub enum PlaceCommand {
 /// The progress of a move, as reported by the group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The leader has taken charge of the move.
+    /// The group's leader has taken charge of the move. From now on, only that leader may change
+    /// the group's configuration.
     Taken,
     /// The members that the group is moving to have become its voters.
     Arrived,
-    /// All other members have been removed from the group's configuration.
+    /// The members that the group is moving away from have been removed from its configuration.
     Cleared,
 }

@@ -36,7 +36,7 @@ pub struct Url {
     scheme: Scheme,
     /// The host without IPv6 brackets, or the path of a Unix socket. May be empty (`http://:2379`).
     host: String,
-    /// 0 for a Unix socket.
+    /// The TCP port, or 0 for a Unix socket.
     port: u16,
 }
 

@@ -17,8 +17,8 @@ impl ClusterVersion {
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
 
-    /// Returns the store format that a member writes once it has prepared its store for this
-    /// cluster version.
+    /// Returns the store format of this cluster version. A member switches to that format when it
+    /// prepares for the version, before the cluster version is raised.
     pub fn store_format(self) -> u32 {
         match self {
             ClusterVersion::V1 => 4,
@@ -27,7 +27,7 @@ impl ClusterVersion {
         }
     }
 
-    /// The version that a binary must support to open a store of this format.
+    /// Returns the cluster version that a release must support to open a store of this format.
     pub fn of_store_format(format: u32) -> ClusterVersion {
         let mut versions = (1..=ClusterVersion::LATEST.0).rev().map(ClusterVersion);
         versions.find(|version| version.store_format() <= format).unwrap_or(ClusterVersion::V1)

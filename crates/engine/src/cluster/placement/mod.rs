@@ -11,10 +11,13 @@
 //! | `Forgotten` | A | A can be chosen as a target again |
 //!
 //! Invariant: every member of the group's Raft configuration is in `Placement::holders`, the set of
-//! members that have a replica. The target set of members may change at any time, and the group's
-//! leader may know only an old one. A leader therefore changes no configuration until it has seen
-//! the root group apply its `Taken` report, which records its term. By then it knows every target
-//! that earlier leaders knew. Reports for other terms or other targets are ignored.
+//! members that have a replica.
+//!
+//! The target (the members that the group should move to) may change at any time, and the group's
+//! leader may know only an old target. So a leader first proposes a `Taken` report, which records
+//! its term, and changes no configuration until it has seen the root group apply that report. By
+//! then it knows every target that earlier leaders knew. `Arrived` and `Cleared` reports for
+//! another term or another target are ignored.
 
 pub mod plan;
 
@@ -68,8 +71,8 @@ impl Catalogue {
     pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
         let rotation = match self.placement(group) {
             None => group.0,
-            // The planner spreads placed groups over the members in turn, so rotating by group ID
-            // too could keep choosing the same leaders. Hash the ID instead.
+            // Hash the ID of a group that is on only some members. Its voters already rotate from
+            // one group to the next, so rotating by ID too could keep choosing the same leaders.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
         let from_there =

@@ -98,8 +98,8 @@ impl<'a> Planner<'a> {
         for &id in &placement.target {
             let Some(reason) = self.reason_to_leave(id) else { continue };
             let mut target = without(&placement.target, id);
-            // If no other member is eligible and `id` was itself the destination of an unfinished
-            // move, fall back to the member that the replica was moving from.
+            // If no member is eligible to replace `id`, and a replica was still moving to `id`,
+            // fall back to the member that this replica was moving from.
             let former = placement
                 .homes
                 .difference(&placement.target)
@@ -110,9 +110,9 @@ impl<'a> Planner<'a> {
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));
             }
-            // Without a replacement, drop `id` only if it is being removed from the cluster or does
-            // not serve the group yet. Otherwise keep its replica, because the member may come
-            // back.
+            // If there is no replacement, drop `id` from the target only if it is being removed
+            // from the cluster or does not serve the group yet. Otherwise keep its replica, because
+            // the member may come back.
             let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
             if replacement.is_some() || is_no_loss && !target.is_empty() {
                 return Some((target, reason));
@@ -188,8 +188,8 @@ impl<'a> Planner<'a> {
             .loads
             .keys()
             .filter(|id| !others.contains(id) && self.is_eligible(placement, **id));
-        // Break ties pseudo-randomly, so that a lost member's replicas are rebuilt from many
-        // different members.
+        // Break ties pseudo-randomly, so that different groups use different sets of members. A
+        // lost member's replicas are then rebuilt from many sources.
         let tie_break = |id: NodeId| Prng::new(group.0.rotate_left(32) ^ id.0).next_u64();
         free.copied().min_by_key(|id| (self.cost(placement, others, *id), tie_break(*id)))
     }

@@ -155,7 +155,8 @@ fn check_issuer(
     let extensions = &issuer.extensions;
     match extensions.is_ca {
         Some(true) => {}
-        // Versions 1 and 2 have no extensions, so such a root counts as a CA by being trusted.
+        // X.509 versions 1 and 2 have no extensions, and so no CA flag. Such a certificate counts
+        // as a CA if it is trusted.
         None if is_trusted && issuer.version < 3 => {}
         None => return Err("the issuer is not a CA (it has no basic constraints)".to_string()),
         Some(false) => return Err("the issuer is not a CA (CA:FALSE)".to_string()),

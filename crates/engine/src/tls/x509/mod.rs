@@ -71,8 +71,8 @@ impl Certificate {
         if body.signature != parsed.signature_algorithm {
             return Err("the certificate's inner and outer signature algorithms differ".to_string());
         }
-        // x509-parser ignores unexpected fields, which could hide the extensions, so locate them
-        // here.
+        // Locate the extensions field by its position. x509-parser ignores unexpected fields, so
+        // one of those could otherwise hide the extensions.
         let optional = [body.issuer_uid.is_some(), body.subject_uid.is_some()];
         let fields = children(body.as_ref()).ok_or("the certificate's fields are not valid DER")?;
         let has_version = fields.first().is_some_and(|field| field.tag().0 == 0);

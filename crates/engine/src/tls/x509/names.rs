@@ -21,8 +21,8 @@ pub struct Name {
 impl Name {
     /// Parses a name. An error completes a sentence that begins with "its subject" or "its issuer".
     pub(super) fn parse(name: &X509Name<'_>) -> Result<Name, String> {
-        // x509-parser stops at the first attribute that it cannot decode, which would make an
-        // earlier common name appear to be the last.
+        // Check that every attribute was decoded. x509-parser silently stops at the first one that
+        // it cannot decode, so the last common name, which is the one that counts, could be missed.
         let sets = children(name.as_raw());
         let count =
             sets.and_then(|sets| sets.iter().map(|it| Some(elements(it.data)?.len())).sum());

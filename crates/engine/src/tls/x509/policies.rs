@@ -17,8 +17,8 @@ pub struct Policies {
     pub asserted: BTreeSet<Policy>,
     /// Maps each of the issuer's policies to the subject's equivalent policies.
     pub mappings: BTreeMap<Policy, BTreeSet<Policy>>,
-    /// Number of further certificates in the path before an explicit policy is required. The two
-    /// limits below count in the same way.
+    /// Number of further certificates in the path before an explicit policy is required.
+    /// `inhibit_mapping` and `inhibit_any` count certificates in the same way.
     pub require_explicit: Option<u32>,
     pub inhibit_mapping: Option<u32>,
     pub inhibit_any: Option<u32>,
