@@ -846,9 +846,10 @@ impl crate::member::NodeHandle {
     }
 }
 
-/// Declares a released enum, and its conversions to and from the enum that has replaced it. Each
-/// line pairs a released variant with a current one. `only` adds released variants without such a
-/// counterpart, and `into` and `from` add the match arms for whatever the lines do not cover.
+/// Declares an enum of an earlier release, and its conversions to and from the enum that has
+/// replaced it. Each line of the body pairs an old variant with a current one. `only` lists the old
+/// variants that have no counterpart. `into` and `from` give the match arms for all unpaired
+/// variants.
 macro_rules! mirror {
     (
         $(#[$meta:meta])*
@@ -1422,7 +1423,8 @@ mod wrappers {
         }
     }
 
-    /// `revision` stands in for the revision of an entry that has no keyspace reply.
+    /// Converts applied entries to the type of earlier releases. An entry whose result has no
+    /// revision gets `revision`.
     fn old_entries(entries: Vec<kv::AppliedEntry>, revision: i64) -> Vec<AppliedEntry> {
         let old = |kv::AppliedEntry { id, index, term, result }| {
             let (mut revision, mut late) = (revision, Vec::new());
@@ -1562,7 +1564,8 @@ mod wrappers {
         }
     }
 
-    /// It holds a whole apply worker, so that `StateLane` can have it as a field.
+    /// The state machine under its earlier name. It wraps a whole apply worker, so that `StateLane`
+    /// can expose it as a field.
     #[derive(Debug)]
     pub struct Applier(kv::ApplyWorker);
 
@@ -1870,7 +1873,8 @@ mod wrappers {
         Stop(StopReason),
     }
 
-    /// Returns `None` for an event that was added later and is only logged.
+    /// Converts an effect to the type of earlier releases. Returns `None` for an event that those
+    /// releases lack and that is only logged.
     fn old_effect(effect: NewEffect) -> Option<Effect> {
         Some(match effect {
             NewEffect::Core(action) => Effect::Core(action.into()),
@@ -2013,7 +2017,8 @@ mod wrappers {
 
     // Configuration.
 
-    /// Declares `CoreConfig` from the fields that the engine's has too, and its conversions.
+    /// Declares the `CoreConfig` of earlier releases, and its conversions to and from the engine's
+    /// type. The arguments are the fields that both types have.
     macro_rules! core_config {
         ($($field:ident: $kind:ty),*) => {
             #[derive(Clone, Debug)]
@@ -2302,7 +2307,8 @@ mod wrappers {
         }
     }
 
-    /// `server` is lent to the worker for each step.
+    /// The store worker under its earlier name. `server` is moved into the worker for the duration
+    /// of each step.
     #[derive(Debug)]
     pub struct StoreLane {
         pub server: SnapshotServer,
@@ -2396,7 +2402,7 @@ mod wrappers {
 
     // The runtime.
 
-    /// A field of a shared value, which it dereferences to.
+    /// A smart pointer to one field of a value in an `Arc`.
     pub struct Field<O, T>(Arc<O>, fn(&O) -> &T);
 
     impl<O, T> Deref for Field<O, T> {
@@ -2406,8 +2412,8 @@ mod wrappers {
         }
     }
 
-    /// Declares a wrapper around an `Arc` whose fields dereference to fields of the wrapped value.
-    /// The `own` fields belong to the wrapper.
+    /// Declares a wrapper around an `Arc`. Each listed field of the wrapper dereferences to a field
+    /// of the value in the `Arc`. The fields under `own` are stored in the wrapper itself.
     macro_rules! projection {
         ($name:ident of $inner:ty { $($field:ident: $kind:ty = $($path:ident).+,)* } own { $($own:ident: $of:ty,)* }) => {
             pub struct $name { $(pub $field: Field<$inner, $kind>,)* $(pub $own: $of,)* inner: Arc<$inner> }

@@ -115,10 +115,10 @@ pub fn delete_to_proto(r: DeleteRangeRequest) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: r.range.key, range_end: r.range.end, prev_kv: r.prev_kv }
 }
 
-/// Converts a transaction, with etcd's static checks in etcd's order. Each level checks the number
-/// of operations (a nested transaction gets its parent's remaining budget), then empty keys in
-/// compares, then each operation of `success` and `failure`. `mvcc` checks for duplicate keys
-/// afterwards.
+/// Converts a transaction, and validates it in the same order as etcd. At each nesting level, that
+/// order is the number of operations, empty keys in compares, and then each operation of `success`
+/// and `failure`. A nested transaction may use only the part of `ops_max` that its parent leaves.
+/// `mvcc` checks for duplicate keys afterwards.
 pub fn txn_from_proto(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, ApiError> {
     txn_at_depth(r, ops_max, 0)
 }
@@ -176,8 +176,8 @@ fn compare_from_proto(c: pb::Compare) -> Compare {
         1 => (CompareResult::Greater, target),
         2 => (CompareResult::Less, target),
         3 => (CompareResult::NotEqual, target),
-        // In etcd, a compare with an unknown result succeeds, unless it compares values and the key
-        // does not exist.
+        // In etcd, a compare with an unknown operator (`result`) succeeds. The exception is a value
+        // compare, which fails if the key does not exist, so it becomes "version > 0".
         _ if matches!(target, CompareTarget::Value(_)) => {
             (CompareResult::Greater, CompareTarget::Version(0))
         }

@@ -84,7 +84,8 @@ table! {
     DowngradeFormat => InvalidArgument, "etcdserver: wrong downgrade target version format";
     DowngradeTarget => InvalidArgument, "etcdserver: invalid downgrade target version";
     DowngradeInProgress => FailedPrecondition, "etcdserver: cluster has a downgrade job in progress";
-    /// `Unavailable` would make etcd's clients retry immediately and forever.
+    /// The code is `NotFound`, because etcd's clients would retry `Unavailable` immediately and
+    /// forever.
     KeyspaceNotFound => NotFound, "quorate: keyspace not found";
     KeyspaceExists => AlreadyExists, "quorate: a keyspace with this name already exists, but with a different quota, state, replica count or restore source";
     /// Suspension is temporary, so the code is retryable: watches and lease keep-alives resume
@@ -101,7 +102,8 @@ table! {
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached; retry the request";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
-    /// The conversion to `Status` appends advice on how to make the deletion fit.
+    /// The conversion to `Status` appends advice to compact first, or to delete fewer keys at a
+    /// time.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
     /// The conversion to `Status` appends the required version and the members that block the
     /// upgrade.
@@ -168,8 +170,8 @@ pub(super) fn in_keyspace(node: &NodeHandle, error: ApiError) -> Status {
 }
 
 /// Returns the error for an RPC that a learner does not serve. `version` is the client's
-/// `client-api-version` header. A client fails over to another member only on the code that servers
-/// of its own release send, which up to etcd 3.5 is `Unavailable`.
+/// `client-api-version` header. A client fails over to another member only if it gets the code that
+/// its own etcd release uses for this error. Clients up to 3.5 therefore get `Unavailable`.
 pub fn not_for_learners(version: Option<&[u8]>) -> Status {
     let status = Status::from(ApiError::NotSupportedForLearner);
     let minor = version

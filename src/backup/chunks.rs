@@ -13,8 +13,8 @@ use std::collections::BTreeMap;
 /// barely delays other keyspaces. A key version above this size gets a chunk of its own.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNK_LEASES: usize = 2_000;
-/// TTL for a lease that had keys at an earlier revision but ended before the snapshot, which
-/// therefore does not record its TTL.
+/// TTL for a lease that has keys at the restored revision, but ended before the snapshot was taken.
+/// The snapshot does not record such a lease's TTL.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 pub struct LoadChunks<'a> {

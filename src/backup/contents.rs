@@ -77,8 +77,8 @@ impl Contents {
         meta
     }
 
-    /// Builds the `meta` bucket of a named keyspace that is copied from `export`, a single-keyspace
-    /// snapshot that stores it as the default keyspace.
+    /// Builds the `meta` bucket of the named keyspace `group`. The compact revisions come from
+    /// `export`, a snapshot that holds only that keyspace, stored as its default keyspace.
     fn exported_meta(&self, group: GroupId, export: &bbolt::Reader) -> Result<Rows, StorageError> {
         let mut meta = self.keyspace_row(group);
         let mut cursor = export.bucket(b"meta")?;
@@ -101,8 +101,8 @@ impl Contents {
         let compacted = view.compact_revision();
         if compacted >= 0 {
             meta.insert(rows::SCHEDULED_COMPACT.to_vec(), rows::revision(compacted));
-            // If the finished revision is omitted, a server that starts from the snapshot completes
-            // the pending compaction first.
+            // While a compaction is pending, omit `finishedCompactRev`. A server that starts from
+            // the snapshot then completes the compaction.
             if !view.compaction_pending() {
                 meta.insert(rows::FINISHED_COMPACT.to_vec(), rows::revision(compacted));
             }

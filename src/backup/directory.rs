@@ -95,12 +95,13 @@ struct AlarmRequest {
 }
 
 impl Entry {
-    /// Returns false only for an entry that is known to change no key, lease, user, alarm or
-    /// membership. etcd 3.4 writes such entries at every start, and does not record in its database
+    /// Returns whether the entry may change a key, lease, user, alarm or the membership. etcd 3.4
+    /// writes entries that change none of these at every start, and does not record in its database
     /// that it has applied them.
     fn may_change_state(&self) -> bool {
         if self.kind != 0 {
-            // Entry 1 adds the first member, which is in the database from the start.
+            // This is a membership change. The one at index 1 changes nothing, because it adds the
+            // first member, which is in the database from the start.
             return self.index > 1;
         }
         let is_housekeeping = Request::decode(self.data.clone()).is_ok_and(|it| {
@@ -229,8 +230,8 @@ fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummary, RestoreE
                     log.last = entry.index;
                     log.last_change = match entry.may_change_state() {
                         true => entry.index,
-                        // This entry may replace entries of an earlier term from its index on, so
-                        // forget any change that those made.
+                        // A WAL entry overwrites any earlier entries at its index and above, so
+                        // changes at those indexes no longer count.
                         false => log.last_change.min(entry.index.saturating_sub(1)),
                     };
                     if entry.kind == 1 {

@@ -54,8 +54,9 @@ impl Image {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
 
-    /// Records that this image is an export of the default keyspace. Without a manifest row, readers
-    /// would take the file for an earlier release's snapshot of a whole cluster.
+    /// Adds a manifest row that marks this image as a snapshot of the default keyspace alone.
+    /// Without the row, readers would mistake the file for a whole-cluster snapshot from an earlier
+    /// release.
     pub(crate) fn describe_default_export(&mut self) {
         self.record_default(Coverage::Complete);
     }
@@ -158,8 +159,9 @@ impl Image {
         let mut image = Image::from(contents);
         let mut origins = BTreeMap::from([(GroupId::ROOT, first)]);
         for (&group, listed) in &base.applier().root().catalogue.groups {
-            // Compare the names too. In one of the stores, an uncommitted entry of a deposed leader
-            // may have assigned this group ID to another keyspace.
+            // A store has the keyspace only if both the group ID and the name match. A store may
+            // have applied an uncommitted entry of a deposed leader, which gave this group ID to
+            // another keyspace.
             let has_it = |store: &StoreSource| {
                 let root = store.applier().root();
                 let name = root.catalogue.groups.get(&group).map(|it| &it.keyspace.name);

@@ -84,9 +84,9 @@ impl Manifest {
         self.0.iter().map(row).collect()
     }
 
-    /// Returns the replica count of each keyspace that has one, instead of a replica on every
-    /// member. The keyspace of a single-keyspace export is omitted, because a restore makes it the
-    /// default keyspace.
+    /// Returns the replica counts of the named keyspaces. Keyspaces that have a replica on every
+    /// member are omitted. So is the keyspace of a single-keyspace snapshot, because a restore
+    /// makes it the default keyspace.
     pub fn replicas(&self) -> BTreeMap<GroupId, u64> {
         let named = self.0.iter().filter(|(group, _)| **group != GroupId::ROOT);
         named.filter_map(|(group, entry)| Some((*group, entry.replicas?))).collect()

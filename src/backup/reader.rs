@@ -26,7 +26,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// A file has a trailing SHA-256 if its length is a multiple of this size plus 32 bytes.
+/// Block size for detecting a checksum: a file ends in a SHA-256 if its length is 32 bytes more
+/// than a multiple of this size.
 const SECTOR_BYTES: u64 = 512;
 /// Size of each read when computing the checksum.
 const READ_BYTES: usize = 1 << 20;
@@ -288,8 +289,8 @@ impl Snapshot {
         self.rows(&bucket_of(group, "lease"))?.into_values().map(lease).collect()
     }
 
-    /// Imports `group` into `store`, followed by the later changes in `after`. Only the root group
-    /// can have later changes.
+    /// Imports the keyspace `group` from the snapshot into `store`, then applies the later changes
+    /// in `after`. `after` must be empty unless `group` is the root group.
     fn import(
         &self,
         group: GroupId,
@@ -299,7 +300,8 @@ impl Snapshot {
         let bucket = |name: &str| bucket_of(group, name);
         let (compact_revision, compaction_pending) = self.compaction(group)?;
         let mut import = Import::new(store, group, compact_revision);
-        // Before 3.4.34 and 3.5.16, etcd's compaction also removed the newest version if it was a tombstone.
+        // The compact revision can exceed the revision of the newest key version: before 3.4.34 and
+        // 3.5.16, etcd's compaction also removed that version if it was a tombstone.
         let mut revision = self.history(&bucket("key"), &mut import)?.max(compact_revision);
         let (mut new_leases, mut alive) = (Vec::new(), None);
         for changes in after {
@@ -364,8 +366,8 @@ impl Snapshot {
         let Some(((main, sub, is_tombstone), row)) = found else {
             return Err(self.invalid_data(bucket, "a key-value record"));
         };
-        // A version with an empty key is a marker for the revisions that a restore skipped
-        // (`--bump-revision`), and has no other fields.
+        // A restore with `--bump-revision` writes a version with an empty key and no other fields,
+        // to record the raised revision. Such a version is valid.
         let is_valid = is_tombstone
             || row.key.is_empty()
             || row.version >= 1 && (1..=main).contains(&row.create_revision);
@@ -424,9 +426,9 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // A snapshot with no cluster version, time or manifest comes from an earlier Quorate
-        // release: etcd records its cluster version, and this release records the time or, when
-        // exporting one keyspace, a manifest.
+        // Detect a snapshot from an earlier Quorate release, which recorded no cluster version,
+        // time or manifest. etcd always records its cluster version. This release records the time,
+        // or a manifest in a snapshot of a single keyspace.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
         if self.sum.is_present
             && !has_time

@@ -1,7 +1,8 @@
-//! One keyspace of a snapshot, with later revisions appended: the input of a continuous backup's restore.
+//! The input for restoring a continuous backup: one keyspace of a snapshot, followed by later
+//! revisions.
 //!
-//! A `Replay` is consumed in one of two ways: `import` builds a keyspace in a new store, and `next_chunk`
-//! cuts it into the chunks that load a keyspace of a running cluster.
+//! A `Replay` is consumed in one of two ways. `import` builds the keyspace in a new store, and
+//! `next_chunk` splits it into chunks for loading into a running cluster.
 
 use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
@@ -39,7 +40,8 @@ impl Snapshot {
         let (compact_revision, _) = self.compaction(group)?;
         let newest = self.newest_version(group)?.map_or(1, |version| version.revision.main);
         Ok(KeyspaceMeta {
-            // etcd's compaction removes the newest version too if it is a tombstone.
+            // The compact revision can be the higher of the two, because etcd's compaction may
+            // remove the newest version if that version is a tombstone.
             revision: newest.max(compact_revision),
             compact_revision,
             leases: self.leases(group)?.iter().map(|it| (it.id, it.ttl_seconds)).collect(),

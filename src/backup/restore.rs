@@ -38,7 +38,7 @@ pub struct RestoreReport {
     pub cluster: ClusterId,
     /// The default keyspace first. The revisions include `RestoreConfig::skip_revisions`.
     pub keyspaces: Vec<KeyspaceSummary>,
-    /// Empty unless an incomplete source was allowed.
+    /// The keyspaces that the source lacked. Empty unless `allow_incomplete` was set.
     pub missing: Vec<MissingKeyspace>,
     pub timestamp: Option<Timestamp>,
     pub warnings: Vec<String>,

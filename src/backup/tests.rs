@@ -267,7 +267,8 @@ fn skipped_revisions_count_as_compacted() {
     assert_eq!(new.view(node, GroupId::ROOT).compact_revision(), revision);
     let kept = visible_state(&new, node, GroupId::ROOT).2;
     assert_eq!(kept, visible_state(&old, id, GroupId::ROOT).2, "the keys are as they were");
-    // Restore again, from a snapshot whose history ends in skipped revisions.
+    // Take a snapshot of the restored cluster, and restore that too. Its newest revision comes from
+    // `skip_revisions` and not from a write.
     let again = opened(&snapshot(&new, node)).unwrap().status().unwrap();
     assert_eq!(again.revision, revision);
     let mut source = opened(&snapshot(&new, node)).unwrap();

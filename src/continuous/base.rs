@@ -122,8 +122,9 @@ impl Location {
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
-            // Backup format 1 names a base snapshot after the revision of its newest key version,
-            // even if the compact revision is higher, so accept either revision.
+            // The file name normally has the keyspace's revision. In backup format 1 it has the
+            // revision of the newest key version, which is lower if a compaction removed later
+            // versions. Accept either.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {

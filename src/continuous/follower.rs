@@ -1,17 +1,18 @@
-//! Follows one keyspace: verifies that the keyspace continues the stored history, then records its
-//! changes.
+//! Follows one keyspace: verifies that the server's revisions continue those in the backup, then
+//! records the keyspace's changes.
 //!
 //! Four loops run concurrently, so that a slow loop does not delay the others:
 //!
 //! - `read` records each revision as the watch delivers it.
-//! - `probe` polls the newest revision, leases and users, and confirms coverage once `read` has
-//!   caught up.
+//! - `probe` polls the newest revision, leases and users. Once `read` has reached that revision, it
+//!   marks the backup of the keyspace as up to date.
 //! - `take_bases` uploads base snapshots. The watch continues during an upload, so a new base
 //!   leaves no gap.
-//! - `anchor` refreshes the hash that the next connection uses to verify continuity.
+//! - `anchor` refreshes the stored HashKV result, with which the next connection repeats the
+//!   verification.
 //!
-//! All four loops end when the watch ends, because only an unbroken watch shows that the responses
-//! they receive belong to the same history.
+//! All four loops end when the watch ends. Only an unbroken watch shows that their responses still
+//! come from the same cluster, and not from one that was re-created or restored.
 
 mod continuity;
 
@@ -51,8 +52,8 @@ const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The reason why an attempt to follow a keyspace ended.
 pub enum Stop {
     Failed(String),
-    /// The next revision has been compacted away, so the follower must start a new chain of
-    /// revisions from a new base snapshot.
+    /// The server has compacted the next revision that the backup needs, so the follower must start
+    /// again from a new base snapshot.
     Compacted,
     /// The server's revision history differs from the backup's.
     Diverged(String),
@@ -156,30 +157,31 @@ struct Follower<'a> {
 #[derive(Default)]
 struct Progress {
     chain: u64,
-    /// The newest recorded revision. `digest` is the sum of the digests of the chain's changes up
-    /// to this revision.
+    /// The newest revision that has been added to the journal. `digest` is the sum of
+    /// `Change::digest` over the changes of `chain` up to this revision.
     revision: i64,
     digest: u64,
     /// The newest revision that the server is known to have.
     server_revision: i64,
-    /// The newest recorded base snapshot of the current chain of revisions.
+    /// The newest base snapshot in the journal that belongs to `chain`, the unbroken sequence of
+    /// revisions being recorded.
     base: Option<Base>,
     /// A base snapshot that is uploaded but not yet in the journal. The next probe records it.
     uploaded: Option<Uploaded>,
     is_taking_base: bool,
-    /// A number that changes with the server's users and roles, or `None` before the first probe.
-    /// With etcd's API, users can be read only from a snapshot, so a new base snapshot is due when
-    /// this differs from `base_users_version`.
+    /// A number that changes whenever the server's users or roles change, or `None` before the
+    /// server is first polled. With etcd's API, users can be backed up only from a snapshot. A new
+    /// base snapshot is therefore due when this number differs from `base_users_version`.
     users_version: Option<u64>,
     base_users_version: u64,
     anchor: Option<Anchor>,
     is_anchor_due: bool,
-    /// The server's compact revision at the time of the HashKV call that produced `anchor`.
+    /// The server's compact revision when the stored HashKV result (`anchor`) was computed.
     compact_revision: i64,
     /// TTL in seconds, by lease ID, from the last probe that listed the leases.
     leases: Arc<BTreeMap<i64, i64>>,
-    /// Leases that appeared in a change but not in `leases`. Maps each ID to its TTL and the last
-    /// revision that refers to it.
+    /// Leases that a watch event referred to, but that the last lease listing (`leases`) lacks.
+    /// Maps each lease ID to its TTL in seconds and the last revision that refers to the lease.
     new_leases: BTreeMap<i64, (i64, i64)>,
 }
 
@@ -260,7 +262,8 @@ impl Follower<'_> {
         self.update(|progress| {
             for (revision, events) in batch {
                 if revision != progress.revision + 1 {
-                    // etcd skips a revision whose only events were compacted away.
+                    // A gap in the revisions means a compaction: etcd's watch skips a revision if
+                    // all of that revision's events were compacted.
                     return Err(Stop::Compacted);
                 }
                 let (chain, new) = (progress.chain, BTreeMap::new());
@@ -293,9 +296,9 @@ impl Follower<'_> {
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
-            // Pick up the uploaded base snapshot before probing the server. The probe then verifies
-            // that the snapshot came from this keyspace, and not from another one with the same
-            // name.
+            // Take the uploaded base snapshot before polling the server. The poll checks the
+            // keyspace's ID, which then proves that the snapshot did not come from another keyspace
+            // with the same name.
             let uploaded = lock(&self.progress).uploaded.take();
             let (began, is_last) = (clock.now(), shared.is_finishing());
             let may_go_idle = self.may_go_idle();
@@ -502,8 +505,9 @@ struct ProbeResults {
     uploaded: Option<Uploaded>,
 }
 
-/// Returns the entry that brings the stored leases up to date, or `None` if nothing changed. The
-/// current leases are those listed at revision `listed`, plus those that later changes refer to.
+/// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
+/// changed. The current leases are those that the server listed at revision `listed`, plus those
+/// that changes after that revision refer to.
 fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
     progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
     let mut current = BTreeMap::clone(&progress.leases);

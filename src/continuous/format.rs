@@ -63,7 +63,8 @@ pub struct KeyspaceState {
     pub base: Option<Base>,
     #[prost(int64, tag = "3")]
     pub revision: i64,
-    /// The wrapping sum of `Change::digest` over all changes in the current chain of revisions.
+    /// The wrapping sum of `Change::digest` over all changes since the backup of this keyspace last
+    /// had a gap (see `Base::chain`).
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
     /// Sequence number of the last segment that may hold a change needed to reach `revision`.
@@ -205,7 +206,7 @@ pub struct Change {
 pub struct NewBase {
     #[prost(message, required, tag = "1")]
     pub base: Base,
-    /// The newest revision recorded in the chain of revisions that `base` belongs to. `digest` is
+    /// The newest revision that had been recorded when the upload of `base` finished. `digest` is
     /// the value of `KeyspaceState::digest` at this revision.
     #[prost(int64, tag = "2")]
     pub revision: i64,
@@ -249,8 +250,8 @@ pub fn compress(message: &impl Message) -> Bytes {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// Sequence number, consecutive within a run of the backup process. A new run starts after the
-    /// highest number in its history.
+    /// The segment's sequence number. One backup process numbers its segments consecutively,
+    /// starting after the highest number that the history already has.
     pub sequence: u64,
     pub run: u64,
     pub from_ms: u64,

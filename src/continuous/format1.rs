@@ -88,7 +88,7 @@ impl Chain<'_> {
     }
 }
 
-/// Returns one chain per base, oldest first. `objects` must be sorted.
+/// Groups the objects into one `Chain` per base snapshot, oldest first. `objects` must be sorted.
 pub fn chains(objects: &[Object]) -> Vec<Chain<'_>> {
     let bases: Vec<&Object> = objects.iter().filter(|object| object.is_base).collect();
     let mut chains = Vec::new();
@@ -115,8 +115,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
-        // A base's name gives only the second, so the base may contain writes up to the end of that
-        // second.
+        // The time in a base snapshot's name is rounded down to the second, so the snapshot may
+        // contain writes up to the end of that second.
         Target::Time { until_ms, .. } => {
             chains.iter().rposition(|it| it.base.time_ms() + 999 < until_ms)
         }
@@ -143,8 +143,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             )));
         }
         // Refuse a time after the last recorded change, because unrecorded changes may have
-        // followed it. The exception is a next base snapshot at the same revision, which proves
-        // that none did.
+        // followed. But if the next base snapshot is still at the same revision, nothing changed,
+        // and the time can be restored.
         Target::Time { from_ms, .. }
             if from_ms > last.time_ms() + 999 && next.is_none_or(|next| next.last > last.last) =>
         {
@@ -197,8 +197,8 @@ pub async fn state_to_continue(location: &Location, history: &History) -> Result
 }
 
 /// Returns the files that are not needed to restore any state after `horizon_ms`, base snapshots
-/// first. `is_replaced` means that format 2 objects cover that whole period, so all files are
-/// returned.
+/// first. If `is_replaced` is set, format 2 objects can restore all of those states, so every file
+/// is returned.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
     let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
     let needed =

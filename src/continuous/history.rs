@@ -33,8 +33,8 @@ pub struct Run {
     /// Index of the first segment that has not expired, or `None` if the whole run has expired.
     /// Earlier segments are kept only because later states need their changes.
     pub start: Option<usize>,
-    /// Set if the end of the run is unreliable, because its heartbeat is damaged or its newest
-    /// segments are missing.
+    /// The reason, if the end of this backup process's segments is in doubt: its heartbeat object
+    /// is damaged, or its newest segments are missing.
     pub problem: Option<String>,
 }
 
@@ -137,11 +137,11 @@ impl History {
         all
     }
 
-    /// Sorts the runs, and sets each `Run::start` from the newest horizon marker, which records the
-    /// start of the retention period.
+    /// Sorts the runs, oldest first, and sets each `Run::start` to the run's first unexpired
+    /// segment. The newest of `horizons` gives the start of the retention period.
     pub fn sort_and_mark_expired(&mut self) {
-        // Order by sequence number, which does not depend on clocks: a run that started after
-        // another run's last segment is newer. Only overlapping runs are ordered by time.
+        // Order the runs (one per backup process) by segment sequence number, which does not depend
+        // on clocks. Only the newest runs, if their sequence numbers overlap, are ordered by time.
         let newest_start = self.runs.iter().map(|run| run.segment(0).sequence).max().unwrap_or(0);
         let order = |run: &Run| (run.segment(run.last()).sequence, run.id);
         self.runs.sort_by_key(order);
@@ -177,8 +177,8 @@ impl History {
             if heartbeat.sequence == last {
                 run.until_ms = run.until_ms.max(heartbeat.until_ms.min(1 << 62));
             } else if heartbeat.sequence > last {
-                // Either the run has written more segments since the listing, or its newest
-                // segments are lost. List again to tell which.
+                // The heartbeat refers to a segment that was not listed. Either the segment was
+                // written after the listing, or it is lost. List again to find out.
                 let again = histories(location).await?;
                 let mut runs =
                     again.iter().filter(|it| it.name == self.name).flat_map(|it| &it.runs);
@@ -226,8 +226,9 @@ impl History {
         Ok(index)
     }
 
-    /// Replays from the nearest checkpoint into segment `index`, and returns the state just before
-    /// the first record of that segment for which `includes` is false.
+    /// Returns a state within segment `index`, by replaying records from the nearest earlier full
+    /// `State` (checkpoint). The replay stops at the first record of segment `index` for which
+    /// `includes` is false.
     pub async fn replay(
         &self,
         location: &Location,

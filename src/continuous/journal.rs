@@ -2,10 +2,11 @@
 //! tracks which keyspaces are covered (can be restored to the current time), and splits the records
 //! into segments. It is synchronous, and takes the time as an argument.
 //!
-//! A probe polls the server for a keyspace's revision, and is confirmed once the journal has that
-//! revision. A keyspace counts as covered for `TOLERANCE` after the start of its last confirmed
-//! probe. When that period expires, a `Stalled` record ends the coverage. The record is backdated
-//! to the confirmation, but not into a segment that is already sealed.
+//! A probe is a poll of the server for a keyspace's revision. The probe is confirmed once the
+//! journal has that revision. A keyspace counts as covered for `TOLERANCE` after the start of its
+//! last confirmed probe. When that period expires, a `Stalled` record ends the coverage. That
+//! record is backdated to the time of the last confirmation, or to the start of the current segment
+//! if that is later.
 
 use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
@@ -64,7 +65,7 @@ pub struct Liveness {
     /// When the backup last caught up with a probe, in milliseconds since the Unix epoch.
     pub confirmed_ms: u64,
     pub problem: Option<String>,
-    /// Failed attempts since the last confirmation.
+    /// Number of failed attempts to follow the keyspace since its backup was last up to date.
     pub failures: u32,
     /// Whether the follower has recorded everything that it must record before the process exits.
     pub is_finished: bool,
@@ -84,8 +85,8 @@ pub struct SealedSegment {
     pub since: Mono,
     pub revisions: BTreeMap<u64, i64>,
     pub covered_ms: Option<u64>,
-    /// Whether the segment's checkpoint refers to a new base snapshot, in which case older objects
-    /// may no longer be needed.
+    /// Whether this segment starts with the first full `State` (checkpoint) that refers to a new
+    /// base snapshot. Once the segment is written, older objects may no longer be needed.
     pub allows_pruning: bool,
 }
 
@@ -116,7 +117,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Starts a run that continues from `state`, which was up to date at `until_ms`.
+    /// Creates the journal for a new run (a sequence of segments from one backup process). It
+    /// continues from `state`, which was up to date at `until_ms`.
     pub fn new(
         (history, cluster_id): (String, u64),
         (mut state, until_ms): (State, u64),
@@ -157,14 +159,14 @@ impl Journal {
         self.newest_ms
     }
 
-    /// Returns whether the wall clock has been set back so far that this run's timestamps, which
-    /// cannot decrease, are more than half of `TOLERANCE` ahead of it.
+    /// Returns whether the journal's timestamps are ahead of the wall clock by more than half of
+    /// `TOLERANCE`. That happens when the clock is set back, because the timestamps never decrease.
     pub fn is_ahead_of(&self, now: Now) -> bool {
         self.newest_ms > now.wall_ms + millis(TOLERANCE) / 2
     }
 
-    /// Starts a new run, whose times may overlap those of the current run. There must be no pending
-    /// records.
+    /// Starts a new run (a separate sequence of segments) at the current wall time, which may be
+    /// earlier than timestamps already issued. There must be no pending records.
     pub fn restart(&mut self, run: u64, now: Now) {
         assert!(self.pending.is_empty(), "records of one run went into another");
         (self.run, self.checkpoint) = (run, Some(self.state.clone()));
@@ -199,9 +201,9 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
-        // If the backup of the default keyspace was up to date, a newly listed keyspace has just
-        // been created. Otherwise it may have existed for a while without a backup, so record it as
-        // stalled.
+        // The list of keyspaces is read together with the default keyspace. If that keyspace's
+        // backup was up to date, a newly listed keyspace has just been created. Otherwise the new
+        // keyspace may have existed for a while without a backup, so record it as stalled.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
@@ -262,7 +264,8 @@ impl Journal {
         for liveness in self.liveness.values_mut() {
             liveness.failures += 1;
             (liveness.is_verifying, liveness.is_finished) = (false, false);
-            // Keep the first cause, so that retries through other endpoints do not add records.
+            // Keep the first error message. Each new message adds a `Stalled` record, and the
+            // message differs for every endpoint that is tried.
             if liveness.failures == 1 {
                 liveness.problem = Some(problem.to_string());
             }
@@ -334,9 +337,9 @@ impl Journal {
         self.record_at(time_ms, id, Entry::Stalled(stall), now);
     }
 
-    /// Returns whether a segment should be written: there are pending records, or a new base
-    /// snapshot was just recorded. Older objects can be pruned only once a later segment's
-    /// checkpoint refers to that snapshot.
+    /// Returns whether a segment should be written: either records are pending, or the previous
+    /// segment recorded a new base snapshot. In the second case, the next segment starts with a
+    /// full `State` that refers to the snapshot, and older objects cannot be pruned without it.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.follows_base
     }
@@ -384,9 +387,10 @@ impl Journal {
     }
 
     /// Builds a heartbeat, which records that nothing has changed between the newest segment and
-    /// `now`. Returns its object name, the heartbeat and, if all keyspaces are up to date, the
-    /// newest restorable time. There must be no pending records, and all segments must have been
-    /// written.
+    /// `now`. There must be no pending records, and all segments must have been written.
+    ///
+    /// Returns the object name, the heartbeat, and the newest restorable time. That time is `None`
+    /// unless all keyspaces are up to date.
     pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;

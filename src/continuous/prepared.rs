@@ -19,9 +19,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Highest group ID that `original_groups` tries when it looks for the group ID behind a keyspace
-/// ID. Group IDs are assigned in creation order. A keyspace that is not found gets a group ID above
-/// this limit.
+/// Highest group ID that `original_groups` tries. It derives a keyspace ID from each group ID in
+/// turn, and compares that with the IDs in the backup. Group IDs are assigned in creation order. A
+/// keyspace without a match gets a group ID above this limit.
 const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
 /// The downloaded input of a restore. Dropping it removes the scratch files.
@@ -81,11 +81,12 @@ impl Spool {
     }
 }
 
-/// Maps each keyspace ID back to the group ID from which it was derived.
+/// Maps each keyspace ID back to the group ID from which it was derived, so that a restore keeps
+/// the group IDs.
 ///
-/// Signed tokens identify a keyspace by its keyspace ID. If a cluster were restored under its old
-/// cluster ID with its groups in a different order, one tenant's tokens would be valid in another
-/// tenant's keyspace.
+/// A keyspace ID is derived from the cluster ID and the group ID, and signed tokens name a keyspace
+/// by that ID. If a restore kept the cluster ID but numbered the groups differently, one tenant's
+/// tokens would be valid in another tenant's keyspace.
 pub(super) fn original_groups(
     cluster: u64,
     ids: impl Iterator<Item = u64>,

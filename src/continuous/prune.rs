@@ -1,8 +1,8 @@
-//! Deletes the objects that are needed only by states older than the horizon (the start of the
-//! retention period).
+//! Deletes the objects that only expired states need. A state has expired if it is older than the
+//! horizon, which is the start of the retention period. The newest state never expires.
 //!
-//! The horizon marker is written before anything is deleted, so that readers can distinguish
-//! expired objects from lost objects. The newest state never expires.
+//! Before anything is deleted, a marker object records the horizon, so that readers can distinguish
+//! expired objects from lost objects.
 
 use super::format::{Base, Name, State};
 use super::history::{History, histories};
@@ -49,8 +49,8 @@ pub async fn prune(
                 continue;
             }
             other.read_heartbeats(location).await?;
-            // A history that was written concurrently with the current history belongs to another
-            // backup process, so keep it.
+            // Delete only a history that preceded the current history. One that was written at the
+            // same time belongs to another backup process.
             let is_predecessor = match other.cluster_id() == history.cluster_id() {
                 true => other.start_secs() < history.start_secs(),
                 false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
@@ -92,9 +92,10 @@ async fn expired_objects(
     horizon_ms: u64,
     pinned: u64,
 ) -> Result<Vec<String>, Error> {
-    // Collect the oldest states that must stay restorable: the first unexpired state of each run
-    // that began before the retention period, and of the first run that began within it. Every
-    // later run continues from one of these states.
+    // Collect the oldest states that must stay restorable. A run is the sequence of segments that
+    // one backup process wrote. Take the first unexpired state of the two oldest unexpired runs,
+    // and of every run that began before the retention period. All other runs continue from one of
+    // these states.
     let mut oldest: Vec<(u64, State)> = Vec::new();
     let mut retained: Vec<_> =
         history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
@@ -124,8 +125,9 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
-    // A retained base snapshot that none of the `oldest` states uses is newer than they are.
-    // Restoring from it needs every segment since its upload started, so keep those.
+    // If a base snapshot is kept but no state in `oldest` uses it, the snapshot is newer than those
+    // states. Restoring from it needs every segment since its upload started, so keep those
+    // segments.
     for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
         let is_recorded = |(_, state): &(u64, State)| {
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))

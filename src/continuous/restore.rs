@@ -308,8 +308,8 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             continue;
         }
         let needs_consent = match selection.target {
-            // If the whole cluster was lost, all keyspaces end at about the same time, which counts
-            // as complete.
+            // If the whole cluster was lost, the backups of all keyspaces end at about the same
+            // time. Restoring that last state counts as a complete restore.
             Target::Latest
                 if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
             {
@@ -320,9 +320,9 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             {
                 continue;
             }
-            // The other keyspaces are restored to the time of the requested revision. If the backup
-            // of that revision's keyspace was lagging, the revision was recorded late and its true
-            // time is unknown, so do not require the others to match it.
+            // A revision was requested in `subject`, and the other keyspaces are restored to the
+            // time of that revision. If the backup of `subject` was lagging, that time is unknown,
+            // so an outdated keyspace is not an error.
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
@@ -375,8 +375,8 @@ async fn download(
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
-        // A keyspace's users and leases are recorded just after its base snapshot. If the restore
-        // point lies between those records, read the users from the snapshot.
+        // A keyspace's users are recorded just after its base snapshot. If the restore point lies
+        // between those two records, read the users from the snapshot.
         let users = match keyspace.users.rows.is_empty() {
             true => Some(base::open(&file)?.keyspace_meta(GroupId::ROOT)?.users),
             false => keyspace.users.decode_rows(),

@@ -139,8 +139,8 @@ pub(super) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub options: Options,
-    /// A random value per process. On etcd 3.4, `UsersPoller` mixes it into the version of the
-    /// users, so that each process takes a new base snapshot.
+    /// A random value per process, which makes each process take a new base snapshot of etcd 3.4.
+    /// That release does not expose password changes (see `UsersPoller`).
     pub salt: u64,
     /// IDs of the keyspaces for which this process has taken a base snapshot.
     pub snapshotted: Mutex<BTreeSet<u64>>,
@@ -273,8 +273,8 @@ impl Shared {
             if journal.is_any_covered() && !journal.has_pending() {
                 inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
-            // Seal twice: if the first segment records a new base snapshot, a second segment must
-            // follow with a checkpoint that refers to it.
+            // Seal twice. If the first segment records a new base snapshot, a second segment must
+            // follow, starting with a full `State` that refers to the snapshot.
             inner.seal_pending(now);
             inner.seal_pending(now);
             outcome
@@ -308,8 +308,9 @@ impl Shared {
                 Stop::Diverged(why) => {
                     self.log(&format!("the cluster was re-created or restored: {why}"));
                     self.with(|inner, now| {
-                        // If the continuity checks were still running, the pending records belong
-                        // to the new history, so they must not be written to the old history.
+                        // If the keyspaces were still being checked for divergence, the pending
+                        // records come from the re-created cluster. They must not be written to the
+                        // old cluster's history.
                         if inner.verifying_until.take().is_none() {
                             inner.seal_pending(now);
                         }
@@ -422,8 +423,9 @@ impl Shared {
         let run = self.entropy.u64();
         Ok(self.with(|inner, now| {
             let Some((history, state)) = stored else {
-                // The listing may not include this process's previous history yet, and the new name
-                // must sort after it.
+                // The new history's name contains a start time, and must sort after all earlier
+                // names. The object store's listing may still lack the history that this process
+                // wrote last, so consider that name too.
                 let previous = inner.journal.as_ref().map(|journal| journal.history.clone());
                 let previous = History { name: previous.unwrap_or_default(), ..History::default() };
                 let start_secs = start_secs.max(previous.start_secs());
@@ -454,8 +456,8 @@ impl Shared {
                      snapshot of the keyspace",
                     keyspace.settings.name
                 ));
-                // Without its stored hash, the follower cannot resume, and takes a new base
-                // snapshot.
+                // Drop the stored HashKV result. The follower then cannot resume, and takes a new
+                // base snapshot.
                 keyspace.anchor = None;
             }
         }

@@ -46,8 +46,8 @@ pub enum Protocol {
     /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
     /// `Keyspaces.Follow`.
     Etcd,
-    /// A suspended keyspace on a Quorate server that lacks `Keyspaces.Probe`. The keyspace can be
-    /// exported but not read, and it cannot change.
+    /// Snapshots only, used for a suspended keyspace on a Quorate server that lacks
+    /// `Keyspaces.Probe`. Such a keyspace can be exported but not read, and it cannot change.
     Frozen,
 }
 
@@ -87,10 +87,11 @@ pub struct Probe {
     /// Whether the server's compact revision differs from `Known::compact_revision`.
     pub is_compacted: bool,
     pub members: Vec<u64>,
-    /// Whether the server compared its leases and users with those in `Known`.
+    /// Whether the server compared its leases and users with the caller's (`Known`). If so, `None`
+    /// in `users` or `leases` means that they are unchanged.
     pub has_details: bool,
-    /// The users, if they may differ from those in `Known`. Likewise, `leases` is set only if the
-    /// leases may differ, and holds their digest and the TTL of each.
+    /// The server's users, or `None` unless they may differ from the caller's (`Known`). The same
+    /// holds for `leases`, which has a digest of all leases and the TTL of each.
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
 }
@@ -200,8 +201,8 @@ impl Source {
     async fn probe_etcd(&self, known: &Known) -> Result<Probe, Status> {
         let mut probe = Probe::default();
         if known.details {
-            // This linearizable read is also the read barrier for `LeaseLeases`, which a member
-            // answers from its local state.
+            // A member answers `LeaseLeases` from its local state, which may be stale. This
+            // linearizable read, which detects a compaction, also makes the member catch up first.
             match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
                 Err(status) if is_compacted(&status) => probe.is_compacted = true,
                 response => drop(response?),
@@ -253,8 +254,8 @@ impl Source {
     /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
     /// `None` if the server cannot compute the hash.
     pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
-        // The compact revision itself can be hashed only as revision 0, which means the newest
-        // revision.
+        // If `revision` is the compact revision, the server refuses to hash it. Then retry with 0
+        // (the newest revision), and accept the result only if `revision` is the newest.
         for hash_at in [revision, 0] {
             let response = match self.protocol {
                 Protocol::Native => {
@@ -322,7 +323,8 @@ impl Source {
         }))
     }
 
-    /// Downloads a snapshot to `scratch`. The followed keyspace is the snapshot's default keyspace.
+    /// Downloads a snapshot of this source's keyspace to `scratch`. Inside the file, it is stored
+    /// as the default keyspace.
     pub async fn snapshot(&self, scratch: &ScratchFile) -> Result<(), Status> {
         let request = pb::KeyspaceExportRequest { name: self.name.clone() };
         let mut chunks = match rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.export(request)).await
@@ -448,9 +450,9 @@ pub struct UsersPoller {
     /// The Raft index at which `version` is known to be current.
     index: Option<u64>,
     pub version: u64,
-    /// A random value per process that is mixed into `version` for etcd 3.4. That release does not
-    /// expose password changes, so each backup process must take a new base snapshot to capture
-    /// them.
+    /// A random value per process that is mixed into `version` for etcd 3.4, so that each backup
+    /// process takes a new base snapshot. That release does not expose password changes, so only a
+    /// snapshot captures them.
     salt: u64,
 }
 

@@ -53,9 +53,9 @@ impl State {
 impl KeyspaceState {
     fn apply(&mut self, entry: &Entry, sequence: u64) {
         match entry {
-            // Apply only changes of the current chain of revisions. A new chain's changes are
-            // recorded while its first base snapshot is still uploading, and take effect with that
-            // snapshot's record.
+            // Apply a change only if it continues the current base snapshot (has the same chain
+            // ID). Changes with another chain ID were recorded while their own base snapshot was
+            // still uploading. They take effect through that snapshot's `Entry::Base`.
             Entry::Change(change) if self.chain() == Some(change.chain) => {
                 self.revision = change.revision;
                 self.digest = self.digest.wrapping_add(change.digest());

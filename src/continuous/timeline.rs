@@ -16,8 +16,8 @@ pub struct Outage {
     pub reason: String,
 }
 
-/// A period within one run of the backup process in which every time can be restored. Both ends are
-/// included.
+/// A period in which the backup can restore every moment. Both ends are included, and one backup
+/// process wrote the whole period.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     /// An index into `History::runs`.
@@ -37,11 +37,12 @@ pub struct Timeline {
 /// The range of states that can be restored from a base snapshot.
 #[derive(Debug)]
 pub struct RestorableRange {
-    /// The oldest restorable revision. It is newer than the base's own revision if earlier states
-    /// have expired.
+    /// The oldest revision that can be restored from the base snapshot. It is newer than the
+    /// snapshot's revision if earlier states have expired.
     pub first_revision: i64,
     pub from_ms: u64,
-    /// The newest restorable revision, or `None` if no later base exists.
+    /// The newest revision that can be restored from the base snapshot, or `None` while no later
+    /// snapshot ends the range.
     pub last_revision: Option<i64>,
 }
 
@@ -52,9 +53,11 @@ pub struct Point {
 }
 
 impl History {
-    /// Computes which times can be restored from the runs selected by `wanted`, for the keyspace
-    /// named `only` or else for all keyspaces. Reads only an initial checkpoint and the segments
-    /// that change what can be restored (`Entry::is_transition`).
+    /// Computes which times can be restored, for the keyspace named `only` or else for all
+    /// keyspaces. `wanted` selects the runs to consider (one run per backup process).
+    ///
+    /// For each run, this reads only a first full `State` and the segments that change what can be
+    /// restored (`Entry::is_transition`).
     pub async fn timeline(
         &self,
         location: &Location,
@@ -129,9 +132,9 @@ impl History {
         Ok(Point { time_ms, state })
     }
 
-    /// Returns the last point at which keyspace `name` had a base snapshot and, if `revision` is
-    /// given, was at that revision. Prefers points at which the backup was up to date for the
-    /// keyspace named `only`, or for all keyspaces if `only` is `None`.
+    /// Returns the last point at which keyspace `name` could be restored, to `revision` if that is
+    /// given. Among several points at `revision`, it prefers one at which the backup was up to date
+    /// (`State::is_covered(only)`).
     pub async fn last_point(
         &self,
         location: &Location,
@@ -187,8 +190,9 @@ impl History {
         Ok(Some(Point { time_ms: found.time_ms, state }))
     }
 
-    /// Searches the segments in `range`, starting from their checkpoint `state`. Returns the best
-    /// match, and the last keyspace ID that the name had in those segments.
+    /// Searches the segments in `range`, given the `state` before the first of them. Returns the
+    /// best match for `search`, and the ID of the last keyspace named `search.name` in those
+    /// segments.
     async fn search(
         &self,
         location: &Location,
@@ -201,8 +205,9 @@ impl History {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
-            // A new chain of revisions is first recorded at a revision that may be past its base
-            // snapshot's. Any revision between the two can be restored as well.
+            // When the backup of a keyspace starts from a new base snapshot, the state jumps to the
+            // newest recorded revision, which may be past the snapshot's. The revisions between the
+            // two can be restored too. `begins_chain` names the keyspace that just jumped.
             let mut begins_chain = None;
             for records in 0..=segment.records.len() {
                 let next = segment.records.get(records);
@@ -267,7 +272,8 @@ struct TimelineBuilder<'a> {
     timeline: &'a mut Timeline,
     run: usize,
     only: Option<&'a str>,
-    /// Start time of the current covered span, or `None` while the state is not covered.
+    /// Start time of the restorable period in progress, or `None` while the backup is not up to
+    /// date.
     open: Option<u64>,
     stalls: BTreeMap<u64, Outage>,
 }

@@ -20,15 +20,16 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 /// Makes the member in the data directory the only member of its cluster, unless another member
-/// responds. The whole WAL is applied, because an entry after the local commit index may have been
-/// acknowledged, and no other member remains to say otherwise.
+/// responds. The whole WAL is applied, even entries after the local commit index. The lost members
+/// may have committed and acknowledged those entries, and can no longer be asked.
 pub async fn force_new_cluster(io: &Io, config: &BootConfig) -> Result<(), StartError> {
     let failed = |error: BootError| StartError::boot(error, &config.data_dir);
     let found = boot::whose(&io.disk, &config.data_dir, config.wal_dir.as_deref());
     // Without data the member bootstraps or joins as it would without the flag.
     let Some((identity, root)) = found.map_err(failed)? else { return Ok(()) };
-    // The checkpoint may lack members that were added later, so replay the WAL. Recovery repairs
-    // files, so it runs on an overlay while the start can still be refused.
+    // Replay the WAL, because the store's checkpoint may lack members that were added later. The
+    // replay repairs files, but this start may still be refused and must then change nothing. So
+    // run the replay on an overlay of the disk.
     let overlay = Arc::new(OverlayDisk::new(io.disk.clone()));
     let replayed = force_new_cluster::caught_up(overlay, config.clone(), Tail::Kept)
         .map(|member| member.state.applier.root())

@@ -50,7 +50,8 @@ pub(super) enum StoreFile {
     Absent,
     /// There is no store, but there are etcd's snapshot files.
     EtcdSnapshotsOnly,
-    /// There is no store, but the data directory itself looks like a `member` directory.
+    /// There is no store, but the data directory itself looks like a `member` directory, so
+    /// `--data-dir` should name its parent.
     OneLevelUp,
     /// A restore, or a conversion of etcd's files, has not completed.
     Restoring,
@@ -72,8 +73,8 @@ pub(super) struct WalDir {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum QuorateWal {
     Absent,
-    /// The WAL belongs to the store. `is_ahead` is true if it has more batches than the WAL that
-    /// the flags name.
+    /// The WAL belongs to this data directory's store. `is_ahead` is true if this WAL has more
+    /// batches than the WAL in the directory that the flags name.
     Own {
         is_ahead: bool,
     },
@@ -276,7 +277,8 @@ pub(super) enum Occupant {
     Nobody,
     /// A directory that an etcd server has run on, such as one left behind by a migration.
     UsedByEtcd,
-    /// A fresh restore, a Quorate member, or anything else that the operator may intend to start.
+    /// The directory holds data that the operator may intend to start, such as a Quorate member or
+    /// a freshly restored snapshot.
     Member,
 }
 

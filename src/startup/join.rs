@@ -126,8 +126,8 @@ fn assign(
             entry.name != me.name && !roster.members.iter().any(|member| is(member, entry))
         })
     {
-        // All other entries match, so this member was probably not added, which is the usual
-        // mistake.
+        // The cluster has every member in `--initial-cluster` except this one. The usual cause is
+        // that the operator did not run `member add`.
         let count = match roster.members.len() == config.initial_cluster.len() {
             true => "unmatched member while checking PeerURLs",
             false => "member count is unequal",

@@ -79,7 +79,7 @@ impl StartError {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Plan {
-    /// `Location::data_dir`, or its fallback.
+    /// The data directory to use: `Location::data_dir` or `Location::fallback_data_dir`.
     pub data_dir: PathBuf,
     pub action: Action,
 }

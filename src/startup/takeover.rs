@@ -163,8 +163,8 @@ pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     }
 }
 
-/// Warns at a start without data if etcd's files from an earlier takeover exist, because the
-/// operator may expect them to be used.
+/// Logs a warning if a member starts without data while etcd's files from an earlier conversion
+/// still exist. The operator may expect those files to be used.
 pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
     let kept = data_dir.join(KEPT);
     if disk.exists(&kept).unwrap_or(false) {

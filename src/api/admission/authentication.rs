@@ -10,8 +10,8 @@ use tonic::Status;
 use tonic::codegen::http;
 
 /// The common name of a verified client certificate, stored in a request's extensions. It
-/// identifies the user if the request has no token. The JSON gateway must not pass it on, because
-/// there it would stand for the gateway itself.
+/// identifies the user if the request has no token. The JSON gateway must not pass it on: in etcd,
+/// a gateway request carries the gateway's own certificate and not the client's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateName(pub String);
 

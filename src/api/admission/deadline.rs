@@ -12,8 +12,8 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 pub struct Deadline {
-    /// Provides the clock. Each client thread has its own `Front`, so cloning it does not contend
-    /// with other threads.
+    /// The keyspace's services, used only for their clock. Each client thread has its own `Front`,
+    /// so cloning it causes no contention between threads.
     front: Front,
     at: Mono,
     /// Created only once the RPC has to wait, because most RPCs finish at once or soon.
@@ -39,9 +39,9 @@ pub fn exceeded() -> Status {
     Status::deadline_exceeded("context deadline exceeded")
 }
 
-/// Returns the error for a deadline that expires in the middle of a message. It resets the stream
-/// with `CANCEL`, which the client attributes to its own deadline. Trailers would make the client
-/// report a malformed message instead.
+/// Returns the error for a deadline that expires in the middle of a response message. The error
+/// resets the HTTP/2 stream with `CANCEL`, which the client reports as an expired deadline. If the
+/// server sent trailers instead, the client would report a malformed message.
 pub fn exceeded_mid_message() -> Status {
     let mut status = exceeded();
     status.set_source(Arc::new(h2::Error::from(h2::Reason::CANCEL)));

@@ -41,8 +41,9 @@ const ORIGINALS_MAX: usize = 16;
 pub struct OriginalAuthorities(Mutex<Vec<(Vec<u8>, Vec<u8>)>>);
 
 impl OriginalAuthorities {
-    /// Returns the originals that were rewritten to `rewritten`. Usually there are none, but two
-    /// originals can have the same replacement.
+    /// Returns the original `:authority` values that were replaced by `rewritten`. The list is
+    /// empty if the value was not rewritten, which is the usual case. It can have several entries,
+    /// because different values can get the same replacement.
     pub fn of(&self, rewritten: &str) -> Vec<String> {
         let all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let same = all.iter().filter(|pair| pair.0 == rewritten.as_bytes());
@@ -146,8 +147,8 @@ fn rewrite_headers(flags: u8, payload: &mut [u8], originals: &OriginalAuthoritie
     }
 }
 
-/// Decodes an HPACK integer: the low `bits` bits of the first byte, continued by seven bits per
-/// byte if those are all ones.
+/// Decodes an HPACK integer, which starts in the low `bits` bits of the first byte. If those bits
+/// are all ones, the following bytes add seven bits each.
 fn number(bytes: &[u8], at: &mut usize, bits: u32) -> Option<usize> {
     let full = (1 << bits) - 1;
     let mut number = usize::from(*bytes.get(*at)?) & full;

@@ -154,8 +154,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// HTTP/2 flow-control window of a connection. h2 closes a connection that has too many small
-/// unread frames, and counts those frames against half of this window.
+/// HTTP/2 flow-control window of a connection. It also sets h2's budget for small unread frames, at
+/// half the window. h2 closes a connection that exceeds that budget.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -163,18 +163,19 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 /// memory cost of a response that the client does not read.
 const STREAM_SEND_BYTES: usize = 256 << 10;
 /// Bytes that a connection may read and write before it yields to the other connections of its
-/// thread. HPACK shrinks repeated request headers to a few bytes, so this covers a few hundred
-/// requests.
+/// thread. This is enough for a few hundred small requests, because HPACK shrinks repeated headers
+/// to a few bytes.
 const YIELD_BYTES: usize = 16 << 10;
-/// Maximum number of written bytes that are buffered until the next write or flush. It fits a frame
-/// header and the first KiB of the payload, which h2 writes ahead of the rest.
+/// Size limit of the buffer that holds a short write until the next write or flush. h2 writes a
+/// large frame's header and first KiB of payload separately from the rest, and both fit.
 const WRITE_BUFFER_BYTES: usize = 2 << 10;
 /// Maximum number of cancelled streams that may be pending on a connection before h2 treats the
 /// client as an attacker. The default of 20 is too low for clients that cancel often.
 const PENDING_RESETS_MAX: usize = 1024;
 /// Maximum size of a request's headers. Auth tokens are the largest part.
 const HEADER_BYTES_MAX: u32 = 64 << 10;
-/// etcd's default: an idle client is pinged after two hours, and disconnected if it does not reply.
+/// Default idle time before the server pings a client, as in etcd. A client that does not reply is
+/// disconnected.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2 * 60 * 60);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -403,7 +404,7 @@ impl<A: RequestHandler> ClientThread<A> {
                 arrived = inbox.recv() => arrived,
             };
             let Some(inbound) = arrived else {
-                // All acceptors have exited.
+                // Nothing accepts connections any more, so only wait for the shutdown.
                 stopped.await;
                 return connections;
             };
@@ -659,10 +660,10 @@ impl AsyncWrite for CountedStream {
             }
         }
     }
-    /// Returns false. With vectored writes, h2 sends each frame above 256 bytes separately, so a
-    /// batch of small responses or events would cost one system call each. Without them, h2
-    /// coalesces frames below 1 KiB, and the start of a longer frame waits in `buffered` for the
-    /// remainder.
+    /// Returns false, so that h2 combines small frames into one write. With vectored writes, h2
+    /// sends each frame above 256 bytes separately, which costs one system call per small response
+    /// or event. Without them, h2 combines frames below 1 KiB. It writes a longer frame in two
+    /// parts, and the first part waits in `buffered` for the second.
     fn is_write_vectored(&self) -> bool {
         false
     }

@@ -86,7 +86,7 @@ fn a_txn_is_checked_level_by_level() {
         pb::TxnRequest { success: vec![pb::RequestOp { request: None }], ..Default::default() };
     assert_eq!(txn_from_proto(nothing_in_it, 9), Err(ApiError::KeyNotFound));
 
-    // A nested level gets its parent's remaining budget of operations.
+    // A nested transaction may use only the part of the operation limit that its parent leaves.
     let nest = |inner: pb::TxnRequest, width: usize| pb::TxnRequest {
         success: std::iter::once(op(Request::RequestTxn(inner)))
             .chain((1..width).map(|_| op(Request::RequestPut(put("k")))))

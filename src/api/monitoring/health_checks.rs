@@ -184,8 +184,8 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         && name.ends_with("_read")
         && let Some(why) = node.catching_up()
     {
-        // With a leader, catching up usually takes milliseconds, so a linearizable check waits for
-        // it.
+        // If the member has a leader, catching up usually takes milliseconds. So the linearizable
+        // check waits for that instead of failing.
         if !why.has_leader || name == "serializable_read" {
             return Err(why.to_string());
         }

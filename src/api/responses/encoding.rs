@@ -201,8 +201,9 @@ impl Encoded {
     }
 }
 
-/// Identifies a selection of one revision's events without keeping them alive. The `Weak` prevents
-/// their address from being reused, so pointers can be compared.
+/// A cache key: one revision's events, and which of them a watcher selected. The `Weak` does not
+/// keep the events alive, but it keeps their address from being reused, so keys can be compared by
+/// pointer.
 type EventsKey = (Weak<[Event]>, Picked);
 
 /// Caches a thread's last encoded events, because the next response often goes to another watcher

@@ -12,7 +12,8 @@ use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{Place, TURN_STEPS};
 
-/// Number of bytes whose copying costs as much time as one step of a read.
+/// A read's time slice is a budget of steps. Each key costs one step, plus one for every
+/// `STEP_BYTES` bytes of its value, which take about as long to copy.
 const STEP_BYTES: usize = 512;
 /// Maximum size of a response that is buffered and sent as a whole.
 const BUFFERED_BYTES_MAX: usize = 512 << 10;

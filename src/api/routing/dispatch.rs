@@ -156,8 +156,9 @@ impl Front {
         Front::of(node.of_thread(), None, setup)
     }
 
-    /// Calls `Server::start` with `Front` as the handler. Generic code is compiled in the calling
-    /// package, so this wrapper keeps the server in the library, which every build optimises.
+    /// Calls `Server::start` with `Front` as the handler. `Server::start` is generic, so it is
+    /// compiled in the package that calls it. This wrapper has it compiled in this library, which
+    /// every build optimises.
     pub fn serve(
         ports: Vec<OpenPort>,
         peer_port_http: mpsc::Receiver<AcceptedConnection>,
@@ -308,8 +309,8 @@ impl Front {
         let Setup { http, counters, relay, .. } = &self.0.setup;
         let is_rpc = is_grpc(&request) && via.serves.grpc();
         if !is_rpc && !via.is_secure && http.disallowed_host(&request).is_some() {
-            // The host whitelist applies to all keyspaces, so let the local handler reject the
-            // request instead of forwarding it.
+            // The request's host name is not in the whitelist, which applies to all keyspaces. Let
+            // the local handler reject the request instead of forwarding it.
             return self.handle_locally(request, via);
         }
         let in_flight = InFlight::new(&via.load, counters);
@@ -810,8 +811,8 @@ impl CountedBody {
                 end => return Poll::Ready(end),
             };
             let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
-            // Small responses, such as those to writes, are not delayed: a write was already
-            // rate-limited before it ran.
+            // Do not delay small responses, such as those to writes. A write has already passed the
+            // rate limit before it ran.
             let paced =
                 paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
@@ -856,8 +857,9 @@ impl Body for CountedBody {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
-                // A stream's frames are whole messages, so trailers can follow them. A unary
-                // response may stop in mid-message.
+                // The deadline has expired. A streaming response sends whole messages, so it can
+                // end with trailers. A unary response may be in the middle of its message, so reset
+                // the stream instead.
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
                 match this.has_started && this.call.as_ref().is_some_and(is_unary) {
                     true => Some(Err(deadline::exceeded_mid_message())),

@@ -29,8 +29,8 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Endpoint;
 
-/// The largest connection window that HTTP/2 allows. Together with the small stream window, it
-/// keeps a client that does not read from blocking the others in the tunnel.
+/// HTTP/2 flow-control window of a whole tunnel, the largest allowed. A client that stops reading
+/// can use up only its small stream window, so it does not block the tunnel's other clients.
 pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
 /// How long a tunnel may be idle before it is pinged, and how long the ping may go unanswered.
@@ -159,7 +159,8 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         None => headers.remove(CERTIFICATE),
     };
     headers.remove(http::header::HOST);
-    // HTTP/2 would strip any header that `Connection` lists.
+    // HTTP/2 strips any header that `Connection` lists, so a client could use it to remove the
+    // headers set above.
     headers.remove(http::header::CONNECTION);
 }
 
@@ -170,20 +171,21 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
     let port = text(PORT).and_then(|port| PORTS.get(port.parse::<usize>().ok()?));
     ConnectionInfo {
         serves: port.copied().unwrap_or(Serves::Strangers),
-        // The forwarding member has already checked the host whitelist.
+        // This skips the host whitelist, which the forwarding member has already checked.
         is_secure: true,
         certificate: text(CERTIFICATE).map(CertificateName),
         // A missing header must not select the default keyspace.
         keyspace: Some(text(KEYSPACE).unwrap_or_default()),
-        // The forwarding member counted the request against the client's connection. It must not
-        // count against the other clients of the tunnel.
+        // Give each request its own in-flight counts, so that it does not count against the other
+        // clients of the tunnel. The forwarding member has already counted it against the client's
+        // connection.
         load: Default::default(),
         ..tunnel.clone()
     }
 }
 
-/// Returns whether a request has the headers of a forwarded request. Forging them gains a client
-/// nothing: its request is then answered from this member alone.
+/// Returns whether a request has the headers of a forwarded request. A client gains nothing by
+/// forging them: the only effect is that this member does not consult other members.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(KEYSPACE)
 }

@@ -34,9 +34,9 @@ pub struct HttpOptions {
     /// Host names that requests without TLS may use (`--host-whitelist`). `*` or an empty list
     /// allows all.
     pub hosts: Vec<String>,
-    /// Optional limit on concurrent JSON requests; excess requests wait. etcd's gateway is a single
-    /// client of its own server, so there the per-connection stream limit applies to all JSON
-    /// requests together.
+    /// Optional limit on concurrent JSON requests; excess requests wait. It imitates etcd, whose
+    /// gateway sends all JSON requests over one gRPC connection, so that they share that
+    /// connection's stream limit.
     pub json_streams: Option<Arc<Semaphore>>,
 }
 

@@ -22,8 +22,8 @@ pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
 
 /// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
-/// The response header with the names of the first keyspaces that a snapshot lacks, separated by
-/// commas.
+/// The response header that names the keyspaces that a snapshot lacks, separated by commas. A long
+/// list is truncated.
 pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
 
 /// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.
@@ -55,8 +55,8 @@ impl Naming {
             let hosts = headers.get_all(header::HOST).iter().map(text);
             for host in request.uri().authority().map(ToString::to_string).into_iter().chain(hosts)
             {
-                // Old clients send a URL or a list of endpoints as the authority, so check the
-                // value from before it was rewritten.
+                // Old clients send a URL or a list of endpoints as `:authority`, which
+                // `authority_rewriter` replaces. Look for a keyspace in the original value too.
                 let sent = via.originals.of(&host);
                 let is_between = |c: char| !c.is_ascii_alphanumeric() && !"-._".contains(c);
                 let parts = sent.iter().flat_map(|sent| sent.split(is_between));
@@ -85,8 +85,9 @@ impl Naming {
         }
     }
 
-    /// Returns the keyspace in a certificate name of the form `user@keyspace`. Such a certificate
-    /// is confined to that keyspace, even if another keyspace has auth disabled.
+    /// Returns the keyspace named by a client certificate whose common name has the form
+    /// `user@keyspace`. The client can then use no other keyspace, not even one that has auth
+    /// disabled.
     fn of_certificate(&self, via: &ConnectionInfo) -> Option<String> {
         let (_, name) = via.certificate.as_ref()?.0.rsplit_once('@')?;
         (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())

@@ -39,8 +39,8 @@ pub enum Access {
     Known,
     /// Users with the root role.
     Admin,
-    /// Users with the root role, checked after a read barrier. This is for commands that go through
-    /// the Raft log and are not checked again on apply.
+    /// Like `Admin`, but the root role is checked after a read barrier, so that the check sees the
+    /// latest roles. This is for Raft commands whose permissions are not checked again on apply.
     AdminNow,
     /// The permission depends on the request, and is checked by the service or on apply.
     ByRequest,
@@ -61,8 +61,9 @@ pub struct Rpc {
 
 impl Rpc {
     /// Returns whether the RPC counts against the keyspace's rate limits. RPCs that need no
-    /// authentication are exempt. So are bidirectional streams: a client should not lose its leases
-    /// because it reads too much, and `watch` rate-limits its events itself.
+    /// authentication are exempt, and so are LeaseKeepAlive and Watch, the bidirectional streams. A
+    /// client should not lose its leases because it reads too much, and the Watch service
+    /// rate-limits its own events.
     pub fn is_paced(&self) -> bool {
         self.access != Access::Open && self.kind != Kind::BidiStream
     }

@@ -178,8 +178,8 @@ impl KeepAlive {
         let header = Some(header(node, node.view().revision()));
         if node.auth_enabled() {
             let caller = self.credentials.caller(node, &self.options).await?;
-            // Use a linearizable view, because a key that the caller may not write could just have
-            // been attached to the lease.
+            // Renewing needs write permission on every key of the lease. Use a linearizable view,
+            // so that the check also sees a key that was just attached.
             let view = fresh_view(node, false).await?;
             // Administrators may renew any lease, so the lease's keys need not be looked up.
             let is_admin = view.auth().check_admin(caller.as_ref()).is_ok();

@@ -56,9 +56,9 @@ impl Recipe {
         self.node.propose_as(self.caller.clone(), command).await.map_err(unknown)
     }
 
-    /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, a new lease is granted,
-    /// which only the client keeps alive. It is granted only if the caller may run the transaction,
-    /// and revoked if the transaction returns an error.
+    /// Runs the transaction that `txn` builds for `lease`. If `lease` is 0, this first checks that
+    /// the caller may run the transaction, and then grants a new lease. The server does not renew
+    /// that lease, and revokes it if the transaction returns an error.
     pub async fn txn_with_lease(
         &self,
         lease: i64,
@@ -84,8 +84,8 @@ impl Recipe {
     }
 
     pub async fn txn(&self, txn: TxnRequest) -> Result<(TxnReply, i64), Status> {
-        // In Proclaim and Resign, the election leader's key comes from the client, so it may be
-        // invalid or empty.
+        // Validate the transaction, because Proclaim and Resign use a key that the client supplies,
+        // which may be invalid or empty.
         mvcc::check_txn(&txn, self.node.limits().txn_ops_max.max(OPS_MAX)).map_err(unknown)?;
         let done = self.propose(Command::Txn(txn)).await?;
         let Reply::Txn(mut reply) = done.reply else { unexpected(&done.reply) };
@@ -175,7 +175,7 @@ impl Undo {
     fn new(recipe: &Recipe, undo: Command) -> Undo {
         Undo { recipe: recipe.clone(), undo: Some(undo) }
     }
-    /// Returns a guard that deletes the key of a waiting contender.
+    /// Returns a guard that deletes `key`, which a client put to queue for a lock or an election.
     pub fn put(recipe: &Recipe, key: Bytes) -> Undo {
         Undo::new(recipe, delete(key))
     }
@@ -188,7 +188,8 @@ impl Undo {
 impl Drop for Undo {
     fn drop(&mut self) {
         // Skip the undo if this member has stopped serving the keyspace, for example because its
-        // replica moved. The client retries on another member, and must not lose its key there.
+        // replica moved. The client then retries on another member with the same key, which the
+        // undo would delete.
         if let Some(undo) = self.undo.take().filter(|_| !self.recipe.node.is_closed()) {
             // Nothing waits for the result.
             let Recipe { node, caller } = &self.recipe;

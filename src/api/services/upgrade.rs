@@ -44,9 +44,9 @@ impl UpgradeService {
             let required = match (member.report, member.supported) {
                 (Some(report), _) => Some(report.prepared.max(status.cluster_version)),
                 (None, Some(supported)) if supported <= status.cluster_version => Some(supported),
-                // The member has not reported which version its data directory requires. If the
-                // cluster version is the latest that this release supports, no directory can
-                // require a newer one.
+                // The member has not reported which cluster version its data directory requires.
+                // The answer is still known if the cluster is at the latest version that this
+                // release supports, because no directory can require a newer one.
                 _ => Some(status.cluster_version).filter(|it| *it == ClusterVersion::LATEST),
             };
             pb::UpgradeMember {

@@ -90,7 +90,8 @@ struct Session {
     is_finished: bool,
 }
 
-/// A batch of responses. A separate async step for each would cost more than sending the response.
+/// A batch of responses. They are batched because polling the stream once per response would cost
+/// more than sending the response.
 type Item = Result<VecDeque<WatchFrame>, Status>;
 
 impl Session {
@@ -153,8 +154,8 @@ impl Session {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let create = create_from_proto(create);
-                // The hub rejects a negative start revision for any caller, so no permission check
-                // is needed.
+                // `hub.create` rejects a negative start revision whoever the caller is, so skip the
+                // permission check in that case.
                 let refused = match create.start_revision {
                     ..0 => None,
                     _ => self.permits(&create.range).await.err(),

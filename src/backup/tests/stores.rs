@@ -216,7 +216,8 @@ fn a_failed_restore_removes_only_what_it_created() {
     let id = old.ids()[0];
     let disk = image(&mut old, id);
     let before = files(&disk, WAL);
-    // A file left by an interrupted restore must not let this one overwrite another member's WAL.
+    // An interrupted restore has left a file behind. Even so, the next restore must refuse to
+    // overwrite another member's WAL.
     disk.create_dir_all(Path::new("/new/member/snap")).unwrap();
     disk.open(Path::new("/new/member/snap/db.restoring"), OpenMode::CreateNew).unwrap();
     let onto = |config: RestoreConfig| {

@@ -39,16 +39,18 @@ impl Follower<'_> {
         })
     }
 
-    /// Resumes the backup where it left off, if the server returns the stored HashKV result (the
-    /// anchor) and has the same revisions after it. Returns `Stop::Diverged` if they differ, and
-    /// `None` if they cannot be compared.
+    /// Resumes the backup where it left off, after two checks: the server must return the HashKV
+    /// result stored in `stored.anchor`, and its later revisions must match the backed-up
+    /// revisions. Returns `Stop::Diverged` on a mismatch, and `None` if a check is impossible, for
+    /// example after a compaction.
     pub(super) async fn resume(&self, stored: &KeyspaceState) -> Result<Option<Watch>, Stop> {
         let (Some(base), Some(anchor)) = (stored.base, stored.anchor) else { return Ok(None) };
         let mut watch = self.source.watch(anchor.revision + 1).await?;
         match self.source.hash(anchor.revision).await? {
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
-            // The hashes are not comparable: a compaction changes the hash, and etcd may also
-            // return a hash that it cached before a compaction.
+            // HashKV results are comparable only at the same compact revision. A higher compact
+            // revision means that the server has compacted since. A lower one from etcd may be a
+            // result that etcd cached before a compaction.
             Some((_, compacted))
                 if compacted > anchor.compact_revision
                     || compacted < anchor.compact_revision
@@ -139,14 +141,16 @@ impl Follower<'_> {
         Ok(watch)
     }
 
-    /// Refreshes the anchor, the stored HashKV result, whenever it is missing or outdated.
+    /// Keeps the keyspace's stored HashKV result (the anchor) current: asks the server for a new
+    /// hash whenever the stored hash is missing or outdated.
     pub(super) async fn anchor(&self) -> Result<Infallible, Stop> {
         let clock = &*self.shared.clock;
         loop {
             self.wait(|progress| {
                 let is_outdated = |anchor: Anchor| {
-                    // A server refuses HashKV at its compact revision once a newer revision exists,
-                    // so an anchor at or below that revision must be replaced after the next write.
+                    // A server refuses HashKV at its compact revision once a newer revision exists.
+                    // A stored hash at or below the compact revision can then no longer be
+                    // verified, so replace it after the next write.
                     let is_unusable = anchor.revision <= progress.compact_revision;
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
@@ -173,8 +177,8 @@ impl Follower<'_> {
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });
             self.probe_now.notify_one();
-            // Hashing reads the whole keyspace, so pause for 20 times as long as the hash took to
-            // limit the load on the server.
+            // Hashing reads the whole keyspace. To limit the load on the server, pause for 20 times
+            // as long as the hash took.
             let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
             let throttle =
                 if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };

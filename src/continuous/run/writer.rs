@@ -46,8 +46,8 @@ impl Shared {
             let began = self.clock.now();
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
-                    // A failed heartbeat is not retried. The newest restorable time only advances
-                    // later, because the next segment includes the heartbeat's time span.
+                    // A failed heartbeat is not retried. The next segment covers the same span of
+                    // time, so the failure only delays the advance of the newest restorable time.
                     written = began;
                     let result = self.location.put(&object, compress(&heartbeat)).await;
                     result.map(|()| {
@@ -117,7 +117,8 @@ impl Shared {
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
-        // Add a margin, because the newest segment may start one millisecond in the future.
+        // Compute the start of the retention period. Add 2 ms, because the newest segment may have
+        // a start time 1 ms ahead of the clock.
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);

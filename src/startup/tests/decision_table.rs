@@ -189,7 +189,8 @@ async fn a_wal_that_ends_before_the_store_is_refused_with_its_torn_tail_intact()
     let (fixtures, disk) = (Fixtures::new(), MemDisk::new(1));
     fixtures.crashed.put(&disk, "/data");
     assert_eq!(outcome(&disk, options(None)).await, Outcome::Data);
-    // Combine the checkpoint of that graceful stop with the older WAL, torn in its second batch.
+    // The member has just run and stopped gracefully. Combine its new store with its WAL from
+    // before that run, torn in the second batch.
     let (mut wal, mixed) = (fixtures.crashed.wal, MemDisk::new(2));
     wal[0].1[250..].fill(0);
     MemberFiles { db: disk.contents(DB).unwrap(), wal }.put(&mixed, "/data");

@@ -1,5 +1,6 @@
-//! Tests of startup on in-memory disks. Each fixture's data is one lease and no keys, so a start
-//! that mistakes "revision 1" or "has never run" for "empty" loses the lease.
+//! Tests of startup on in-memory disks. The only data in each fixture is one lease, so the fixture
+//! has no keys and is at revision 1. A start that wrongly treats such a member, or one that has
+//! never run, as empty loses the lease, which the tests detect.
 
 mod decision_table;
 mod takeover;
@@ -63,9 +64,9 @@ struct Fixtures {
     /// A member that acknowledged the lease and crashed before its first checkpoint, so its store
     /// is empty.
     crashed: MemberFiles,
-    /// A member that was restored from a snapshot with the lease, and never started.
+    /// A member that was restored from a snapshot containing the test lease, and never started.
     restored: MemberFiles,
-    /// A member that etcd's tool restored from the snapshot with the lease.
+    /// A member that etcd's tool restored from a snapshot containing the test lease.
     etcd: MemberFiles,
     /// A member whose bootstrap stopped before its last step.
     bootstrapping: MemberFiles,

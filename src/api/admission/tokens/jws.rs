@@ -39,7 +39,7 @@ pub struct Jws {
 
 enum Keys {
     Secret(hmac::Key),
-    /// Without a private key, tokens are only verified.
+    /// An asymmetric key pair. Without the private key, tokens can be verified but not signed.
     Pair {
         scheme: Scheme,
         private: Option<Box<PrivateKey>>,

@@ -102,8 +102,8 @@ impl Observer {
     }
 
     /// Returns a message that names the keyspaces that block the removal of `member`, and the
-    /// remedy. Returns `None` if there are none, or if etcd would refuse the removal too, because
-    /// clients compare the text of that error.
+    /// remedy. Returns `None` if no keyspace blocks it. Also returns `None` if the removal would
+    /// leave the cluster without a quorum: clients expect etcd's exact error text for that case.
     pub fn removal_blockers(&self, member: NodeId) -> Option<String> {
         let remaining = self.voters.iter().filter(|id| **id != member);
         let reachable = remaining.clone().filter(|id| self.reachable.contains(id)).count();
@@ -175,8 +175,8 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
         }
     }
     keyspaces.retain(|(_, state)| *state != State::Healthy);
-    // The sort order is the same on every member, so all report the same keyspaces and the limit
-    // holds for the whole cluster.
+    // Every member sorts in the same order, so all members report the same keyspaces.
+    // `LABELLED_MAX` thus limits the keyspaces that are reported across the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
         "1 for each unhealthy keyspace. If more than {LABELLED_MAX} are unhealthy, only those in \
@@ -234,8 +234,8 @@ mod tests {
             ("", "123", Some(2), State::UnderReplicated),
             ("", "123", Some(0), State::NoLeader),
             ("", "12", Some(0), State::NoQuorum),
-            // The leader is unreachable or is this member, and the replica has not noticed the lost
-            // quorum yet.
+            // The quorum is lost, but the replica still reports a leader: first an unreachable
+            // member, then this member itself.
             ("", "12", Some(3), State::NoQuorum),
             ("", "12", Some(1), State::NoQuorum),
             // Only this member is cut off from the others: the leader still has its quorum.

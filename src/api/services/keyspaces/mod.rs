@@ -66,9 +66,9 @@ impl KeyspacesService {
         }
         let destroy =
             |only_in| self.node.propose_cluster(ClusterCommand::DestroyGroup { group, only_in });
-        // A partly restored keyspace is not worth recovering, so it is destroyed at once instead of
-        // being marked as deleted. The command checks the phase again on apply, because the
-        // restore's last chunk may be in flight.
+        // A partly restored keyspace is not worth keeping, so destroy it at once instead of marking
+        // it as deleted. The restore may finish before the command is applied, so the command takes
+        // effect only if the phase is still `Loading`.
         if only_loading || self.phase(group) == Phase::Loading {
             match destroy(Some(Phase::Loading)).await {
                 Err(ApiError::KeyspaceNotFound) if !only_loading => {}

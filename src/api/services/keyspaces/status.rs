@@ -45,7 +45,8 @@ impl KeyspacesService {
             .filter_map(|(group, _)| Some((*group, self.describe_from(&observer, *group).ok()?)))
             .collect();
         if keyspaces.is_empty() && !name.is_empty() {
-            // Without a quorum, the keyspace may exist although this member does not know it.
+            // If the read barrier failed, this member's catalogue may be stale and the keyspace may
+            // exist. Report a timeout then, unless the client accepts stale data.
             let is_certain = linearizable || *serializable;
             return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
         }

@@ -18,8 +18,9 @@ use tonic::codegen::BoxStream;
 /// Number of keys in the first chunk. The number doubles with each chunk while chunks stay small.
 const FIRST_CHUNK_KEYS: usize = 10;
 
-/// Converts the request, rejecting the options that etcd does not support for streaming. A request
-/// with no sort order but a sort target other than the key is sorted as Range would sort it.
+/// Converts the request, rejecting the options that etcd does not support for streaming: revision
+/// filters, and any explicit sort order other than ascending by key. A sort target without a sort
+/// order is accepted, and sorts as in Range.
 pub fn check(request: pb::RangeRequest) -> Result<RangeRequest, Status> {
     use pb::range_request::{SortOrder, SortTarget};
     let by_key = request.sort_target == SortTarget::Key as i32
@@ -57,9 +58,12 @@ struct Chunker {
 }
 
 impl Chunker {
-    /// Reads for one time slice. Returns `None` if the chunk is incomplete, `Some(Some(totals))`
-    /// for the last chunk, and `Some(None)` for any other complete chunk. In that last case `kvs`
-    /// has one extra entry, which proves that another chunk follows.
+    /// Reads keys into `kvs` for one time slice. Returns:
+    ///
+    /// - `None` if the chunk is not complete yet.
+    /// - `Some(None)` if the chunk is complete and another follows. `kvs` then also holds the first
+    ///   entry of the next chunk.
+    /// - `Some(Some(totals))` if this is the last chunk.
     fn advance(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
         let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
         let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
@@ -91,9 +95,9 @@ pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamRe
 /// The paused read, which is `None` after the last chunk, and the stream's other state.
 type State = (Option<Paused>, Chunker);
 
-/// Suspends a stalled stream instead of ending it. A client decodes a whole chunk, and may buffer
-/// many, before the server sees any progress, so no idle period proves that the client has given
-/// up.
+/// Suspends a stream that has made no progress, instead of ending it. A slow client may still be
+/// working through chunks that it has buffered, so even a long pause does not prove that the client
+/// has given up.
 fn suspend((read, chunker): State) -> Option<State> {
     let read = match read {
         Some(read) => Some(read.suspend()?),

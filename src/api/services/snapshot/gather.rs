@@ -29,9 +29,9 @@ use std::task::Poll;
 use std::time::Duration;
 use tonic::Status;
 
-/// How long a keyspace is retried while a majority of its replicas is reachable.
+/// How long to keep trying to read a keyspace while a majority of its replicas is reachable.
 const RETRY_WITH_MAJORITY: Duration = Duration::from_secs(10);
-/// How long a keyspace is retried while no majority of its replicas is reachable.
+/// How long to keep trying to read a keyspace while no majority of its replicas is reachable.
 const RETRY_WITHOUT_MAJORITY: Duration = Duration::from_secs(2);
 /// Timeout of one read barrier while a majority of the replicas is reachable.
 const WAIT_WITH_MAJORITY: Duration = Duration::from_secs(30);
@@ -91,8 +91,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
-    // Refresh this member's list of keyspaces. Exports are requested by name, and a new keyspace
-    // can take over the name of a destroyed one.
+    // Refresh this member's list of keyspaces, to notice any that were destroyed meanwhile. Other
+    // members are asked for a keyspace by name, so they may have sent a new keyspace that reuses
+    // the name.
     if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
         gathering.confirm_default().await;
     }
@@ -212,9 +213,9 @@ impl Gathering<'_> {
         match local {
             Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
-                // The local read barrier failed, and the other replicas need the same quorum for
-                // theirs. So try them only if a majority is reachable and the local replica cannot
-                // serve as a fallback.
+                // The local read barrier failed. A barrier on another replica needs the same
+                // quorum, so it will probably fail too. Try the others only if a majority is
+                // reachable and the local replica cannot be used without a barrier.
                 if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
                     others.clear();
                 }
@@ -222,8 +223,8 @@ impl Gathering<'_> {
             }
             None => {}
         }
-        // Exporting from another member needs a quorum in the default keyspace as well as in this
-        // one.
+        // Another member can export this keyspace only if both the keyspace and the default
+        // keyspace have a quorum. Otherwise use the short timeout.
         let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
         let began = node.now();
         for member in others {
@@ -248,8 +249,8 @@ impl Gathering<'_> {
         })
     }
 
-    /// Returns a view of the local replica without a read barrier, unless the replica is still
-    /// catching up or the group has a quorum.
+    /// Returns a possibly stale view of the local replica, for use when the group has lost its
+    /// quorum. Returns `None` if the group has a quorum, or if the replica is still catching up.
     async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
         let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
         let replica = self.node.load(group).await.filter(|_| is_usable)?;

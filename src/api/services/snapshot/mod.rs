@@ -68,8 +68,8 @@ async fn with_timeout<T>(
     }
 }
 
-/// Streams a snapshot of the single keyspace `of`. The read is charged to the keyspace of `node`,
-/// which received the request.
+/// Streams a snapshot of the single keyspace `of`. The request arrived in the keyspace of `node`,
+/// and counts against that keyspace's limit on concurrent long reads.
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,

@@ -1,9 +1,9 @@
 //! Fetches a keyspace from another member with `Keyspaces.Export`, through the peer tunnel.
 //!
-//! The request carries the name of the user that this member authenticated, in the relay's header
-//! for certificate names. The other member checks that user's permissions again. The client's token
-//! is not forwarded, because it may expire while earlier keyspaces are fetched, and a restarted
-//! member does not know a simple token.
+//! The request names the user that this member authenticated, in the header that otherwise forwards
+//! a client certificate's name. The other member checks that user's permissions again. The client's
+//! token is not forwarded, for two reasons: it may expire while earlier keyspaces are fetched, and
+//! a member forgets simple tokens when it restarts.
 
 use super::spool::Spool;
 use super::with_timeout;
@@ -24,8 +24,8 @@ use std::time::Duration;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Streaming};
 
-/// This timeout is long because the other member reads the keyspace's whole history before it sends
-/// the first message.
+/// How long to wait for the first message of an export. It is long because the other member reads
+/// the keyspace's whole history before it sends anything.
 const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 const MESSAGE_TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -30,9 +30,9 @@ pub fn is_spool_error(error: &StorageError) -> bool {
     }
 }
 
-/// Temporary storage for the exports of one snapshot. The methods block and must run on the
-/// long-read worker. That worker runs them one at a time, which also keeps two snapshots from
-/// racing for the file name.
+/// Temporary storage for the keyspaces that one snapshot fetches from other members. The methods
+/// block, and must run on the long-read worker. That worker runs one call at a time, so two
+/// snapshots cannot race to create the spool file, whose name is fixed.
 #[derive(Debug)]
 pub struct Spool {
     disk: Arc<dyn Disk>,
@@ -60,7 +60,8 @@ impl Spool {
         if let Some(file) = &self.file {
             file.set_len(self.file_bytes).map_err(text)?;
         }
-        // The spool takes at most half of the space that would be free without it.
+        // After this reservation, at least as much disk space must remain free as the spool file
+        // uses, and at least `FREE_BYTES_MIN`.
         let end = self.file_bytes.saturating_add(len);
         let needed = len.saturating_add(end.max(FREE_BYTES_MIN));
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
@@ -77,8 +78,8 @@ impl Spool {
             Some(file) => file.clone(),
             None => self.file.insert(create(&*self.disk, &path).map_err(text)?).clone(),
         };
-        // Allocate first: a failed write would poison the file for the earlier sections, whereas a
-        // failed allocation does not.
+        // Allocate the space before writing. After a failed write the whole file is unusable,
+        // including the exports already in it. After a failed allocation it is still usable.
         file.allocate(end).map_err(text)?;
         Ok(Section { path, backing: Backing::File(file, self.file_bytes), len, filled: 0 })
     }
