@@ -27,8 +27,8 @@ pub struct AppliedEntry<M: StateMachine> {
 pub enum Outcome<R> {
     /// A reply that is sent as soon as the new state is visible to readers.
     Reply(R),
-    /// A reply that the core sends after it has acted on the change, so that the client finds the
-    /// change in effect.
+    /// A reply that the core sends, but only after it has acted on the command's changes. The
+    /// client therefore finds those changes in effect.
     Followed(R),
     /// The reply to a cluster command in the root group. The core sends this reply.
     Root(ClusterReply),
@@ -41,7 +41,8 @@ pub enum Outcome<R> {
         /// All members after the change.
         members: Vec<Member>,
     },
-    /// A member's removal has begun. The reply follows when the removal is complete.
+    /// The first step of removing a member is applied: the member is now leaving the non-root
+    /// groups. The reply follows when the removal is complete.
     Departing,
     /// A reply that is held back until the group's background compaction is complete.
     AfterCompaction(R),
@@ -102,8 +103,9 @@ pub struct AppliedBatch<M: StateMachine> {
     pub sampled_hashes: Vec<(LogIndex, u64)>,
     /// Disk and memory usage after the job.
     pub pressure: Pressure,
-    /// Set if the batch installed a Raft snapshot instead of applying entries. `changes` then
-    /// describes the whole state. Raft is notified later (`Action::SnapshotDurable`).
+    /// The Raft snapshot that this batch installed, if it did that instead of applying entries.
+    /// `changes` then describes the whole state. Raft learns of the snapshot only once it is
+    /// checkpointed (`Action::SnapshotDurable`).
     pub replaced: Option<SnapshotMeta>,
 }
 

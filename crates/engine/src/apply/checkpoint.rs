@@ -29,8 +29,8 @@ pub struct CheckpointPolicy {
     /// A checkpoint is due when this many entries are applied but not yet checkpointed. Tests and
     /// simulations use small values.
     pub tail_entries: u64,
-    /// The file is defragmented once it exceeds 1.25 times the size of its contents by this many
-    /// bytes.
+    /// Bytes of tolerated waste. The store file is defragmented once it is longer than 1.25 times
+    /// its contents plus this amount.
     pub slack_bytes: u64,
     /// A checkpointed group is evicted after this many milliseconds without use.
     pub fold_ms: u64,
@@ -51,12 +51,12 @@ impl Default for CheckpointPolicy {
     }
 }
 
-/// A checkpoint that writes at most this many bytes is cheap, no matter how often it runs.
+/// Bytes that a checkpoint may always write and still count as cheap (`is_checkpoint_cheap`).
 const CHEAP_BYTES: u64 = 1 << 20;
 /// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
 
-/// Bytes of the store, broken down by what changed their pages.
+/// A number of store bytes, split by the kind of work that dirtied their pages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Causes {
     /// Bytes changed by applying entries.
@@ -84,8 +84,9 @@ impl Causes {
 /// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
 pub(super) struct Running {
-    /// The value of `Applier::unsaved_bytes` when the checkpoint began. The next three fields
-    /// likewise record the applier's other counters at that time.
+    /// The value of `Applier::unsaved_bytes` when the checkpoint began. `entries`,
+    /// `background_steps` and `dirty` are copies of the applier's other counters from the same
+    /// moment.
     bytes: u64,
     entries: u64,
     background_steps: u64,
@@ -100,12 +101,13 @@ pub(super) struct Running {
 /// The result of a finished checkpoint, to be reported to the core.
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
-    /// For each group in either of the store's two checkpoints, the applied index that both cover,
-    /// up to which its Raft log may be trimmed (`Action::CheckpointDone`). An evicted group is
-    /// listed by the next checkpoint, but not by later ones.
+    /// The index up to which each group's Raft log may be trimmed (`Action::CheckpointDone`): the
+    /// applied index that both of the store's checkpoints cover. It lists the groups that are in
+    /// either checkpoint. An evicted group is listed only by the first checkpoint after its
+    /// eviction.
     pub held: Vec<(GroupId, LogIndex)>,
-    /// Installed Raft snapshots that are now durable. Report each with `Action::SnapshotDurable`,
-    /// before `held`.
+    /// Installed Raft snapshots that this checkpoint has made durable. Report each to the core
+    /// (`Action::SnapshotDurable`) before reporting `held`.
     pub durable: Vec<(GroupId, SnapshotMeta)>,
     /// The bytes that the checkpoint wrote, by cause.
     pub written: Causes,
@@ -131,10 +133,12 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Refreshes the free disk space. The applier does so itself as it applies entries and finishes
-    /// checkpoints. The driver must do so while idle, because other processes write to the same
-    /// disk. If the query fails, space counts as unlimited, since a failing write will report the
-    /// problem.
+    /// Measures the free disk space. The applier calls this as it applies entries and finishes
+    /// checkpoints. The driver must also call it while the applier is idle, because other processes
+    /// write to the same disk.
+    ///
+    /// If the measurement fails, space counts as unlimited. A full disk then shows up as a failed
+    /// write.
     pub fn measure_disk(&mut self) {
         self.free_checked_at_bytes = self.applied_bytes;
         let reusable = self.store.reusable();
@@ -162,17 +166,19 @@ impl<M: StateMachine> Applier<M> {
                 && self.store.sizes().dirty_bytes >= self.cache_bytes_max / 2)
     }
 
-    /// Returns whether a checkpoint would write at most about twice the entry bytes applied since
-    /// the last one. If so, it may as well run early, which shortens the replay at startup.
-    /// Scattered changes in a large store are better checkpointed together, because each costs a
-    /// page.
+    /// Returns whether a checkpoint would be cheap, that is, write at most about twice the size of
+    /// the entries that it covers. A cheap checkpoint may run early, which shortens the replay at
+    /// startup.
+    ///
+    /// Small changes scattered over a large store are not cheap, because each rewrites a whole
+    /// page. Waiting lets several of them share one page write.
     pub fn is_checkpoint_cheap(&self) -> bool {
         self.store.sizes().dirty_bytes <= 2 * self.unsaved_bytes + CHEAP_BYTES
     }
 
-    /// Returns whether there are changes to checkpoint. The store's dirty byte count cannot answer
-    /// this: it includes tree nodes that only old read snapshots hold, which a checkpoint would not
-    /// write.
+    /// Returns whether there are changes to checkpoint. This does not use the store's count of
+    /// dirty bytes, because that count includes obsolete tree nodes that readers still hold and
+    /// that no checkpoint would write.
     fn has_changes_to_checkpoint(&self) -> bool {
         self.unsaved_entries > 0 || self.pending_background_steps > 0
     }
@@ -191,16 +197,16 @@ impl<M: StateMachine> Applier<M> {
         self.is_far_ahead() || self.running.is_some() && is_full()
     }
 
-    /// Returns whether four times `tail_bytes` of entries are not yet checkpointed while a
-    /// checkpoint runs. Unlike the dirty byte count in `is_overfull`, this does not depend on the
-    /// progress of the checkpoint's thread.
+    /// Returns whether applying has run too far ahead of the running checkpoint: the entries not
+    /// yet checkpointed total at least four times `tail_bytes`. Unlike `is_overfull`, the result
+    /// does not depend on how many pages the checkpoint's thread has written.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
-    /// Returns whether the running checkpoint should write at full speed: a request is waiting for
-    /// it, disk space or memory is short, or writes would soon be held back, which happens at twice
-    /// `tail_bytes`.
+    /// Returns whether the running checkpoint should write at full speed. It should if a request is
+    /// waiting for it, or if disk space or memory is short. It also should if the entries not yet
+    /// checkpointed approach twice `tail_bytes`, at which point client writes have to wait.
     pub fn is_checkpoint_urgent(&self) -> bool {
         self.running.is_some()
             && (!self.pending_snapshots.is_empty()
@@ -322,8 +328,8 @@ impl<M: StateMachine> Applier<M> {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
                 }
-                // Only the newer checkpoint has this group. The group may have been destroyed
-                // since.
+                // Only the newer checkpoint has this group, so none of its log may be trimmed. The
+                // group is listed even if it has been destroyed since.
                 (Some(_), None) => held.push((group, LogIndex::ZERO)),
                 (None, None) => {}
             }
@@ -333,8 +339,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
-    /// Requests a checkpoint if a replica that has moved to another member is still in either of
-    /// the store's two checkpoints. The replica counts as deleted only when it is in neither.
+    /// Requests a checkpoint if either of the store's two checkpoints still contains a replica that
+    /// has moved from this member to another. This member's copy counts as deleted only once
+    /// neither checkpoint contains it.
     pub(super) fn checkpoint_if_replica_left(&mut self) {
         let mut left = self.root.catalogue.left_by(self.store.identity().node);
         self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
@@ -352,9 +359,11 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Makes `node` the only member, and the only voter of every group. Returns for each group the
-    /// entry after which its log must start. The caller writes these to the WAL after a checkpoint;
-    /// until then, startup finds them in `GroupMeta::installed`.
+    /// Forces a new cluster: makes `node` the only member, and the only voter of every group.
+    ///
+    /// Returns each group's new log start, as the index and term of its last applied entry. The
+    /// caller must write a checkpoint and then record these starts in the WAL. If it crashes in
+    /// between, startup recovers them from `GroupMeta::installed`.
     pub fn stand_alone(
         &mut self,
         node: NodeId,

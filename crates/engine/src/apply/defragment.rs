@@ -22,17 +22,18 @@ use crate::types::{GroupId, StorageError};
 use quorate_storage::btree::Sizes;
 use std::collections::BTreeMap;
 
-/// Maximum pages moved in one step. This takes a few milliseconds even if they must be read from
-/// disk. A small cache lowers the number, because moved pages wait in the cache.
+/// Maximum pages moved in one step, which takes a few milliseconds even if they must be read from
+/// disk. With a small cache a step moves fewer, because moved pages stay cached until they are
+/// checkpointed.
 const STEP_PAGES_MAX: u64 = 128;
 /// Maximum pages per step of an automatic defragmentation, so that a step takes no longer than a
 /// few puts.
 const AUTOMATIC_STEP_PAGES_MAX: u64 = 8;
-/// Maximum number of rounds. The first moves nearly everything, and another follows only if the
-/// previous one shrank the file enough (see `GAIN_DIVISOR`).
+/// Maximum number of passes over the trees (rounds) in one defragmentation. The first moves nearly
+/// everything. Another follows only if the previous one shrank the file enough (`GAIN_DIVISOR`).
 const ROUNDS_MAX: u32 = 4;
-/// Another round is worthwhile if the last one shrank the file by more than 1/`GAIN_DIVISOR`. A
-/// file counts as fully packed if at most 1/`GAIN_DIVISOR` of it is free.
+/// Defragmentation ends once a pass over the trees shrinks the file by at most 1/`GAIN_DIVISOR`, or
+/// once at most 1/`GAIN_DIVISOR` of the file is free.
 const GAIN_DIVISOR: u64 = 16;
 
 /// The result of a finished defragmentation.
@@ -51,7 +52,7 @@ pub struct Defragmented {
 pub(super) struct Defragmentation {
     asked: bool,
     before: Sizes,
-    /// Length of the file when the round began.
+    /// Length of the store file when the current pass over the trees began.
     round_bytes: u64,
     rounds: u32,
     phase: Phase,
@@ -59,9 +60,11 @@ pub(super) struct Defragmentation {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waiting until each group is compacted up to the compaction target that it had at the start.
+    /// Waiting for background compaction. The map has each group's `Compaction::target` from when
+    /// the defragmentation began.
     Compacting(BTreeMap<GroupId, i64>),
-    /// Waiting until `Applier::checkpoints` reaches this count.
+    /// Waiting for checkpoints to make the freed pages reusable. The wait ends when
+    /// `Applier::checkpoints` reaches this count.
     Settling(u64),
     Moving {
         offset: u64,
@@ -109,8 +112,9 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Returns whether the file exceeds 1.25 times its contents by more than `slack_bytes`, and has
-    /// grown by a quarter since the last defragmentation.
+    /// Returns whether the store file needs defragmenting. It does if it is longer than 1.25 times
+    /// its contents plus `slack_bytes`, and has also grown by a quarter since the last
+    /// defragmentation.
     pub fn is_too_long(&self) -> bool {
         let sizes = self.store.sizes();
         let needed = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / 4);
@@ -124,8 +128,8 @@ impl<M: StateMachine> Applier<M> {
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
         if self.is_held_back() {
-            // The disk is full, so the next step gives up, but only after compactions have had a
-            // chance to free space.
+            // The disk is full, so the next step will give up. Delay that step while compactions
+            // are running, because they may free enough space.
             return self.compacting().next().is_none();
         }
         match &running.phase {
@@ -172,8 +176,9 @@ impl<M: StateMachine> Applier<M> {
                 }
                 running.rounds += 1;
                 running.round_bytes = sizes.file_bytes;
-                // Leave some space for the ancestors of the moved tree nodes, which are rewritten
-                // too.
+                // Tree nodes beyond `offset` will be moved below it. Add a margin to the size of
+                // the live data, because the ancestors of the moved nodes are rewritten too and
+                // need space.
                 let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / GAIN_DIVISOR);
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
@@ -188,8 +193,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(None)
     }
 
-    /// Enters the settling phase, which waits for two more checkpoints. Pages that are free now can
-    /// be reused or truncated once two checkpoints that begin after this call are durable.
+    /// Requests a checkpoint, and returns the phase that waits until the pages freed so far can be
+    /// reused or truncated. That takes two durable checkpoints that begin after this call.
     fn settle(&mut self) -> Phase {
         self.checkpoint_wanted = true;
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
@@ -211,8 +216,8 @@ impl<M: StateMachine> Applier<M> {
         }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
-                // The group being moved may have been destroyed. If so, start at the beginning of
-                // the next.
+                // If `found` is a later group, for example because `group` was destroyed, the saved
+                // position does not apply to it. Start at its first tree.
                 let from = if found == group { from } else { (0, Vec::new()) };
                 let from = relocate(&mut state.machine, offset, from, step_pages)?;
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
@@ -230,8 +235,9 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Moves up to `budget` pages of a state machine from beyond `offset` towards the start of the
-/// file. `from` and the result are the tree and key at which to continue.
+/// Moves up to `budget` of a state machine's pages from beyond the file offset `offset` towards the
+/// start of the file. It starts at `key` in tree number `at`. Returns the tree number and key at
+/// which to continue, or `None` after the last tree.
 pub fn relocate<M: StateMachine>(
     machine: &mut M,
     offset: u64,

@@ -127,8 +127,9 @@ impl<M: StateMachine> GroupState<M> {
     }
 }
 
-/// Checks and applies a membership change. The returned flag says whether Raft's configuration
-/// changes. `next` is the configuration after the change, or `None` if that would be invalid.
+/// Checks and applies a membership change. Returns whether Raft's configuration changes, and the
+/// outcome for the client. `next` is Raft's configuration after the change, or `None` if that
+/// configuration would be invalid.
 #[allow(clippy::type_complexity)]
 fn root_change<R>(
     membership: &mut Membership,
@@ -138,8 +139,8 @@ fn root_change<R>(
 ) -> Result<Result<(bool, Outcome<R>), Error>, StorageError> {
     let verdict = match (membership.root.verdict(change, &member_change), next) {
         (Ok(true), None) => Err(Error::NotEnoughStarted),
-        // `next` is `None` here only if Raft's configuration does not change, and then it does not
-        // matter.
+        // In this arm, `next` is `None` only for a change that leaves Raft's configuration alone.
+        // Such a change ignores the configuration, so a default will do.
         (Ok(reconfigures), next) => Ok((reconfigures, next.cloned().unwrap_or_default())),
         (Err(error), _) => Err(error),
     };
@@ -152,8 +153,8 @@ fn root_change<R>(
                 .as_ref()
                 .is_some_and(|(_, departing)| *departing == member_change)
             {
-                // The refused change was the last step of removing the departing members, so cancel
-                // their departure.
+                // The refused change would have completed the removal of the members that are
+                // marked as departing. They stay in the cluster, so clear the mark.
                 Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
             }
             return Ok(Err(error));
@@ -163,7 +164,8 @@ fn root_change<R>(
     let root = Arc::make_mut(membership.root);
     root.apply(membership.tree, request, member_change, &conf)?;
     if departs {
-        // The removal itself replies later, under the same request ID.
+        // This entry only marks the members as departing. A later entry with the same request ID
+        // removes them and answers the client.
         return Ok(Ok((false, Outcome::Departing)));
     }
     let member = root.members.get(&id).cloned();

@@ -1,9 +1,12 @@
 //! Evicts unused groups from the applier's memory, so that they exist only in the store.
 //!
-//! A group is evicted when it is fully checkpointed, nothing was applied to it between two eviction
-//! rounds, and it has no readers. Checkpoints then skip it. Any operation that needs it loads it
-//! first, which reads a few pages. Readers get a view of the loaded state before they see that
-//! operation's effects. The root group is never evicted.
+//! The applier periodically examines all loaded groups; one such pass is an eviction round. It
+//! evicts a group that is fully checkpointed, has no readers, and has applied nothing since the
+//! previous round. The root group is never evicted.
+//!
+//! Checkpoints skip an evicted group. Any operation that needs the group loads it first, which
+//! reads a few pages. Readers get a view of the loaded state before they see that operation's
+//! effects.
 
 use super::meta::GroupMeta;
 use super::{Applier, GroupState, open_machine};
@@ -14,8 +17,8 @@ use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// After this many eviction rounds without a checkpoint, one is requested if an unused group cannot
-/// be evicted until its changes are checkpointed.
+/// Number of eviction rounds to wait for a checkpoint. An unused group cannot be evicted until its
+/// changes are checkpointed, so after this many rounds eviction requests a checkpoint itself.
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
@@ -29,7 +32,7 @@ pub(super) struct Eviction {
     /// round starts.
     round: Vec<GroupId>,
     due_ms: u64,
-    /// Number of rounds since the last checkpoint began.
+    /// Number of eviction rounds (passes over the loaded groups) since the last checkpoint began.
     pub rounds: u32,
 }
 
@@ -75,9 +78,9 @@ impl<M: StateMachine> Applier<M> {
                 self.groups.remove(&group);
                 self.eviction.evicted.insert(group);
                 self.eviction.left.insert(group);
-                // If the older checkpoint is behind, count a pending change so that another
-                // checkpoint runs. The group's Raft log is needed until both checkpoints contain
-                // all of its state.
+                // The group's Raft log can be trimmed fully only when both checkpoints contain its
+                // latest state. If the older one does not, count a pending change so that another
+                // checkpoint runs.
                 self.pending_background_steps += u64::from(newest != older);
             }
         }
@@ -92,7 +95,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(())
     }
 
-    /// Opens a state machine from the store, and queues its view for readers (`take_opened`).
+    /// Opens a group's state machine from the store. It also queues a read-only view of the state,
+    /// which the caller of `take_opened` publishes to readers.
     pub(super) fn open_group(
         &mut self,
         group: GroupId,

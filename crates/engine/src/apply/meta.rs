@@ -1,5 +1,5 @@
-//! The metadata that a checkpoint stores for each group besides its trees: the applied index, and
-//! the latest point at which the group's log may start.
+//! The metadata that a checkpoint stores for each group besides its trees: the applied index and
+//! term, the Raft configuration, and the position of the last installed Raft snapshot.
 
 use crate::cluster::catalogue::CatalogueEntry;
 use crate::codec::raft::{decode_conf_state, encode_conf_state};
@@ -21,17 +21,18 @@ pub struct GroupMeta {
     pub term: Term,
     /// The group's configuration at `applied`.
     pub conf: ConfState,
-    /// Index and term of the latest state that did not come from this node's own log: an installed
-    /// Raft snapshot, or the group's initial state. If `applied` equals this index and the log ends
-    /// before it, the node stopped before recording the log's new start in the WAL, and startup
-    /// records it. In any other case, a log that ends before `applied` has lost entries.
+    /// Index and term of the last installed Raft snapshot, or of the group's initial state.
+    ///
+    /// Startup uses this when the Raft log ends before `applied`. If `applied` equals this index,
+    /// the node only stopped before recording the log's new start in the WAL, and startup records
+    /// it. Otherwise the log has lost entries.
     pub installed: (LogIndex, Term),
 }
 
 impl GroupMeta {
-    /// Returns the initial metadata for `node`'s new replica of a group in the catalogue. A replica
-    /// that has existed since the group's creation starts at `BOOT_INDEX`. Any other starts empty
-    /// and needs a Raft snapshot.
+    /// Returns the initial metadata for `node`'s new replica of the group `listed`. If `node` has
+    /// hosted the group since its creation, the replica starts at `BOOT_INDEX`. Otherwise it starts
+    /// empty and needs a Raft snapshot.
     pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();

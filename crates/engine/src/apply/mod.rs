@@ -40,7 +40,8 @@ use std::sync::Arc;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
-/// Bytes of dirty tree nodes that one step may always add, however small the cache is.
+/// Lower bound on the bytes of tree nodes that one step of the applier may dirty. The actual limit
+/// depends on the cache size.
 const STEP_BYTES: u64 = 256 << 10;
 
 #[derive(Debug)]
@@ -111,16 +112,16 @@ pub struct Applier<M: StateMachine> {
     checkpoint_wanted: bool,
     unsaved_bytes: u64,
     unsaved_entries: u64,
-    /// Background steps, such as compaction, that are not yet checkpointed. They change trees
-    /// without an entry.
+    /// Number of compaction and defragmentation steps that are not yet checkpointed. They are
+    /// counted separately because they change trees without applying an entry.
     pending_background_steps: u64,
     /// Bytes dirtied by compaction and defragmentation since the last checkpoint began.
     dirtied: Causes,
     defragmentation: Option<Defragmentation>,
     /// Length of the file when it was last defragmented.
     packed_bytes: u64,
-    /// Space available to the store at the last check, which happened when `applied_bytes` was
-    /// `free_checked_at_bytes`.
+    /// Bytes available to the store at the last `measure_disk`. `free_checked_at_bytes` is the
+    /// value that `applied_bytes` had at that time.
     free_bytes: u64,
     space: Space,
     free_checked_at_bytes: u64,
@@ -234,11 +235,12 @@ impl<M: StateMachine> Applier<M> {
         Some((state.meta.applied, state.machine.state_hash()))
     }
 
-    /// Applies one job, or only a prefix of it if it dirties too much memory. The batch's `index`
-    /// is the last entry processed. Returns `None` if the group no longer exists.
+    /// Applies committed entries to a group. It stops early if they dirty too much memory, and the
+    /// returned batch's `index` is then the last entry processed. Returns `None` if the group no
+    /// longer exists.
     ///
-    /// The jobs of one group must come in log order: a job's last index must never be lower than
-    /// the previous job's.
+    /// Calls for one group must come in log order: the last index of `entries` must never be lower
+    /// than in the previous call.
     pub fn apply(
         &mut self,
         group: GroupId,
@@ -253,8 +255,8 @@ impl<M: StateMachine> Applier<M> {
         state.is_used = true;
         M::Extension::begin_batch(&mut state.machine, &self.policy);
         let mut last = entries.first().expect("an apply job has entries");
-        // Limit the dirty memory per step: each entry may change different pages, and each page is
-        // kept whole.
+        // Limit the memory that this call dirties. Even a small entry can dirty several pages, and
+        // each stays in memory in full until it is checkpointed.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
         let before = state.meta.applied;
         let mut batch = BatchBuilder::new(Default::default());
@@ -356,12 +358,13 @@ impl<M: StateMachine> Applier<M> {
         self.machine(group).map(M::Extension::compaction).unwrap_or_default()
     }
 
-    /// Accounts for one step of compaction or defragmentation. `dirty` is the store's dirty size
-    /// before the step.
+    /// Accounts for one step of compaction or defragmentation, and requests a checkpoint once such
+    /// steps have dirtied enough pages. `dirty` is the store's count of dirty bytes before the
+    /// step.
     ///
-    /// Background work is checkpointed often. That costs no extra writes, because each page changes
-    /// only once, and the freed pages are reused for the next steps. A single checkpoint at the end
-    /// would grow the file by the size of all changed pages.
+    /// Frequent checkpoints let later steps reuse the pages that earlier steps freed. A single
+    /// checkpoint at the end would instead grow the file by the size of all changed pages. They
+    /// cost no extra writes, because background work changes each page only once.
     fn count_background_step(
         &mut self,
         background_steps: u64,
@@ -381,7 +384,8 @@ impl<M: StateMachine> Applier<M> {
     }
     fn is_background_work_ahead(&self) -> bool {
         let limit = match self.is_held_back() {
-            // The checkpoint does not fit on the disk, and only more compaction can shrink it.
+            // A checkpoint is waiting for disk space, and only more compaction can shrink it. So
+            // let compaction continue until the cache is full.
             true => self.cache_bytes_max,
             false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
         };
@@ -415,7 +419,8 @@ impl<M: StateMachine> Applier<M> {
             self.eviction.left.insert(group);
             self.compacting.remove(&group);
             self.forget_pending_snapshot(group);
-            // The next checkpoint omits the group, which frees its pages.
+            // Count the removal as a change, so that a checkpoint runs. That checkpoint omits the
+            // group and thereby frees its pages.
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
@@ -472,8 +477,8 @@ impl<M: StateMachine> Applier<M> {
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
-        // Replies that wait for compaction are sent once the snapshot's state has been compacted
-        // too.
+        // Carry over the replies that were waiting for a compaction of the old state. They are sent
+        // once the new state has been compacted.
         let before = self.groups.remove(&group).map(|state| state.deferred);
         let mut state = GroupState::new(group, machine, known);
         state.deferred = before.unwrap_or_default();

@@ -184,7 +184,8 @@ pub fn checksum(items: &[SnapshotItem]) -> u32 {
     crc
 }
 
-/// A command from the core to the installer. The variants are in the order in which they occur.
+/// A command from the core to the `Installer`. Loading a Raft snapshot takes one `Begin`, a `Chunk`
+/// for each chunk, and then `Finish` or `Abort`.
 #[derive(Debug)]
 pub enum InstallStep {
     /// Starts loading a snapshot, and discards any unfinished one of the same group.
@@ -213,7 +214,7 @@ pub enum InstallStep {
 pub struct ChunkInstalled {
     /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// The ID of the sender's `Pin`.
+    /// The ID of the leader's pinned snapshot (`Pin::id`) that the chunk came from.
     pub id: u64,
     /// False if the chunk was damaged or out of order, which ends the fetch.
     pub ok: bool,
@@ -259,7 +260,8 @@ struct Loading {
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
-    /// The kinds of the state machine's trees. `local_trees` are the ones that snapshots must omit.
+    /// Identifies all of the state machine's trees. `local_trees` is the subset that a Raft
+    /// snapshot must not contain.
     trees: &'static [TreeKind],
     local_trees: &'static [TreeKind],
     loading: BTreeMap<GroupId, Loading>,
@@ -379,7 +381,8 @@ impl Loading {
     }
 }
 
-/// Returns whether the items follow the chunk's cursor in strictly ascending order.
+/// Returns whether the chunk's items are in strictly ascending order, and all come after
+/// `chunk.after`, the last item of the previous chunk.
 fn is_ascending(chunk: &SnapshotChunk) -> bool {
     let mut before = chunk.after.as_ref().map(|(kind, key)| (*kind, key));
     chunk.items.iter().all(|item| {

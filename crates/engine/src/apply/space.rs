@@ -1,12 +1,13 @@
 //! The applier on a disk that is nearly full: a checkpoint begins only once its space is reserved.
 //!
-//! If the disk lacks the space, the applier tries in turn:
+//! If the disk lacks the space, the applier tries these in turn:
 //!
-//! 1. an empty checkpoint, which writes only a meta page and so releases the pages that the older checkpoint held;
-//! 2. the reserve file;
-//! 3. holding the checkpoint back. Entries are still applied and compacted in memory, and the WAL
-//!    keeps them. That can make the checkpoint small enough to fit. The core stops accepting
-//!    entries that add data (`core::full_disk`).
+//! 1. It runs an empty checkpoint, which writes only a meta page. That replaces the older of the
+//!    store's two checkpoints and releases its pages.
+//! 2. It shrinks the reserve file, which exists only to set disk space aside.
+//! 3. It postpones the checkpoint. Entries are still applied and compacted in memory, and the WAL
+//!    keeps them. Compaction can make the checkpoint small enough to fit. Meanwhile the core stops
+//!    accepting entries that add data (`core::full_disk`).
 
 use super::Applier;
 use crate::StateMachine;
@@ -30,8 +31,9 @@ pub struct StoreSpace {
 /// The disk space settings that the core passes to the applier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpacePolicy {
-    /// The disk space to keep free (`CoreConfig::disk_reserve_bytes`). A quarter of it is set aside
-    /// in the reserve file, which is shrunk when a checkpoint needs the space.
+    /// Bytes of disk space to keep free (`CoreConfig::disk_reserve_bytes`). The applier sets a
+    /// quarter of them aside by allocating a placeholder, the reserve file. It shrinks that file
+    /// when a checkpoint needs the space.
     pub reserve_bytes: u64,
     /// Whether the store or the WAL is short of disk space. If so, checkpoints run early and free
     /// as much space as they can.
@@ -43,8 +45,8 @@ pub(super) struct Space {
     pub policy: SpacePolicy,
     pub reserve_file_bytes: u64,
     missing_bytes: u64,
-    /// Whether an empty checkpoint, which writes only a meta page, would free WAL entries and pages
-    /// by replacing the older checkpoint.
+    /// Whether an empty checkpoint should run to free disk space. It writes only a meta page, but
+    /// it replaces the older checkpoint, which releases that checkpoint's pages and WAL entries.
     pub wants_release: bool,
     /// The `ApplyHooks::reserved_bytes` of each group, including evicted groups. Zeros are omitted.
     reserved: BTreeMap<GroupId, u64>,
@@ -120,15 +122,16 @@ impl<M: StateMachine> Applier<M> {
         }
         let reserve = self.space.reserve_file_bytes;
         if (1..=reserve).contains(&missing) {
-            // Release a little more than is missing, for the file system's own blocks.
+            // Shrink the reserve file by a little more than the checkpoint lacks, because the file
+            // system needs some blocks for its own metadata.
             let left = (reserve - missing).saturating_sub(reserve / 64);
             self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
         self.measure_disk();
         if missing > 0 {
-            // Do not count what the reserve file still holds as missing: the checkpoint will use
-            // that space once the rest has been freed.
+            // Report only the bytes that must be freed elsewhere. Once they are, the checkpoint
+            // takes the remainder from the reserve file.
             self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
             self.checkpoint_wanted = true;
             return Ok(CheckpointAttempt::HeldBack);

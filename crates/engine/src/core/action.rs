@@ -141,7 +141,8 @@ pub enum Action<M: StateMachine> {
         /// The results of the job.
         batch: Box<AppliedBatch<M>>,
     },
-    /// A physical compaction has finished. `answered` holds the requests that were waiting for it.
+    /// Background compaction has physically removed the obsolete data. `answered` holds the
+    /// requests that were waiting for that.
     Compacted {
         /// The applied entries whose responses were held back until now.
         answered: Vec<AppliedEntry<M>>,
@@ -157,8 +158,8 @@ pub enum Action<M: StateMachine> {
         /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable. For each group in either of the store's two checkpoints, `held` has
-    /// the log index that both cover.
+    /// A checkpoint is durable. The store keeps its last two checkpoints, and `held` lists each
+    /// group that is in either, with the log index that both cover.
     CheckpointDone {
         /// The index up to which each group's Raft log may be trimmed.
         held: Vec<(GroupId, LogIndex)>,
@@ -311,8 +312,8 @@ pub enum StopReason {
     Removed,
     /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// The Raft log ends at `last`, but this member had acknowledged `acked`, so its data directory
-    /// is an outdated copy.
+    /// This member's data directory is an outdated copy: its Raft log ends at index `last`,
+    /// although the member had acknowledged entries up to `acked`.
     OlderCopy {
         /// The index that this member had acknowledged.
         acked: LogIndex,

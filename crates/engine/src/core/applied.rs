@@ -1,5 +1,5 @@
-//! Acts on what the apply worker has applied: answers, Raft's applied index and changes to the
-//! cluster's state.
+//! Handles the apply worker's results: answers requests, advances Raft's applied index, and acts on
+//! changes to the cluster's state.
 
 use super::action::StopReason;
 use super::effect::{Effect, LogEvent};
@@ -35,9 +35,9 @@ impl<M: StateMachine> Core<M> {
         if let Some(meta) = &batch.replaced {
             entry.replaced = meta.index;
         }
-        // A job that was already queued when a snapshot was installed had its entries skipped, so
-        // its configuration changes are unknown. Do not report it to Raft, which learns of the
-        // snapshot once that is durable.
+        // Do not report a batch to Raft if an installed snapshot covers it. The applier skips the
+        // entries of a job that was queued behind the snapshot, so the batch lacks their
+        // configuration changes. Raft learns of the snapshot itself once it is durable.
         let overtaken = index <= entry.replaced;
         M::Extension::on_changes(self, group, batch.changes, batch.replaced.is_some());
         let root_before = batch.root.is_some().then(|| self.root.clone());
@@ -48,8 +48,8 @@ impl<M: StateMachine> Core<M> {
             self.root = root.clone();
             self.out.push(Effect::Root(root));
         }
-        // Respond before `root_changed`, so that a client that asked this member to remove itself
-        // gets a success.
+        // Respond before calling `root_changed`, which fails all pending requests if this member
+        // was removed. The client that asked for that removal must get a success.
         for result in batch.results {
             self.answer_applied(result);
         }

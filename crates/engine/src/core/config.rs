@@ -124,8 +124,9 @@ impl CoreConfig {
         config
     }
 
-    /// Returns the heartbeat interval of non-root groups, in ticks. Thousands of them may be awake,
-    /// and three heartbeats per election timeout are enough.
+    /// Returns the heartbeat interval of non-root groups, in ticks. It can be longer than the root
+    /// group's single tick, because thousands of groups may be sending heartbeats and three per
+    /// election timeout are enough.
     pub(super) fn non_root_heartbeat_ticks(&self) -> u32 {
         (self.election_ticks / 3).clamp(1, 3)
     }

@@ -45,9 +45,10 @@ pub enum Effect<M: StateMachine> {
     /// Queue a job for the store worker.
     Store(StoreJob),
 
-    /// Publishes the roles and commit indexes as of this iteration. This effect precedes all
-    /// outgoing messages: a sole voter serves reads without a read-index round, and must stop doing
-    /// so before a second voter learns that it has been added.
+    /// Publishes this member's Raft roles and commit indexes to the frontend.
+    ///
+    /// It must run before the iteration's outgoing messages. A sole voter serves reads without a
+    /// read-index round, and has to stop doing so before a second voter learns that it was added.
     Roles {
         /// The changes of leader, role or term.
         roles: Vec<SoftState>,
@@ -85,8 +86,8 @@ pub enum Effect<M: StateMachine> {
 
     /// A batch was applied. `publish` expands it into further effects.
     Publish(Box<AppliedBatch<M>>),
-    /// Replaces the read snapshot of a group that clients read from. An outdated one keeps
-    /// otherwise free pages from being reused.
+    /// Replaces the view (read-only snapshot) from which a group's clients read. Dropping the
+    /// outdated view lets its pages be reused.
     View {
         /// The group that the view shows.
         group: GroupId,
@@ -163,8 +164,8 @@ pub enum LogEvent {
 }
 
 impl<M: StateMachine> Effect<M> {
-    /// Returns the sort key that orders the effects of one iteration; the sort is stable. WAL jobs
-    /// come late, so that nothing waits for the disk unnecessarily.
+    /// Returns the key by which the effects of one iteration are stably sorted. WAL jobs sort near
+    /// the end, so that messages and responses do not wait for the disk.
     pub(super) fn place(&self) -> u8 {
         match self {
             Effect::Roles { .. } => 0,
@@ -181,10 +182,10 @@ impl<M: StateMachine> Effect<M> {
     }
 }
 
-/// Returns the effects of an applied batch: first the new view for readers, then the extension's
-/// effects, then the answers. The change is therefore fully visible by the time a client has its
-/// answer. `Wake` comes last, because it may concern thousands of clients, and the writers can
-/// continue meanwhile.
+/// Returns the effects of an applied batch. The new view for readers comes first, then the
+/// extension's effects, then the answers. A client that has its answer therefore sees its change.
+///
+/// `Wake` comes last, because waking thousands of watchers is slow and must not delay the answers.
 pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
     let (group, applied) = (batch.group, batch.index);
     let mut effects = Vec::with_capacity(6 + batch.results.len());
@@ -198,9 +199,9 @@ pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M
     effects
 }
 
-/// Responds to the clients of applied entries directly, because the core's thread may be blocked on
-/// the disk. Skips internal requests and outcomes that the core must act on first; the core answers
-/// those. The core is notified of all entries.
+/// Answers the clients of applied entries from the apply worker, because the core's thread may be
+/// blocked on the disk. It leaves two kinds of entry for the core to answer: internal requests, and
+/// outcomes that the core must act on first. The core still receives all entries.
 pub(crate) fn answer<M: StateMachine>(
     entries: &mut [AppliedEntry<M>],
     effects: &mut Vec<Effect<M>>,

@@ -65,11 +65,12 @@ pub enum ClusterEvent {
         name: String,
         /// The members that are to host the group.
         to: Members,
-        /// Why the target was chosen.
+        /// Why the group is moving to these members.
         reason: Reason,
-        /// Whether the group has reached the target.
+        /// Whether the move has finished.
         is_done: bool,
-        /// Number of replicas, of any group, that remain on the members that this group is leaving.
+        /// How many replicas the members that this group is leaving still host, counting all
+        /// groups.
         remaining: usize,
     },
     /// An alarm became active.

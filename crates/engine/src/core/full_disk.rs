@@ -38,11 +38,11 @@ use std::fmt;
 
 /// The WAL's free space is measured again after this many bytes were accepted for writing.
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
-/// How long a follower with an exhausted disk keeps accepting entries after it finds that the group
-/// cannot commit without it. Its NOSPACE alarm is applied well within that time.
+/// How long a follower that is almost out of disk space accepts entries anyway, after it finds that
+/// its group cannot commit without it. This is ample time to commit and apply its NOSPACE alarm.
 const NEEDED_MS: u64 = 5_000;
-/// After withdrawing its alarm, a full member waits this long before raising it again in response
-/// to another member's alarm.
+/// Delay before a member with a full disk raises NOSPACE again merely because another member has
+/// raised it. The delay starts when the member withdraws its own alarm.
 const REJOIN_MS: u64 = 30_000;
 /// Minimum and maximum delay before retrying a snapshot fetch that ran out of disk space.
 const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
@@ -72,8 +72,8 @@ impl DiskReport {
         self.store_lacks_bytes > 0 || self.wal_lacks_bytes > 0
     }
 
-    /// Returns the report's state without the byte counts, for detecting changes that are worth
-    /// logging.
+    /// Returns four flags: the store lacks space, the WAL lacks space, a checkpoint lacks space,
+    /// and `is_left_behind`. A change in them is worth logging, unlike a change in the byte counts.
     pub fn condition(&self) -> [bool; 4] {
         let (store, wal) = (self.store_lacks_bytes > 0, self.wal_lacks_bytes > 0);
         [store, wal, self.checkpoint_lacks_bytes > 0, self.is_left_behind]
@@ -116,7 +116,8 @@ struct GroupDiskState {
     offer_ends_ms: u64,
     /// Whether this member leads and has no follower left to offer leadership to.
     is_stuck_leading: bool,
-    /// Since when this member has been refusing an uncommitted entry.
+    /// When this member began refusing, for lack of disk space, entries that the leader has not
+    /// committed.
     refuses_since_ms: Option<u64>,
     needed_until_ms: u64,
     is_left_behind: bool,
@@ -161,8 +162,8 @@ impl<M: StateMachine> Core<M> {
         self.disk.wal.writable_bytes.saturating_sub(self.disk.wal_accepted)
     }
 
-    /// Returns how many more free bytes the store and the WAL each need, with the disk reserve
-    /// scaled by `quarters`/4.
+    /// Returns how many more free bytes the store and the WAL each need. `quarters` scales
+    /// `CoreConfig::disk_reserve_bytes`: 4 requires the configured reserve, and 5 a quarter more.
     fn lacking_bytes(&self, quarters: u64) -> (u64, u64) {
         let reserve = self.config.disk_reserve_bytes / 4 * quarters;
         let StoreSpace { reserved_bytes, missing_bytes } = self.disk.store;
@@ -214,8 +215,8 @@ impl<M: StateMachine> Core<M> {
         self.review_disk();
     }
 
-    /// Re-evaluates whether the disk is short of space or full. For hysteresis, a full member needs
-    /// 5/4 of its disk reserve free to accept writes again.
+    /// Re-evaluates whether the disk is short of space or full. Once full, it counts as full until
+    /// 5/4 of `CoreConfig::disk_reserve_bytes` is free, so that the state does not flap.
     pub(super) fn review_disk(&mut self) {
         let is_full = self.lacking_bytes(if self.disk.is_full { 5 } else { 4 }) != (0, 0);
         let reserve_bytes = self.config.disk_reserve_bytes;
@@ -284,8 +285,8 @@ impl<M: StateMachine> Core<M> {
         group_state.is_stuck_leading = best.is_none();
         if let Some(best) = best {
             group_state.offered.push(best.id);
-            // Proposals are blocked during a transfer, so leave a gap for them before the next
-            // offer.
+            // Proposals are blocked during a transfer, which can last an election timeout. Wait a
+            // little longer than that before the next transfer, so that some proposals get through.
             group_state.offer_ends_ms = self.now_ms + self.config.election_ms() + SCAN_MS / 2;
             self.host.step(group, Input::Transfer(best.id));
         }
@@ -322,15 +323,15 @@ impl<M: StateMachine> Core<M> {
         })
     }
 
-    /// Resets a full member's state when it withdraws its alarm, so that it determines again
-    /// whether the group needs it.
+    /// Called when this member withdraws its NOSPACE alarm although its disk is still full. Forgets
+    /// that the group needed this member to commit, so that this is determined again.
     pub(super) fn reset_after_disarm(&mut self, group: GroupId) {
         self.disk.group_states.remove(&group);
         self.disk.rejoin_at_ms = self.now_ms + REJOIN_MS;
     }
 
-    /// Returns whether this member is refusing committed entries for lack of disk space. If so, it
-    /// would not get to apply a new proposal either.
+    /// Returns whether this member is refusing committed entries for lack of disk space. In that
+    /// state it cannot apply its own proposals either, so it could not answer them.
     pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
         self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
     }
@@ -342,8 +343,8 @@ impl<M: StateMachine> Core<M> {
         match &mut message.body {
             MessageBody::TimeoutNow => !self.disk.is_full,
             MessageBody::Propose { data } => {
-                // Drop proposals only if no follower can take over. Until then, they are buffered
-                // for the next leader.
+                // Drop forwarded writes that add data only if no follower is left to take over
+                // leadership. While one might, they are buffered for the next leader.
                 let is_stuck =
                     self.disk.group_states.get(&group).is_some_and(|it| it.is_stuck_leading);
                 if is_stuck
@@ -374,8 +375,8 @@ impl<M: StateMachine> Core<M> {
             return self.reserve_wal_space(bytes);
         }
         self.review_disk();
-        // While NOSPACE is active, any entry is harmless, because the state machine refuses
-        // commands that would add data.
+        // Entries are harmless if they add no data. While NOSPACE is active that is true of all
+        // entries, because the state machine then refuses commands that would add data.
         let adds = |entry: &Entry| {
             entry.index > last && entry.kind == EntryKind::Command && adds_data::<M>(&entry.data)
         };
@@ -385,8 +386,8 @@ impl<M: StateMachine> Core<M> {
         let (now, timeout_ms) = (self.now_ms, self.config.election_ms());
         let group_state = self.disk.group_states.entry(group).or_default();
         if is_admitted {
-            // Raft rejects entries that follow a gap, so admitting those does not show that this
-            // member is catching up.
+            // This member is catching up only if the entries connect to its log. Raft rejects
+            // entries that would leave a gap.
             if entries[0].index <= last.next() {
                 (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
             }

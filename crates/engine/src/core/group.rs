@@ -50,15 +50,16 @@ pub struct Group<M: StateMachine> {
     /// the deadline, the Raft log after that index is retained for the follower.
     pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
-    /// Bytes that the group uses in the store. `pending_bytes` is what pending proposals will add.
+    /// Bytes that the group uses in the store. The next field, `pending_bytes`, estimates the bytes
+    /// that its pending proposals will add.
     pub(super) used_bytes: u64,
     pub(super) pending_bytes: u64,
     pub(super) nospace_proposed_ms: Option<u64>,
     /// Whether NOSPACE was disarmed and the group has not grown since.
     pub(super) is_disarmed: bool,
     pub(super) divergence_reported_ms: Option<u64>,
-    /// Since when the cause of a NOSPACE alarm has been gone, for an alarm that this member is
-    /// responsible for disarming.
+    /// When the cause of an active NOSPACE alarm went away. It is set only for an alarm that this
+    /// member must disarm.
     pub(super) nospace_obsolete_since_ms: Option<u64>,
 }
 
@@ -131,8 +132,9 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Returns the evicted form of a quiesced group, or `None` if the group has state that this
-    /// form cannot hold. Sampled hashes and the times of past reports are dropped.
+    /// Returns the compact form in which a quiesced group is kept, or `None` if the group has state
+    /// that must not be lost, such as alarms or pending work. The compact form omits the sampled
+    /// state hashes and the times of past reports.
     pub(super) fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedGroup<M>> {
         let is_plain = self.conf.has_only_voters()
             && !self.has_pending_work()

@@ -6,16 +6,16 @@
 //!                                                             same index, other hash: diverged
 //! ```
 //!
-//! Members apply at different speeds, so only hashes at equal indexes are compared. Those are the
-//! hashes sampled at fixed log intervals (`AppliedBatch::sampled_hashes`), and that of the newest
-//! entry, which is the same everywhere in an idle group. The hash is chained, so a replica that has
-//! diverged stays different.
+//! Members apply at different speeds, and only hashes at equal indexes can be compared. So each
+//! replica samples its hash at fixed log intervals (`AppliedBatch::sampled_hashes`). It also
+//! reports its newest hash, because in an idle group all replicas are at the same index. Each hash
+//! depends on the previous one, so a replica that has diverged stays different.
 //!
 //! A majority of the replicas determines which ones are corrupt. If there can be no majority (two
 //! members), or none forms in time, the mismatch is reported without naming a member. The leader
-//! proposes a CORRUPT alarm for the corrupt member, or for member 0 as in etcd. It retries until
-//! the alarm is raised, and raises it again if it is disarmed while the mismatch persists. Memory
-//! is limited to one short hash history per member.
+//! proposes a CORRUPT alarm for the corrupt member or, if none is named, for member ID 0 as etcd
+//! does. It retries until the alarm is raised, and raises it again if it is disarmed while the
+//! mismatch persists. Memory is limited to one short hash history per member.
 
 use super::Core;
 use super::effect::{Effect, LogEvent};
@@ -26,8 +26,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Maximum number of sampled hashes kept per replica.
 const SAMPLES_KEPT_MAX: usize = 64;
-/// Maximum number of samples per message. Several accumulate between two heartbeats only under
-/// load, and later samples then reveal a mismatch just as well.
+/// Maximum number of sampled hashes per message; older ones are left out. That loses nothing,
+/// because a replica that has diverged also differs in all later hashes.
 const SAMPLES_SENT_MAX: usize = 16;
 /// How long to wait for more replicas to form a majority before reporting a mismatch without naming
 /// a member.
@@ -45,8 +45,8 @@ pub struct HashHistory {
 }
 
 impl HashHistory {
-    /// Appends new hashes. The last element is the replica's newest hash, and the others are
-    /// samples.
+    /// Appends `hashes` to the history. Its last element must be the replica's newest hash. The
+    /// elements before it are hashes at sampled log indexes.
     pub fn extend(&mut self, mut hashes: Vec<(LogIndex, u64)>) {
         let Some(newest) = hashes.pop() else { return };
         self.newest = newest;
@@ -161,8 +161,9 @@ impl<M: StateMachine> Core<M> {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if !entry.leads() {
             let (sent_index, at) = entry.hashes_sent;
-            // There may be thousands of non-root groups, so each sends its hashes only as often as
-            // the leader needs them to quiesce the group.
+            // There may be thousands of non-root groups, so limit how often they send hashes. The
+            // leader needs current hashes before it quiesces a group, so once per idle period
+            // (`after_ticks`) is enough.
             let gap_ticks =
                 if group == GroupId::ROOT { 0 } else { self.config.quiescence.after_ticks };
             let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;

@@ -25,8 +25,8 @@ pub(super) struct Leaders {
     /// counts as healthy.
     pub returned_ms: BTreeMap<NodeId, u64>,
     pub to_rebalance: BTreeSet<GroupId>,
-    /// Groups that are waiting for the preferred leader to catch up, with the commit index one tick
-    /// ago.
+    /// Groups whose leadership transfer waits for the preferred leader to catch up. Each maps to
+    /// the index that the preferred leader must reach: the commit index one tick ago.
     waiting: BTreeMap<GroupId, LogIndex>,
     /// Buffered proposals from followers, with their arrival times.
     buffered: VecDeque<(GroupId, Bytes, u64)>,

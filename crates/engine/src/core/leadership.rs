@@ -18,9 +18,10 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Schedules an early campaign in a leaderless group with a connected quorum. The voter with
-    /// the lowest ID campaigns after `ticks`, and each other voter a little later. The gap lets a
-    /// vote reach a slow disk, so that votes are not split.
+    /// Schedules an early campaign if the group has no leader but a connected quorum. The voter
+    /// with the lowest ID campaigns after `ticks`, and the others follow at intervals of
+    /// `HURRY_TICKS_APART`. That interval gives a slow disk time to persist a vote before the next
+    /// campaign, which avoids split votes.
     pub(super) fn hurry_election(&mut self, group: GroupId, ticks: u32) {
         let (entry, node) = (&self.groups[&group], self.config.node);
         let is_up = |id| id == node || self.peers.connected_since(id).is_some();

@@ -3,11 +3,13 @@
 //! configuration follow the membership. For groups that are placed on a chosen set of members,
 //! `replica_moves` changes the configuration instead.
 //!
-//! A destroyed group loses its replica immediately, its trees at the next checkpoint, and its log
-//! only when neither valid checkpoint contains the group. If the log went first, a start from the
-//! older checkpoint would find a group without a log, which looks like data loss. Creation is the
-//! reverse: the log may be durable before any checkpoint contains the group. At boot, such an
-//! orphan log waits for the group's creation to be replayed.
+//! A destroyed group loses its replica immediately, and its trees at the next checkpoint. Its Raft
+//! log is dropped only when neither of the store's two checkpoints contains the group. If the log
+//! went first, a start from the older checkpoint would find a group without a log, which looks like
+//! data loss.
+//!
+//! A new group's log may be durable before any checkpoint contains the group. Startup keeps such a
+//! log as an *orphan* until the entry that creates the group is replayed.
 
 use super::Core;
 use super::effect::Effect;
@@ -110,7 +112,8 @@ impl<M: StateMachine> Core<M> {
     fn begin_group(&mut self, group: GroupId, listed: &CatalogueEntry) {
         let meta = GroupMeta::born(listed, self.config.node);
         let config = self.config.raft_config(group);
-        // A log already exists if this member was in the group before its last restart.
+        // The group already has a Raft log if this member created the replica before a restart and
+        // is now replaying that creation.
         let found = self.lifecycle.orphans.remove(&group);
         let is_new = found.is_none();
         let log = found.unwrap_or_else(|| {
@@ -151,7 +154,8 @@ impl<M: StateMachine> Core<M> {
 
     fn end_group(&mut self, group: GroupId) {
         self.host.remove(group);
-        // This is only a placeholder to record that a log exists. No replica starts from it.
+        // Record that the group's Raft log still exists in the WAL. The value is only a
+        // placeholder, and no replica starts from it.
         self.lifecycle.orphans.insert(group, quorate_raft::Boot::default());
         self.quiescence.forget(group);
         self.untrimmed.forget(group);
@@ -234,9 +238,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// If this leader is about to lose its vote, transfers leadership to an up-to-date voter that
-    /// stays. Returns whether a transfer is in progress. Without the transfer, the group would wait
-    /// out an election timeout, and proposals forwarded in the meantime would time out.
+    /// If the pending configuration change would demote or remove this leader, transfers leadership
+    /// to an up-to-date voter that stays. Returns whether a transfer is in progress.
+    ///
+    /// Without the transfer, the group would be leaderless for an election timeout, and proposals
+    /// forwarded in that time would time out.
     fn transfer_before_demotion(&mut self, group: GroupId) -> bool {
         let stay = self.wanted_conf().voters;
         let Some(status) = self.status(group).filter(|it| !stay.contains(&it.id)) else {
@@ -249,11 +255,13 @@ impl<M: StateMachine> Core<M> {
         self.host.replica(group).is_some_and(|replica| replica.is_transferring_leadership())
     }
 
-    /// Returns whether this member's copy of the membership is at least as new as any that the
-    /// group's previous leaders acted on. If that is not known, starts a linearizable read of the
-    /// membership. A member can lead a group while lagging in the root group. Without this check,
-    /// it would undo its predecessors' changes, and could hand the group to voters that no longer
-    /// exist.
+    /// Returns whether this member's copy of the membership is known to be at least as new as the
+    /// copies that the group's previous leaders used. Otherwise it starts a linearizable read of
+    /// the membership.
+    ///
+    /// A member can lead a non-root group while it lags in the root group. With its stale
+    /// membership it would undo the previous leaders' configuration changes, and could hand the
+    /// group to voters that no longer exist.
     fn knows_membership_for(&mut self, group: GroupId) -> bool {
         match self.lifecycle.membership_read {
             MembershipRead::AsOf(ms) if ms > self.groups[&group].led_since_ms => return true,
@@ -299,8 +307,8 @@ impl<M: StateMachine> Core<M> {
         };
         let leaving = change.removes();
         if leaving.contains(&self.config.node) {
-            // A departing member no longer hears from the groups that it has left, so another
-            // leader must finish the removal.
+            // This member is being removed, so it stops hearing from the groups that it leaves and
+            // cannot tell when it has left them all. Another leader must finish the removal.
             return self.transfer_to_best(GroupId::ROOT, |id| !leaving.contains(&id));
         }
         let catalogue = &self.root.catalogue;
@@ -310,7 +318,8 @@ impl<M: StateMachine> Core<M> {
         let mut non_root = self
             .group_ids()
             .filter(|group| *group != GroupId::ROOT && catalogue.placement(*group).is_none());
-        // A configuration in effect here is committed, so a member that it omits has left the group
+        // Whether `conf` still includes a departing member. This member knows only committed
+        // configurations, so a departing member that is missing from one has left that group
         // permanently.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
         // If this member does not know a group's configuration yet, assume that it still includes

@@ -97,8 +97,9 @@ impl<M: StateMachine> Core<M> {
         let removed = change.removes();
         let must_depart = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
         if must_depart && health.strict {
-            // Non-root groups drop the removed members before any replacement is added, so the
-            // remaining voters must have a healthy majority.
+            // Non-root groups drop the removed members before they add any replacement. A majority
+            // of the remaining voters must therefore be healthy, or those groups would lose their
+            // quorum.
             let voters = self.root.voters().map(|member| member.id);
             let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
             let active = stay.iter().filter(|id| health.connected.contains(id)).count();
@@ -112,7 +113,8 @@ impl<M: StateMachine> Core<M> {
             }
         }
         let change = if must_depart { RootChange::Depart(Box::new(change)) } else { change };
-        // An entry beyond the decoder's limits would stop every member.
+        // Check that the change can be decoded. A committed entry that exceeds the decoder's limits
+        // would stop every member.
         if decode_context(&encode_context(id, &change)).is_none() {
             return Err(Error::BadMemberUrls);
         }
@@ -136,8 +138,8 @@ impl<M: StateMachine> Core<M> {
         self.host.step(GroupId::ROOT, Input::ProposeConfChange(conf));
     }
 
-    /// Queues a change until the pending one is applied. If the queue is full, the change is
-    /// dropped and its request times out.
+    /// Queues a membership change until the one in progress is applied. If the queue is full, the
+    /// change is dropped and its request times out.
     fn wait_to_propose(&mut self, id: RequestId, change: RootChange) {
         if self.membership.confs_waiting.len() < WAITING_CONFS_MAX {
             let until = self.now_ms + self.config.request_ms();
@@ -156,8 +158,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn conf_dropped(&mut self, group: GroupId, change: &ConfChange, reason: Dropped) {
         let Some((id, meaning)) = decode_context(&change.context) else { return };
         let retry = matches!(reason, Dropped::ConfPending | Dropped::Transferring);
-        // The change that completes a member's removal needs no retry here, because every tick
-        // proposes it until it is applied.
+        // Do not retry the change that completes a member's removal: `finish_departure` proposes it
+        // again on every tick until it is applied.
         let departs = self.root.departing.as_ref().is_some_and(|(_, change)| *change == meaning);
         if group != GroupId::ROOT || departs {
         } else if retry {

@@ -147,8 +147,8 @@ pub struct GroupStart<M: StateMachine> {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Creates the core from the recovered replicas in `starts`. `orphans` are the Raft logs of
-    /// groups that the store does not contain; only their fields that come from the WAL are used.
+    /// Creates the core from the recovered replicas in `starts`. `orphans` are the Raft logs in the
+    /// WAL whose groups the store does not contain. Their `conf` and `applied` fields are ignored.
     pub fn new(
         config: CoreConfig,
         extension: ConfigOf<M>,
@@ -276,7 +276,8 @@ impl<M: StateMachine> Core<M> {
             Action::Defragment { token } => self.defragment(token),
             Action::Defragmented => {
                 if let Some(token) = self.defragmenting.take() {
-                    // Defragmentation gives up while a checkpoint is waiting for disk space.
+                    // If a checkpoint is waiting for disk space, the defragmentation has given up,
+                    // so report an error.
                     let answer = match self.disk.store.missing_bytes {
                         0 => Ok(AnswerOf::Defragmented { began: true }),
                         _ => Err(Error::NoSpace),
@@ -299,9 +300,9 @@ impl<M: StateMachine> Core<M> {
     /// Ends the iteration and returns the effects of all actions handled during it, in execution
     /// order.
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
-        // Raft's output can produce more input, as when a new leader unblocks waiting requests, so
-        // repeat until there is none. This terminates because dropped proposals and reads wait for
-        // the next tick or leader.
+        // Handling Raft's output can create more input for Raft; for example, a new leader unblocks
+        // waiting requests. So repeat until there is no output. The loop ends because proposals and
+        // reads that Raft drops are retried only on the next tick or leader change.
         loop {
             self.flush();
             let Some(turn) = self.host.drain() else { break };
@@ -382,8 +383,8 @@ impl<M: StateMachine> Core<M> {
     pub fn status(&self, group: GroupId) -> Option<quorate_raft::Status> {
         self.host.replica(group).map(|replica| replica.status())
     }
-    /// Returns the group's hard state and last log index, even if the group's creation has not been
-    /// replayed yet.
+    /// Returns the group's hard state and last log index. This also works for a group that has a
+    /// Raft log but no replica yet, because the entry that creates it has not been replayed.
     pub fn logged(&self, group: GroupId) -> Option<(HardState, LogIndex)> {
         let replica = self.status(group).map(|raft| {
             (HardState { term: raft.term, vote: raft.vote, commit: raft.commit }, raft.last)

@@ -37,10 +37,13 @@ impl Peers {
 
 impl<M: StateMachine> Core<M> {
     /// Checks whether to accept messages from `from`, whose data directory has the ID
-    /// `incarnation`. An unset `incarnation` passes, because in that case the handshake has checked
-    /// that the peer still uses the directory that it was first seen with. An unknown member passes
-    /// too: it may have been added in an entry that is not applied here yet, and the handshake has
-    /// verified that it belongs to the cluster.
+    /// `incarnation`. It rejects a removed member, and a member that is registered with another
+    /// data directory.
+    ///
+    /// An unset `incarnation` is accepted, because the handshake has then checked that the peer
+    /// still uses the directory that it was first seen with. An unknown member is accepted too. The
+    /// handshake has verified that it belongs to the cluster, and the entry that adds it may not be
+    /// applied here yet.
     pub fn admit(&self, from: NodeId, incarnation: Incarnation) -> Result<(), NotAdmitted> {
         if self.root.removed.contains(&from) {
             return Err(NotAdmitted::RemovedMember);

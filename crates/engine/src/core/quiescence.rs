@@ -50,7 +50,7 @@ impl Default for QuiescenceConfig {
     }
 }
 
-/// The quiesced groups that need attention.
+/// Tracks the quiesced groups that must wake soon or that have timers to run.
 #[derive(Debug, Default)]
 pub(super) struct Quiescence {
     /// Quiesced groups that are queued to wake on one of the next ticks.
@@ -118,15 +118,16 @@ impl<M: StateMachine> Core<M> {
             && !self.shutdown.is_outdated_copy()
     }
 
-    /// Quiesces a non-root group or reports its leader as missing, if either applies, and records
-    /// that in the outgoing node heartbeat, `pulse`. Called before the group's tick.
+    /// Decides what the outgoing node heartbeat, `pulse`, says about a non-root group. An idle
+    /// leader quiesces the group and announces that. A follower that has not heard from its leader
+    /// reports it as missing. Called before the group's tick.
     pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut NodeHeartbeat) {
         let entry = self.group_mut(group);
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
         let entry = &self.groups[&group];
         if !entry.leads() {
-            // At this point a heartbeat is overdue, but the leader can still respond within the
-            // minimum election timeout.
+            // Report the leader as missing as soon as one heartbeat is overdue. A quiesced leader
+            // then has time to wake and respond before this follower starts an election.
             let missed_ticks = self.config.non_root_heartbeat_ticks() + 1;
             let replica = self.host.replica(group).expect("every group has a replica");
             let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
@@ -169,7 +170,8 @@ impl<M: StateMachine> Core<M> {
             }
         }
         for group in missed {
-            // Skip awake groups: their leader is already sending heartbeats, perhaps less often
+            // The peer reports that this group's leader is missing. Ignore that if the group is
+            // awake here: an awake leader is already sending heartbeats, though perhaps less often
             // than the peer expects.
             let Some(entry) = self.groups.get(&group).filter(|_| !self.host.is_awake(group)) else {
                 continue;
@@ -198,13 +200,14 @@ impl<M: StateMachine> Core<M> {
         self.groups.peek(group, has_leader_or_quorum) == Some(true)
     }
 
-    /// Returns whether the group's leader is absent and this member is designated to campaign
-    /// first. With random timeouts alone, some of thousands of groups would split their votes
-    /// repeatedly.
+    /// Returns whether the group's leader is absent and this member should campaign first. All
+    /// voters derive the same first candidate from the group ID. If they relied on random timeouts
+    /// alone, a few of the thousands of groups would split their votes repeatedly.
     fn should_take_over(&self, group: GroupId) -> bool {
         let Some(entry) = self.groups.get(&group) else { return false };
         let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
-        // Hash the group ID, because the plain ID was already used to choose the previous leader.
+        // Choose the candidate by a hash of the group ID. The absent leader may have been chosen by
+        // the plain ID, in which case its groups could all pick the same successor.
         let turn = Prng::new(group.0).below(voters().count().max(1) as u64);
         !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
     }
@@ -236,7 +239,8 @@ impl<M: StateMachine> Core<M> {
     fn quiesce(&mut self, group: GroupId) {
         self.host.quiesce(group);
         self.quiescence.to_wake.remove(&group);
-        // The next scan removes the group from `timed` if it has no timed work.
+        // Assume that the group has timers to run. If it has none, the next `run_timers` removes it
+        // from `timed`.
         self.quiescence.timed.insert(group);
         let entry = self.group_mut(group);
         // Forget the peers' state hashes, because a peer may restart with different data before the
@@ -246,7 +250,8 @@ impl<M: StateMachine> Core<M> {
         self.trim_group_again(group);
     }
 
-    /// Evicts the quiesced groups that have no timed work. Called twice a second.
+    /// Replaces the state of quiesced groups with a compact form, unless they have timers to run.
+    /// Called twice a second.
     pub(super) fn evict(&mut self) {
         let is_needed = |group| self.host.is_awake(group) || self.quiescence.timed.contains(&group);
         let voters = &mut Default::default();
@@ -254,8 +259,8 @@ impl<M: StateMachine> Core<M> {
         self.host.evict(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
     }
 
-    /// Returns whether the group is quiesced with all members present, in which case all of them
-    /// should have the whole log.
+    /// Returns whether the group is quiesced and all of its members are reachable. Every member
+    /// should then have the whole Raft log, so no entries need to be kept for slow followers.
     pub(super) fn is_quiesced_everywhere(&self, group: GroupId) -> bool {
         let is_there =
             |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);

@@ -26,8 +26,8 @@ const ALARM_RETRY_MS: u64 = 1_000;
 /// How long there must have been enough space before NOSPACE is disarmed automatically.
 const DISARM_AFTER_MS: u64 = 5_000;
 
-/// Returns whether a command of this cost fits in the quota. A `quota_bytes` of 0 means unlimited;
-/// the configuration has already replaced etcd's 0 with the default quota.
+/// Returns whether a command that adds `cost` bytes fits in the quota. A `quota_bytes` of 0 means
+/// unlimited. (In etcd's flag, 0 means the default quota; that is resolved before this call.)
 pub fn fits(cost: u64, used_bytes: u64, quota_bytes: u64) -> bool {
     cost == 0 || quota_bytes == 0 || used_bytes.saturating_add(cost) < quota_bytes
 }
@@ -114,7 +114,8 @@ impl<M: StateMachine> Core<M> {
     /// Raises NOSPACE if writes received by other members have used up this member's space, and
     /// disarms an alarm whose cause has been gone for `DISARM_AFTER_MS`.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
-        // As in etcd, a disarmed alarm stays off until the next write, even above the quota.
+        // As in etcd, an alarm that was disarmed is not raised again until the next write, even if
+        // the store is still over its quota.
         let is_over_quota = !self.fits_quota(group, 1) && !self.groups[&group].is_disarmed;
         self.raise_nospace_if_due(group, is_over_quota);
         let (now, node) = (self.now_ms, self.config.node);
@@ -138,7 +139,8 @@ impl<M: StateMachine> Core<M> {
             (None, _) => *since = None,
             (Some(_), None) => *since = Some(now),
             (Some(member), Some(at)) if now >= at + DISARM_AFTER_MS => {
-                // Restart the timer, so that a lost proposal is retried after the same delay.
+                // Restart the timer, so that if the proposal to disarm is lost, it is repeated
+                // after another `DISARM_AFTER_MS`.
                 *since = Some(now);
                 match member == node && self.disk.is_full {
                     true => self.reset_after_disarm(group),

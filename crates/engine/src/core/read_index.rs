@@ -21,7 +21,8 @@ pub(super) struct ReadRounds {
 }
 
 impl ReadRounds {
-    /// Starts at a random number, so that a reply from before a restart matches no new round.
+    /// Starts the numbering at a random value, so that a reply to a read-index round from before a
+    /// restart matches no new round.
     pub fn new(origin: u64) -> ReadRounds {
         ReadRounds { next_context: Prng::stream(origin, "reads").next_u64() }
     }
@@ -81,10 +82,10 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Returns whether linearizable reads can skip the read-index round. That is the case if this
-    /// member is the group's leader and only voter, because every acknowledged write is then
-    /// visible here. It stays true until a configuration with a second voter takes effect, which
-    /// requires this member.
+    /// Returns whether linearizable reads can skip the read-index round. They can if this member is
+    /// the group's leader and only voter, because every acknowledged write is then visible here. No
+    /// other member can become a voter without this member's involvement, so the result cannot go
+    /// stale unnoticed.
     pub fn reads_alone(&self, group: GroupId) -> bool {
         let (Some(entry), Some(replica)) = (self.groups.get(&group), self.host.replica(group))
         else {
@@ -92,12 +93,14 @@ impl<M: StateMachine> Core<M> {
         };
         replica.leads_alone()
             && replica.log_term(replica.commit()) == Some(replica.term())
-            // Entries committed in earlier terms may not be applied yet.
+            // Require an applied entry of the current term. Before that, entries committed in
+            // earlier terms may not be applied yet.
             && replica.log_term(entry.applied) == Some(replica.term())
     }
 
-    /// Confirms this member's leadership, or asks the leader to, and calls `CoreHooks::on_read` once
-    /// the read index is applied. The wait times out as a request that began at `start_ms` would.
+    /// Obtains a read index for the extension's `reader`, and calls `CoreHooks::on_read` once that
+    /// index is applied. The read fails if the request timeout, counted from `start_ms`, passes
+    /// first.
     pub fn read_index(&mut self, group: GroupId, reader: ReaderOf<M>, start_ms: u64) {
         let deadline_ms = start_ms + self.config.request_ms();
         self.group_mut(group).reads.push(Waiting {

@@ -72,8 +72,9 @@ impl<R: PartialEq> Reads<R> {
         self.queued.push(waiting);
     }
 
-    /// Starts a round with ID `context` for the queued reads, if there are any and a round is
-    /// allowed. Returns whether it started one.
+    /// Starts a read-index round with ID `context` for the queued reads, and returns whether it
+    /// did. It does not if no read is queued, `ROUNDS_MAX` rounds are in flight, or a retry delay
+    /// is running.
     pub fn issue(&mut self, now_ms: u64, context: u64) -> bool {
         if self.queued.is_empty() || self.rounds.len() >= ROUNDS_MAX || now_ms < self.not_before_ms
         {

@@ -2,12 +2,13 @@
 //! The root leader plans moves, a group's leader changes its configuration, and a former holder
 //! discards its replica.
 //!
-//! A member can be given a group again after discarding its replica, including its votes, and
-//! messages for the old replica may still arrive. This is safe because the new replica sends
-//! nothing that counts towards a quorum until it has installed a snapshot taken after the old
-//! replica's removal (`is_for_current_replica`). From then on, Raft cannot distinguish it from the
-//! old replica after that snapshot. A candidate that received one of the discarded votes lacks an
-//! entry of the snapshot, so it never becomes leader.
+//! Discarding a replica also discards its Raft votes. The member may later be given the same group
+//! again, while messages for its old replica are still in flight. This is safe for three reasons:
+//! - The new replica sends nothing that counts towards a quorum until it has installed a snapshot
+//!   taken after the old replica's removal (`is_for_current_replica`).
+//! - From then on, it looks to Raft like the old replica after installing that snapshot.
+//! - A candidate that received one of the discarded votes lacks an entry that the snapshot covers,
+//!   so it never becomes leader.
 
 use super::Core;
 use super::requests::RequestKind;
@@ -32,8 +33,9 @@ pub(super) struct Moves {
     /// Since when each absent member has been silent. Tracked only while this member leads the root
     /// group.
     absent_since_ms: BTreeMap<NodeId, u64>,
-    /// The sets of unreachable members and of lost members (unreachable for `CoreConfig::lost_ms`)
-    /// for which the planner last found nothing to move. Cleared when the cluster's state changes.
+    /// The inputs for which the planner last found nothing to move: the unreachable members, and
+    /// those among them that have been unreachable for `CoreConfig::lost_ms`. Planning is skipped
+    /// while they stay the same. Cleared when the cluster's state changes.
     pub settled: Option<(Members, Members)>,
     /// Groups whose Raft logs this member has dropped after its replica moved away, with the root
     /// group's log index of the move. Each is kept until the root group has recorded the drop.
@@ -184,16 +186,17 @@ impl<M: StateMachine> Core<M> {
         self.group_mut(group).mover.get_or_insert_default().proposed = last;
     }
 
-    /// Returns false for a message that may have been sent to or by an earlier, since discarded
-    /// replica on the same member.
+    /// Returns whether a message concerns the group's current replicas. A member may discard its
+    /// replica and later get a new one. This returns false for a message that may have been sent to
+    /// or by the discarded replica.
     pub(super) fn is_for_current_replica(&self, message: &Message) -> bool {
         let group = message.group;
         let Some(placement) = self.root.catalogue.placement(group) else { return true };
         let Some(replica) = self.host.replica(group) else { return false };
         if replica.last() == LogIndex::ZERO {
-            // This replica is empty. `cleared` is a log position at which all discarded replicas
-            // had left the configuration, so every leader since that term treats this one as a
-            // learner at most.
+            // This replica is new and empty. `cleared` is the index and term by which all discarded
+            // replicas had left the group's configuration. So accept only leaders of that term or
+            // later, because they treat this replica as a learner at most.
             return message.term >= placement.cleared.1
                 && match &message.body {
                     MessageBody::Append { .. } => true,

@@ -30,8 +30,9 @@ use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
 use std::collections::{BTreeMap, VecDeque};
 
-/// First sequence number of the core's internal requests. A client request uses its token as the
-/// sequence number, so the apply worker can respond to it directly.
+/// First sequence number of the core's internal requests; lower numbers belong to clients. A client
+/// request's sequence number is its `Token`, so the apply worker can answer the client without
+/// asking the core.
 pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
 
 /// A request that has not been answered yet.
@@ -57,8 +58,8 @@ pub(super) enum RequestKind<M: StateMachine> {
     Publish,
     /// A request of the extension that does not go through the log.
     Query(QueryOf<M>),
-    /// A proposal made on behalf of a query. The query's client gets this answer once the proposal
-    /// is applied.
+    /// A proposal that has taken the place of a `Query` (`Core::propose_for_query`). The query's
+    /// client gets this answer once the proposal is applied.
     ForQuery(QueryAnswerOf<M>),
     /// A membership change. `change` is `None` once it has been forwarded or proposed.
     Membership {
@@ -153,7 +154,8 @@ impl<M: StateMachine> Requests<M> {
         change.take()
     }
 
-    /// Recomputes the running totals, and asserts that they and the token index are right.
+    /// Asserts that `parked_bytes`, `pending_bytes` and `tokens` agree with the pending requests,
+    /// and that each request's group is hosted here.
     pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
         let requests = || self.pending.values();
         let parked: usize = requests().map(Request::parked_bytes).sum();
@@ -220,7 +222,9 @@ impl<M: StateMachine> Core<M> {
         RequestId { origin: self.config.origin, seq }
     }
 
-    /// Dispatches an encoded proposal, unless it is too large, refused, or beyond a limit.
+    /// Registers and dispatches a client's encoded proposal. It answers with an error instead if
+    /// the proposal is too large, `admission` refuses it, too many bytes are already waiting, or
+    /// the disk is full.
     fn submit(
         &mut self,
         group: GroupId,
@@ -254,8 +258,9 @@ impl<M: StateMachine> Core<M> {
         self.dispatch(seq);
     }
 
-    /// Removes forwarded proposals that a member could not apply, because committing one would stop
-    /// every member. Returns false if no proposal is left.
+    /// Drops the forwarded proposals in `message` that cannot be decoded or that need a newer
+    /// cluster version. Committing such a proposal would stop every member. Returns false if no
+    /// proposal is left.
     pub(super) fn admits_forwarded(&mut self, message: &mut Message) -> bool {
         let MessageBody::Propose { data } = &mut message.body else { return true };
         let (count, version_max) = (data.len(), self.forwarded_version_max());
@@ -420,10 +425,12 @@ impl<M: StateMachine> Core<M> {
         leader != self.config.node && self.peers.is_down(leader)
     }
 
-    /// Returns whether this member and a quorum (of both halves of a joint configuration) have
-    /// published the IDs of their data directories. Client writes wait for this. Until then, a
-    /// member with a wiped disk could rejoin undetected, and vote for a candidate that lacks writes
-    /// which the member had acknowledged.
+    /// Returns whether this member and a quorum of the root group have published the IDs of their
+    /// data directories. A joint configuration needs a quorum of both halves.
+    ///
+    /// Client writes wait for this. Until its ID is published, a member could lose its disk and
+    /// rejoin undetected. It could then vote for a candidate that lacks writes that it had
+    /// acknowledged.
     pub(super) fn is_bound(&self) -> bool {
         let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
         bound(self.config.node) == Some(self.config.incarnation)
@@ -495,7 +502,8 @@ impl<M: StateMachine> Core<M> {
                 Ok(AnswerOf::Applied { response, index, term })
             }
             (_, Ok(Outcome::Root(reply))) => Ok(AnswerOf::Root { reply, index }),
-            // The removal itself is applied later, under the same request ID.
+            // The member is only marked as departing so far. A later entry with the same request ID
+            // removes it and completes the request.
             (_, Ok(Outcome::Departing)) => return,
             (_, Ok(Outcome::Members { member, members })) => {
                 Ok(AnswerOf::Members { member, members })

@@ -8,8 +8,9 @@ use crate::StateMachine;
 use crate::types::{Error, GroupId, NodeId};
 use quorate_raft::quorum;
 use std::collections::BTreeSet;
-/// Maximum time that a removed member waits for its peers to confirm the removal, if they have a
-/// quorum without it. The wait is limited because they may all have shut down too.
+/// Maximum time that a removed member waits for its peers to confirm the removal, since they may
+/// all have shut down too. There is no limit if the peers need this member for a quorum
+/// (`Removal::is_needed`).
 const LINGER_MS: u64 = 60_000;
 
 /// The state of this member after the cluster has removed it.
@@ -18,8 +19,8 @@ struct Removal {
     since_ms: Option<u64>,
     /// The peers that have rejected this member as removed, and so have applied the removal.
     rejected_by: BTreeSet<NodeId>,
-    /// Whether the remaining voters lack a quorum of the old configuration. If so, they cannot make
-    /// progress until they learn from this member that the removal is committed.
+    /// Whether the remaining voters are too few for a quorum of the configuration before the
+    /// removal. If so, they are stuck until this member informs them that the removal is committed.
     is_needed: bool,
 }
 
@@ -29,8 +30,8 @@ pub(super) struct Shutdown {
     /// When a graceful shutdown was requested.
     stopping_since_ms: Option<u64>,
     removal: Option<Removal>,
-    /// Set if the data directory turns out to be an outdated copy: the stop reason and the time to
-    /// stop. The delay lets this member inform the leaders first.
+    /// The stop reason and the time to stop, if the data directory has turned out to be an outdated
+    /// copy. The member delays its stop so that it can first inform its groups' leaders.
     outdated_copy_stop: Option<(StopReason, u64)>,
     /// Set if the member stops at the end of this iteration.
     stop_reason: Option<StopReason>,
@@ -100,17 +101,17 @@ impl<M: StateMachine> Core<M> {
         self.tick_removal();
     }
 
-    /// Handles a peer's report that this member was removed, which means that the peer has applied
-    /// the removal. If this member has not applied it too, it stops only if `agreed` is set,
-    /// meaning that a majority of its peers have reported the removal.
+    /// Handles a report from the peer `by` that it has applied this member's removal. `agreed`
+    /// means that a majority of the peers have reported this. A member that has not applied its own
+    /// removal stops only once `agreed` is set.
     pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
         match &mut self.shutdown.removal {
             Some(removal) => {
                 removal.rejected_by.insert(by);
                 self.tick_removal();
             }
-            // This member has not applied the removal, so no other member depends on learning of it
-            // from here.
+            // Stop immediately. A removed member stays up only to inform the others of its removal,
+            // and this one has learned of it from them.
             None if agreed => self.shutdown.stop_reason = Some(StopReason::Removed),
             None => {}
         }

@@ -204,8 +204,9 @@ impl<M: StateMachine> Core<M> {
         let Some(fetch) = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) else {
             return;
         };
-        // Abort if the leader has changed. This replica accepts no entries during a fetch, and the
-        // new leader may need it for a quorum. That leader offers its own snapshot if necessary.
+        // Abort the fetch if the leader has changed. This replica accepts no entries while it
+        // fetches, but the new leader may need it for a quorum. If a snapshot is still needed, the
+        // new leader offers its own.
         let leader = self.groups[&group].soft.leader;
         if fetch.state != State::Finishing && !leader.is_none() && leader != fetch.from {
             let index = fetch.meta.index;

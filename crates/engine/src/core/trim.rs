@@ -4,7 +4,8 @@ use super::Core;
 use crate::StateMachine;
 use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
-/// Non-root groups whose Raft logs could be trimmed further, with their checkpointed index.
+/// Non-root groups whose Raft logs still keep checkpointed entries for slow followers. Each maps to
+/// the index up to which its log may be trimmed later.
 #[derive(Debug, Default)]
 pub(super) struct Untrimmed(BTreeMap<GroupId, LogIndex>);
 
@@ -15,9 +16,9 @@ impl Untrimmed {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Trims the Raft logs up to the indexes that both checkpoints cover. Keeps the entries after a
-    /// snapshot that a follower is still fetching, because the follower would otherwise need
-    /// another snapshot immediately.
+    /// Trims each group's Raft log up to its index in `held`, which both of the store's checkpoints
+    /// cover. If a follower is still fetching a snapshot, the entries after that snapshot are kept.
+    /// Otherwise the follower would need another snapshot immediately.
     pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
         for (group, held) in held {
             let mut index = held;
@@ -48,8 +49,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Retries the Raft log trims that were postponed. The next checkpoint would not retry them for
-    /// evicted groups, because its result does not list those groups.
+    /// Trims again the Raft logs that kept entries for slow followers. This cannot be left to the
+    /// next checkpoint, because a checkpoint triggers no trim for groups that are evicted.
     pub(super) fn trim_again(&mut self) {
         let held = std::mem::take(&mut self.untrimmed.0);
         self.trim(held.into_iter().collect());

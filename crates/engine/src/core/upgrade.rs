@@ -7,13 +7,14 @@
 //!                                                               proposes SetClusterVersion(v, members)
 //! ```
 //!
-//! An older binary refuses a prepared data directory. So by the time the version is in the log, no
-//! member can be rolled back, and no older binary can miss the entry or meet a newer command. The
-//! entry names the members that had prepared and has no effect if another one was added in the
-//! meantime.
+//! A member *prepares* for a version by raising its store format, so that an older binary refuses
+//! its data directory. All members have prepared by the time `SetClusterVersion` is in the log. No
+//! older binary can therefore miss that entry or meet a newer command. The entry lists the members
+//! that had prepared, and has no effect if another member was added in the meantime.
 //!
-//! A member that has prepared can no longer be rolled back, so the coordinator first waits for a
-//! fresh report from every member: an open connection does not show that a process still runs.
+//! Preparing rules out a rollback, so it starts only when all members are known to be running. An
+//! open connection does not prove that, so the coordinator first waits for a new `VersionReport`
+//! from every member.
 //!
 //! Nothing is replicated before the `SetClusterVersion` entry. A member that is rolled back during
 //! the exchange leaves the cluster at its old version, with some members prepared; finalizing again
@@ -37,8 +38,8 @@ use std::collections::BTreeMap;
 
 /// Maximum number of pending requests to finalize.
 const WAITING_MAX: usize = 64;
-/// Members report once per election timeout. A member is considered unresponsive after this many
-/// timeouts without a report.
+/// Number of election timeouts without a `VersionReport` after which a member counts as
+/// unresponsive. During an upgrade, members send one per election timeout.
 const SILENT_ELECTIONS: u64 = 3;
 
 /// How this member takes part in upgrades.
@@ -102,8 +103,8 @@ pub(super) struct Upgrade {
     pub prepared: ClusterVersion,
     /// The last known state of each peer. Its `is_connected` is not maintained.
     peers: BTreeMap<NodeId, MemberVersion>,
-    /// Since when every member is known to support this member's newest version, and no member has
-    /// set `hold`.
+    /// When it became true that every member supports this member's newest cluster version and none
+    /// has set `UpgradeConfig::hold`. `None` while that is not known to be true.
     all_upgraded_since_ms: Option<u64>,
     /// Operators' requests to finalize, with their deadlines.
     waiting: Vec<(Token, u64)>,
@@ -112,14 +113,15 @@ pub(super) struct Upgrade {
     probing_since_ms: Option<u64>,
     /// When each peer's last report arrived.
     reported_at_ms: BTreeMap<NodeId, u64>,
-    /// When reports and requests are sent again.
+    /// When to resend this member's `VersionReport` and any unanswered `PrepareVersion` requests.
     resend_at_ms: u64,
     /// Sequence number of the pending `SetClusterVersion` proposal.
     proposal: Option<u64>,
 }
 
 impl Upgrade {
-    /// Creates the upgrade state of a member whose data directory requires only version 1.
+    /// Creates the initial upgrade state, which assumes that the data directory is at cluster
+    /// version 1.
     pub fn new() -> Upgrade {
         Upgrade {
             prepared: ClusterVersion::V1,
@@ -210,9 +212,10 @@ impl<M: StateMachine> Core<M> {
         Err(Error::ClusterVersionTooLow { needed, held_back_by })
     }
 
-    /// Returns the newest cluster version whose commands a peer may forward. The peer may apply a
-    /// version change before this member does, but only after this member has prepared its data
-    /// directory for that version.
+    /// Returns the newest cluster version whose commands this member accepts in forwarded
+    /// proposals. That may be ahead of the applied cluster version, because a peer can apply a
+    /// version change first. It cannot be ahead of the version that this member's data directory is
+    /// prepared for.
     pub(super) fn forwarded_version_max(&self) -> ClusterVersion {
         self.root.version.max(self.upgrade.prepared)
     }
@@ -301,8 +304,9 @@ impl<M: StateMachine> Core<M> {
         peers
     }
 
-    /// Asks all members to prepare for the new version once every member has sent a fresh report.
-    /// Refuses the waiting requests to finalize if a member stays silent.
+    /// Continues an operator's request to finalize the upgrade. Once every member has sent a new
+    /// `VersionReport`, it asks them all to prepare for the new version. If a member stays silent
+    /// for too long, it refuses the request.
     fn end_probe(&mut self) {
         let since_ms = self.upgrade.probing_since_ms.filter(|_| !self.upgrade.waiting.is_empty());
         let (Some(since_ms), Some(target)) = (since_ms, self.upgrade_target()) else { return };
@@ -328,8 +332,8 @@ impl<M: StateMachine> Core<M> {
         let Some(target) = self.upgrade_target() else { return };
         let now = self.now_ms;
         let is_member = self.root.members.contains_key(&self.config.node);
-        // The delay before automatic finalization does not run while any member has set `hold`, so
-        // that restarting that member without the flag does not finalize immediately.
+        // A member that has set `UpgradeConfig::hold` resets the timer for automatic finalization.
+        // Otherwise, restarting that member without `hold` would finalize the upgrade immediately.
         let is_ready =
             |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));

@@ -13,11 +13,12 @@ use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
 const WEIGH_MS: u64 = 10_000;
-/// Every `UNIT_BYTES` of data adds 1 to a group's weight, and so does every
-/// `UNIT_WRITES_PER_SECOND` of write rate. One unit stands for the load of hosting an empty group.
+/// Bytes of data that add one unit to a group's weight. A write rate of `UNIT_WRITES_PER_SECOND`
+/// also adds one. A unit stands for the cost of hosting an empty group.
 const UNIT_BYTES: u64 = 64 << 20;
 const UNIT_WRITES_PER_SECOND: u64 = 100;
-/// Cap on the weight from writes, so that a busy group displaces only a limited number of others.
+/// Maximum weight that a group's write rate can add. Without a cap, the planner would move any
+/// number of other groups off the members that host one busy group.
 const WRITE_UNITS_MAX: u64 = 8;
 /// The newest sample contributes 1/`AVERAGE_DIVISOR` to the moving average of the write rate.
 const AVERAGE_DIVISOR: u64 = 8;
@@ -49,7 +50,8 @@ impl<M: StateMachine> Core<M> {
                     let newest = applied.0.saturating_sub(then.0).saturating_mul(1_000) / passed_ms;
                     (rate * (AVERAGE_DIVISOR - 1) + newest) / AVERAGE_DIVISOR
                 }
-                // Start from the rate that the previous leader's weight implies.
+                // This member has just become the leader and has no samples. Derive the rate from
+                // the weight that the previous leader reported, minus the part that is due to size.
                 None => agreed.saturating_sub(size) * UNIT_WRITES_PER_SECOND,
             };
             self.weights.writes.insert(group, (applied, rate));

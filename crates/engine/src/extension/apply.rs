@@ -82,8 +82,9 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// applied index before the batch.
     fn end_batch(machine: &M, before: LogIndex, batch: &mut AppliedBatch<M>) {}
 
-    /// Describes the whole state as changes, after a start or an installed snapshot. `applied` is
-    /// the group's applied index, and `path` names the store in errors.
+    /// Returns the whole state in the form of `Changes`. Called at startup, and after a Raft
+    /// snapshot is installed (`is_snapshot`). `applied` is the group's applied index, and `path`
+    /// names the store in errors.
     fn describe(
         machine: &M,
         applied: LogIndex,
@@ -124,7 +125,8 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// be reused.
     fn release_views(machine: &M) {}
 
-    /// Returns `false` if background work has left state that only `StateMachine::flush` would save.
+    /// Returns whether all of the state is in the trees. Return `false` if background work has left
+    /// state in memory that `StateMachine::flush` has yet to write to them.
     fn is_flushed(machine: &M) -> bool {
         true
     }

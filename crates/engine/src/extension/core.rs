@@ -85,8 +85,9 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Runs after the group's applied index or the cluster's state has changed.
     fn on_progress(core: &mut Core<M>, group: GroupId) {}
 
-    /// Returns the command that raises or disarms an alarm, if the state machine stores alarms. It
-    /// then reports them in [`AppliedBatch::alarms`](crate::apply::AppliedBatch::alarms).
+    /// Returns the command that raises or disarms an alarm, or `None` if the state machine does not
+    /// store alarms. A state machine that stores them must report the active ones in
+    /// [`AppliedBatch::alarms`](crate::apply::AppliedBatch::alarms).
     fn alarm_command(member: NodeId, kind: AlarmKind, is_raised: bool) -> Option<M::Command> {
         None
     }

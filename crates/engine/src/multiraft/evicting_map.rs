@@ -1,8 +1,8 @@
 //! A per-group map that keeps the values of idle groups in a compact form.
 //!
-//! A quiesced group's state fits in a few numbers, so its value is evicted to just those. Accessing
-//! the value transparently loads it, and it stays loaded until the next `evict`.
-//! Iteration is always in ascending order of group ID.
+//! The state of a quiesced group fits in a few numbers. `evict` replaces the group's full value
+//! with those numbers, and the next access rebuilds (loads) the full value. Iteration is always in
+//! ascending order of group ID.
 
 use crate::types::GroupId;
 use quorate_storage::types::map::Map;
@@ -19,7 +19,8 @@ pub trait Evictable {
     fn load(group: GroupId, evicted: &Self::Evicted) -> Self;
 }
 
-/// One group's value. At least one of the fields is set, and if both are, `whole` is the newer.
+/// One group's value, in its full form (`whole`), its compact form (`evicted`) or both. If both are
+/// set, the compact form is stale.
 #[derive(Debug)]
 struct Entry<T: Evictable> {
     whole: OnceCell<Box<T>>,

@@ -31,8 +31,8 @@ use quorate_storage::wal::{Batch, Record};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
-/// Ticks after which a batch is written even if it holds nothing urgent, only commit indexes or
-/// trims.
+/// Number of ticks after which a WAL batch is written even though nothing waits for it. Such a
+/// batch holds only commit indexes and log trims.
 const LAZY_TICKS: u32 = 10;
 
 /// How much of a Raft log to keep after its entries are checkpointed.
@@ -57,15 +57,16 @@ struct Slot {
     durable: LogIndex,
     /// The commit index that is durable in the WAL.
     durable_commit: LogIndex,
-    /// The lowest index that the log was truncated to since the batch in flight was sealed.
+    /// The lowest index after which the log was truncated while a WAL batch has been in flight.
+    /// When that batch is persisted, its entries after this index must not count as durable.
     cut: Option<LogIndex>,
-    /// Whether the next WAL batch, which is still collecting records, has records of this group
-    /// that the group's messages must wait for.
+    /// Whether this group's messages must wait for the next WAL batch, the one that is still
+    /// collecting records.
     forming: bool,
-    /// Whether the batch in flight has records of this group that its messages must wait for.
+    /// Whether this group's messages must wait for the WAL batch that is being written.
     in_flight: bool,
-    /// Positions of the group's hard state and latest append among the records of the next WAL
-    /// batch.
+    /// Position of the group's hard state record in the next WAL batch. `append_at` is the position
+    /// of its latest append record.
     hard_at: Option<usize>,
     append_at: Option<usize>,
     /// The hard state last sent to the WAL, used to distinguish a new term or vote from a new
@@ -99,24 +100,25 @@ struct Forming {
     /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
     urgent: bool,
     held: Vec<Message>,
-    /// What this batch makes durable for each group. The groups' slots are updated when the batch
-    /// is handed to the WAL, and again when it is persisted.
+    /// What this batch makes durable for each group. It lists the groups whose `Slot` must be
+    /// updated when the batch is handed to the WAL, and again when it is persisted.
     parts: BTreeMap<GroupId, GroupPart>,
 }
 
-/// What one batch makes durable for one group.
+/// The end of the log and the commit index that one WAL batch makes durable for one group.
 #[derive(Clone, Copy, Debug, Default)]
 struct GroupPart {
     end: Option<LogEnd>,
     commit: LogIndex,
 }
 
-/// The last entry of a group's log as of a batch.
+/// The last entry of a group's Raft log once a WAL batch is written.
 #[derive(Clone, Copy, Debug)]
 struct LogEnd {
     term: Term,
     index: LogIndex,
-    /// Whether the batch appends that entry, as opposed to restarting the log after it.
+    /// True if the WAL batch appends this entry. False if it restarts the log after this entry, as
+    /// when a Raft snapshot is installed.
     appended: bool,
 }
 
@@ -353,8 +355,8 @@ impl Host {
         self.effects = effects;
     }
 
-    /// Takes the groups that were stepped since the last call. A tick or message does not count as
-    /// a step if it had no effect other than sending messages.
+    /// Takes the groups whose Raft state may have changed since the last call. It omits a group
+    /// whose only inputs were ticks or messages that did nothing but send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         std::mem::take(&mut self.stepped)
     }
@@ -401,9 +403,9 @@ impl Host {
         }
     }
 
-    /// Trims the group's log up to `held`, the index that both checkpoints contain, except for what
-    /// the policy keeps for slow followers. With `is_short` (low disk space), nothing extra is
-    /// kept.
+    /// Trims the group's Raft log up to `held`, the index that both checkpoints cover, but keeps
+    /// the entries that `TrimPolicy` reserves for slow followers. If `is_short` is set, as when
+    /// disk space is low, it does not keep those.
     pub fn trim(&mut self, group: GroupId, held: LogIndex, is_short: bool) {
         let policy = match is_short {
             true => TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 },
@@ -432,9 +434,9 @@ impl Host {
                 entry.kind == EntryKind::ConfChange && entry.index > slot.durable_commit
             };
             if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
-                // The configuration change must wait for a durable commit index that covers it.
-                // That index is in the batch in flight or in the next one, so make the next one
-                // urgent.
+                // A configuration change may be applied only once a commit index that covers it is
+                // durable. That commit index may still be in the next WAL batch, so have that batch
+                // written without delay.
                 self.forming.urgent |= !self.forming.records.is_empty();
                 ready = at;
             }
@@ -472,8 +474,9 @@ impl Host {
         Some(WalBatch { id, batch: Batch { records } })
     }
 
-    /// Checks the invariants that hold at the end of every iteration. Only debug builds, such as
-    /// tests and the simulator, also check the groups that had no input.
+    /// Asserts the invariants that hold at the end of every iteration. Release builds check only
+    /// the groups with pending WAL records or entries to apply. Debug builds check all loaded
+    /// groups.
     fn check(&self) {
         let due: &mut dyn Iterator<Item = &GroupId> = match cfg!(debug_assertions) {
             true => &mut self.slots.loaded().map(|(group, _)| group),
@@ -629,8 +632,8 @@ impl Host {
     /// Sends a message that no longer has to wait for the WAL.
     fn release(&mut self, message: Message) {
         if message.to == self.node {
-            // The recursion is bounded, because a replica answers its own vote at most once per
-            // term.
+            // A replica sends itself a message to count its own vote once that is durable. It does
+            // so at most once per term, so the recursion through `step` is bounded.
             let group = message.group;
             self.step(group, Input::Message(message));
         } else {
@@ -650,7 +653,7 @@ fn is_work(input: &Input) -> bool {
 }
 
 impl Slot {
-    /// Creates the slot of a replica whose whole log and `hard` state are durable.
+    /// Creates the host's state for a replica whose hard state, `hard`, and whole log are durable.
     fn new(hard: HardState, replica: Replica, sizes: LogSizes) -> Slot {
         Slot {
             durable: replica.last(),

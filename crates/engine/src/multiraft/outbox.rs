@@ -41,7 +41,8 @@ impl Outbox {
 
     /// Queues a non-Raft message as a frame of its own.
     pub fn other(&mut self, to: NodeId, message: NodeMessage) {
-        // Insert before the current Raft frame, to avoid splitting it. Their order does not matter.
+        // If the last frame holds Raft messages, insert this one before it, so that more Raft
+        // messages can still join that frame. The order of the two frames does not matter.
         let (frames, _) = self.of(to);
         let at = match frames.last() {
             Some(NodeMessage::Raft(_)) => frames.len() - 1,

@@ -33,8 +33,9 @@ pub struct ApplyJob {
     pub entries: Vec<Entry>,
 }
 
-/// A request to read entries that are no longer in memory from the WAL, and to step the group with
-/// them. It covers only entries of batches that are already written.
+/// A request to read Raft entries back from the WAL, because they are no longer in memory. The
+/// driver passes them to the group's replica. The requested entries are always already written to
+/// the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogRead {
     /// The group whose log to read.
@@ -45,7 +46,7 @@ pub struct LogRead {
     pub from: LogIndex,
     /// Index of the last entry to read, inclusive.
     pub to: LogIndex,
-    /// Size limit, which may end the read before `to`.
+    /// Maximum bytes to read. The read ends before `to` if it reaches this limit.
     pub bytes_max: usize,
 }
 
@@ -146,8 +147,9 @@ impl HostOutput {
     }
 }
 
-/// The log index of every group's initial state. Because it is not zero, a node that joins later
-/// always needs a snapshot, and so never misses the initial members.
+/// The log index of every group's initial state, which includes the initial members. No log entry
+/// carries that state. The index is above zero so that a node that joins later cannot catch up from
+/// the log alone, and gets the state in a Raft snapshot.
 pub const BOOT_INDEX: LogIndex = LogIndex(1);
 /// The term of every group's initial state, at `BOOT_INDEX`.
 pub const BOOT_TERM: Term = Term(1);

@@ -62,7 +62,8 @@ impl LogSizes {
         }
     }
 
-    /// Whether the log is too short for its size to matter.
+    /// Returns whether the log has at most one size sample, in which case it is too short to be
+    /// trimmed by size.
     pub fn is_small(&self) -> bool {
         self.marks.len() <= 1
     }
@@ -72,8 +73,8 @@ impl LogSizes {
         *self = LogSizes::default();
     }
 
-    /// Returns the lowest sampled index after which the entries total at most `bytes`, or zero if
-    /// the whole log is that small.
+    /// Returns an index up to which to trim the log so that at most `bytes` of entries remain. It
+    /// is the lowest such index among the samples, or zero if the whole log already fits.
     pub fn index_with_at_most(&self, bytes: u64) -> LogIndex {
         let at = self.marks.partition_point(|&(_, sum)| self.total - sum > bytes);
         match at {

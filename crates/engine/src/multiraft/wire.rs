@@ -18,7 +18,8 @@ pub const EXTENSION_TAGS: [u8; 2] = [5, 6];
 /// The payload of one frame between two nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NodeMessage {
-    /// A message of the state machine's extension, with its tag, which is in `EXTENSION_TAGS`.
+    /// A message between the state machine's extensions on two members. Its first byte is one of
+    /// `EXTENSION_TAGS`.
     Extension(Bytes),
     /// The Raft messages of one iteration for the receiver, including the heartbeats of many
     /// groups.
@@ -33,7 +34,7 @@ pub enum NodeMessage {
         group: GroupId,
         /// The ID of the pinned snapshot, copied from the request.
         id: u64,
-        /// The snapshot index from the request.
+        /// The snapshot's log index, copied from the request.
         meta_index: LogIndex,
     },
     /// Forwards a membership change from a follower to the leader.
@@ -111,7 +112,7 @@ pub struct SnapshotFetch {
 pub struct SnapshotChunk {
     /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// The ID of the sender's `Pin`.
+    /// The ID of the sender's pinned snapshot (`Pin::id`) that the chunk was read from.
     pub id: u64,
     /// The snapshot's log index.
     pub meta_index: LogIndex,
@@ -129,11 +130,11 @@ pub struct SnapshotChunk {
 /// One key-value pair from one of a group's trees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SnapshotItem {
-    /// The kind of the tree that the pair belongs to.
+    /// Identifies which of the group's trees the pair belongs to (`TreeKind`).
     pub kind: u8,
-    /// The key in that tree.
+    /// The pair's key.
     pub key: Bytes,
-    /// The value in that tree.
+    /// The pair's value.
     pub value: Bytes,
     /// The pair's `live` flag. The B+tree keeps a count of the flagged pairs in each subtree.
     pub live: bool,

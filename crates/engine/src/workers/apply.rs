@@ -26,8 +26,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
-/// Cap on `StateBounds::compact_entries` while the disk is short of space. It is low because each
-/// compacted record may dirty two B+tree leaves.
+/// Cap on the records that one compaction step examines while the disk is short of space. It is low
+/// because removing one record may dirty two B+tree leaves, which the next checkpoint needs space
+/// for.
 const SHORT_COMPACT_ENTRIES: usize = 64;
 
 /// A job for the apply worker.
@@ -63,8 +64,8 @@ pub enum StateJob {
 }
 
 impl StateJob {
-    /// Returns the group whose state the job changes. Loading an evicted group is ordered like a
-    /// change.
+    /// Returns the group whose state the job changes, or `None` for a control job. Loading an
+    /// evicted group counts as a change, so that it stays in order with the group's other jobs.
     fn changes(&self) -> Option<GroupId> {
         match self {
             StateJob::Apply(job) => Some(job.group),
@@ -99,10 +100,12 @@ pub struct StateBounds {
     /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
     pub save_gap_ms: u64,
     /// Maximum time that an applied entry may wait to be checkpointed under light load. Under heavy
-    /// load the limit grows to five times this. A member that has been idle for this long also
-    /// checkpoints the changes made by compactions.
+    /// load the limit grows to five times this.
+    ///
+    /// It is also how long the worker must be idle before it checkpoints the changes made by
+    /// compaction.
     pub idle_ms: u64,
-    /// Number of history entries that one compaction step examines.
+    /// Number of records that one compaction step examines.
     pub compact_entries: usize,
     /// Maximum number of consecutive entries applied for one group while another group is waiting.
     pub turn_entries: usize,
@@ -306,9 +309,9 @@ impl<M: StateMachine> ApplyWorker<M> {
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(StateStep::Job(job)) if job.changes().is_some() => {
-                // Assert that writes do not starve defragmentation. The same cannot be asserted for
-                // compaction: whether its step is due depends on memory that other threads also
-                // use.
+                // Assert that writes do not starve defragmentation. There is no such assertion for
+                // compaction, because other threads can change whether a compaction step is due:
+                // that depends on the store's memory usage.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
@@ -343,13 +346,14 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.report_pressure(&mut effects);
             }
         }
-        // Entries that were queued behind the stop must be checkpointed too, or the store would
-        // lack writes that clients have seen.
+        // While stopping, request another checkpoint for any entries that were queued after
+        // `StateJob::Stop`. Otherwise the store would lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
-        // Publish the views of new groups first, so that a client that created one finds it when
-        // the response arrives, and its subscribers miss no events.
+        // Publish the views of newly created or loaded groups before this step's other effects. A
+        // client that created a group then finds it when the response arrives, and the group's
+        // subscribers miss no events.
         let begun = self.applier.take_opened().into_iter();
         effects
             .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
@@ -413,9 +417,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                         self.changes.push_front(StateJob::Apply(rest));
                     }
                     if ends_turn {
-                        // Move the group's jobs to the back of the queue. They cannot end up behind
-                        // a job that recreates the group, because no such job is queued while the
-                        // group exists.
+                        // The group's time slice is over, so move its jobs to the back of the
+                        // queue. This cannot put them behind a job that recreates the group,
+                        // because no such job is queued while the group exists.
                         let (mut own, others) = self.changes.drain(..).partition(is_own);
                         self.changes = others;
                         self.changes.append(&mut own);

@@ -15,8 +15,8 @@
 use quorate_storage::btree::PageHold;
 use std::collections::VecDeque;
 
-/// The age limit stays at `base_ms` for up to this many entries: 1,000 writes a second, plus a
-/// quarter for uneven arrival.
+/// Maximum number of entries that may wait for a checkpoint before the store file's age limit grows
+/// beyond `base_ms` (one second). It allows for 1,000 writes a second, plus a quarter for bursts.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
 /// A paced (throttled) checkpoint takes this many times as long as one at full speed (see
@@ -32,7 +32,7 @@ struct Backlog {
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
-    /// `None` if the checkpoint includes no new entries.
+    /// The entries that this checkpoint adds to the store file, or `None` if it adds none.
     backlog: Option<Backlog>,
     began_ms: u64,
     unpaced_ms: Option<u64>,
@@ -45,7 +45,7 @@ pub(super) struct FileAge {
     /// Entries applied since the newest checkpoint began.
     waiting: Option<Backlog>,
     running: Option<Running>,
-    /// How long the last checkpoint would have taken without pacing.
+    /// How long the last checkpoint would have taken at full speed, without throttling.
     work_ms: u64,
 }
 
@@ -91,12 +91,13 @@ impl FileAge {
         Some(self.unpaced_at_ms(waiting, base_ms).saturating_sub(base_ms / 4))
     }
 
-    /// When the running checkpoint must go at full speed. `None` if it does already, or has no
-    /// deadline.
+    /// Returns when to stop throttling the running checkpoint, so that it meets its deadline.
+    /// Returns `None` if no checkpoint is being throttled, or if there is no deadline to meet.
     pub fn end_pacing_at_ms(&self, base_ms: u64) -> Option<u64> {
         let running = self.running.filter(|running| running.unpaced_ms.is_none())?;
         let own = running.backlog.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
-        // The next checkpoint cannot begin before this one ends.
+        // Entries applied since this checkpoint began have a deadline too. Their checkpoint cannot
+        // begin until this one ends, so this one must also end in time for them.
         let next = self.waiting.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
         own.into_iter().chain(next.map(|at| at.saturating_sub(self.work_ms))).min()
     }
@@ -119,12 +120,13 @@ impl FileAge {
 const COPY_MS: u64 = 5_000;
 const COPY_BYTES_PER_MS: u64 = 50_000;
 
-/// Keeps the pages of recent checkpoints from being reused. A program that copies the file reads
-/// the meta pages first, so its copy is complete if the pages of that checkpoint stay unchanged
-/// until it ends.
+/// Keeps the pages of recent checkpoints from being reused, so that the store file can be copied
+/// while the member runs. A copying program first reads the meta pages, which point to a
+/// checkpoint. Its copy is valid if that checkpoint's pages stay unchanged until the copy is done.
 #[derive(Debug, Default)]
 pub(super) struct CopyWindow {
-    /// One hold on the pages of each recent checkpoint, oldest first.
+    /// One guard per recent checkpoint, oldest first. Each keeps its checkpoint's pages from being
+    /// reused.
     holds: VecDeque<Held>,
     bytes: u64,
 }
@@ -132,22 +134,23 @@ pub(super) struct CopyWindow {
 #[derive(Debug)]
 struct Held {
     _pages: PageHold,
-    /// When the checkpoint became durable. `bytes` is how much it wrote, which is about as much as
-    /// it freed.
+    /// When the checkpoint became durable. The next field, `bytes`, is how much the checkpoint
+    /// wrote, which approximates the size of the pages that it replaced.
     at_ms: u64,
     bytes: u64,
 }
 
 impl CopyWindow {
-    /// Keeps `pages`, those of the checkpoint that has just become durable, from being reused until
-    /// `expire` releases them.
+    /// Records a checkpoint that has just become durable. The guard `pages` keeps its pages from
+    /// being reused until `expire` drops the guard.
     pub fn add(&mut self, now_ms: u64, pages: PageHold, written_bytes: u64) {
         self.holds.push_back(Held { _pages: pages, at_ms: now_ms, bytes: written_bytes });
         self.bytes += written_bytes;
     }
 
-    /// Releases the pages of checkpoints that were superseded long enough ago for a copy to have
-    /// finished. Also releases the oldest checkpoints while more than about `bytes_max` is held.
+    /// Lets the pages of old checkpoints be reused. A checkpoint is released once its successor is
+    /// older than the time needed to copy the store file. The oldest ones are released early while
+    /// more than about `bytes_max` is held.
     pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
         let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
         while let Some(oldest) = self.holds.front() {

@@ -96,9 +96,9 @@ impl StoreWorker {
         self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
     }
 
-    /// Turns throttling of the running checkpoint on or off. A throttled checkpoint syncs after
-    /// fewer bytes, so it delays other users of the disk less. Returns whether its next step is a
-    /// sync.
+    /// Turns throttling of the running checkpoint on or off, and returns whether the checkpoint's
+    /// next step is a sync. A throttled checkpoint syncs in smaller portions, so that other users
+    /// of the disk wait less.
     pub fn set_gentle(&mut self, is_paced: bool) -> bool {
         self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_paced))
     }

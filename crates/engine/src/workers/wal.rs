@@ -47,7 +47,8 @@ pub struct WalWorker {
     needs_upkeep: bool,
     /// Whether the first job is a batch that did not fit on the disk.
     is_blocked: bool,
-    /// The free bytes at the time when preallocating a spare segment last failed.
+    /// The WAL's free bytes when preallocating a segment last failed. Preallocation is retried once
+    /// more than this is free.
     free_at_failure: Option<u64>,
 }
 
