@@ -30,8 +30,8 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         // A backup chunk may exceed the request size limit, because it can hold the largest
         // possible put plus some overhead. gRPC has already limited the chunk's size.
         may_be_oversized: matches!(command, Command::Load(_)),
-        // An encoded put always decodes, because the decoder puts no limits on it. So the core can
-        // skip its trial decode.
+        // The core normally checks that an encoded command decodes. It can skip that check for a
+        // put, because the decoder enforces no limits on puts.
         is_decodable: matches!(command, Command::Put(_)),
     };
     core.propose(group, token, &request, admission);
@@ -50,8 +50,8 @@ fn prepare_proposal(
     command: &mut Command,
 ) -> Result<(), ApiError> {
     let loads = matches!(command, Command::Load(_)) && core.group(group).is_some();
-    // A `Load` (one chunk of a restore) comes from a client of the default keyspace. So the root
-    // group must be open to clients, not the keyspace being restored.
+    // A `Load` (one chunk of a restore) is sent by a client of the default keyspace, so check that
+    // the root group is open to clients. The keyspace being restored need not be open.
     core.check_open(if loads { GroupId::ROOT } else { group })?;
     if let Command::LeaseGrant { id, ttl_seconds } = command {
         *ttl_seconds = (*ttl_seconds).max(ttl_seconds_min(core.config()));
@@ -62,8 +62,9 @@ fn prepare_proposal(
     Ok(core.check_space(group, quota_cost(command))?)
 }
 
-/// Returns the error that etcd would return at apply time: alarms first, then invalid
-/// arguments. As in etcd, "request too large" takes precedence over this error.
+/// Returns the error with which etcd would reject `command` at apply time, if any: a raised alarm,
+/// or else an invalid argument. As in etcd, the caller reports "request too large" in preference to
+/// this error.
 fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<ApiError> {
     if core.has_alarm(group, AlarmKind::Corrupt) && changes_data(command) {
         return Some(ApiError::Corrupt);

@@ -63,7 +63,8 @@ pub struct Changes {
 pub enum KvEffect {
     /// Auth tokens have changed, up to the log index `applied`.
     Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
-    /// Events for the keyspace's watchers. A later `Effect::Wake` wakes the watchers.
+    /// Events to queue for the keyspace's watchers. Their streams are woken separately, by a later
+    /// `Effect::Wake`.
     Events { group: GroupId, events: Events },
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
@@ -76,8 +77,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
     type Job = Box<Counting>;
     type Effect = KvEffect;
 
-    /// Raft snapshots omit the overwrite buffer, because the sender merges its keys into the key
-    /// index (`BY_KEY`).
+    /// The trees that Raft snapshots omit. `BY_KEY_BUFFER` holds recent overwrites of keys, which
+    /// the sender merges into `BY_KEY`.
     const LOCAL_TREES: &'static [TreeKind] = &[BY_KEY_BUFFER];
 
     fn encode(id: RequestId, request: &Request) -> Bytes {
@@ -133,8 +134,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let committed =
             Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
         Ok(match command {
-            // The core refuses writes based on its own copy of the alarms. `Followed` delays the
-            // reply until the core has seen this alarm change.
+            // The core refuses writes based on its own copy of the alarms. `Outcome::Followed`
+            // delays the reply until that copy is updated, so the client finds the alarm change in
+            // effect.
             Command::Alarm(_) => Outcome::Followed(committed),
             Command::Compact(CompactRequest { physical: true, .. }) => {
                 Outcome::AfterCompaction(committed)
@@ -162,8 +164,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let mut lease_changes = Vec::new();
         for info in keyspace.view().leases()? {
             if info.granted > applied {
-                // Treat this as corruption. Expiry skips leases granted after the leader's applied
-                // index (see `LeaseLeader`), so no leader could expire this lease.
+                // A lease cannot come from an entry that has not been applied, so the data is
+                // corrupt. Such a lease could not expire either, because expiry skips leases
+                // granted after the leader's applied index (see `LeaseLeader`).
                 let found = format!(
                     "lease {}, granted by log entry {}, which this replica has not applied yet",
                     info.id, info.granted
@@ -187,7 +190,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let mut changes = Changes { lease_changes, alarms_changed: true, ..Changes::default() };
         if is_snapshot {
             changes.events.has_leapt = true;
-            // The skipped entries may have revoked tokens, and the snapshot does not say which.
+            // The log entries that the snapshot replaces may have revoked auth tokens. The snapshot
+            // does not say which, so drop them all.
             changes.tokens.push(TokenChange::AllGone);
         }
         Ok(changes)

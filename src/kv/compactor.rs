@@ -32,7 +32,8 @@ impl Retention {
 
 /// Maximum interval between compactions by time, even for longer retentions (etcd: 1 hour).
 const INTERVAL_MS_MAX: u64 = 3_600_000;
-/// Number of revision samples per interval. Up to one sampling period of extra history may be kept.
+/// How often the current revision is sampled between two compactions by time. A compaction happens
+/// at a sampled revision, so it may keep up to one sampling period of extra history.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 /// Interval between compactions by count (etcd: 5 minutes).
 const COUNT_INTERVAL_MS: u64 = 300_000;
@@ -55,7 +56,7 @@ pub struct Compactor {
 pub struct Progress {
     pub retention: Retention,
     pub revision: i64,
-    /// The duration, or `None` if the compaction is starting.
+    /// How long the compaction took, or `None` if it is starting.
     pub took_ms: Option<u64>,
 }
 
@@ -118,8 +119,8 @@ impl Compactor {
         if now_ms < since_ms.saturating_add(interval_ms) {
             return None;
         }
-        // If there is nothing new to compact, return without starting a new interval, so that the
-        // next call checks again.
+        // If there is nothing new to compact, leave `since_ms` unchanged, so that the next call
+        // checks again without waiting for another interval.
         let at = at.filter(|at| *at > compacted.max(0))?;
         self.since_ms = Some(now_ms);
         self.running = Some((at, now_ms));
@@ -157,8 +158,8 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     let (leads, state) = (entry.leads(), &mut entry.extension);
     let Some(retention) = retention else { return state.compactor = None };
     let compactor = state.compactor.get_or_insert_with(|| Compactor::new(retention));
-    // Keep the compactor's samples when the retention changes, so that a shorter retention frees
-    // space immediately.
+    // When the retention changes, update the compactor instead of replacing it. It keeps its
+    // revision samples, so a shorter retention can take effect without collecting new ones.
     compactor.retention = retention;
     let Some(progress) = compactor.look(now, state.revision, state.compacted, leads) else {
         return;

@@ -1,13 +1,13 @@
 //! Admits a deletion only if the disk has enough space for it.
 //!
-//! Deleting keys uses space before it frees any (`mvcc::Deletion`). A deletion may use half of the
-//! free space, which leaves the other half for the following compaction. A larger deletion is
-//! refused before it is proposed, with the number of keys that would fit. If nothing is left to
-//! compact, a small deletion is admitted however full the disk is; otherwise the store could not be
-//! emptied.
+//! Deleting keys writes tombstones, and frees no space until a compaction (`mvcc::Deletion`). A
+//! deletion may use half of the free space, which leaves the other half for that compaction. A
+//! larger deletion is refused before it is proposed, with the number of keys that would fit. If
+//! nothing is left to compact, a small deletion is admitted however full the disk is; otherwise the
+//! store could not be emptied.
 //!
-//! The core cannot read the trees. If the size of a range or lease matters, the apply worker
-//! computes it first.
+//! The core makes this decision, but cannot read the keyspace's trees. If the decision depends on
+//! how many keys a range or lease has, the apply worker counts them first.
 
 use super::mvcc::{DeleteCost, Deletion};
 use super::types::{ApiError, GroupId, StorageError};
@@ -32,7 +32,7 @@ pub struct Counting {
     pub(super) request: Unproposed,
     pub(super) deletion: Deletion,
     pub(super) limit: u64,
-    /// Filled in by the apply worker.
+    /// The deletion's estimated disk space, which the apply worker fills in.
     pub(super) cost: DeleteCost,
 }
 
@@ -87,8 +87,8 @@ pub(super) fn counted(core: &mut Core, counting: Counting) {
     if let Err(error) = core.check_open(unproposed.group) {
         return core.respond(unproposed.token, Err(error.into()));
     }
-    // A single key may be deleted even if it costs more than the limit, unless the limit is below
-    // `LAST_RESORT_BYTES`.
+    // A deletion of one key cannot be split, so it is admitted even if it costs more than `limit`,
+    // provided that `limit` is at least `LAST_RESORT_BYTES`.
     let is_usable = limit >= LAST_RESORT_BYTES;
     if cost.bytes > limit && !(cost.keys == 1 && is_usable) {
         let keys_max = cost.keys_in_half.max(is_usable.into());

@@ -68,8 +68,8 @@ pub struct KvExtension {
 #[derive(Debug)]
 pub struct KvGroup {
     pub(super) leases: GroupLeases,
-    /// The newest revision. The history that `compactor` can shorten spans from `compacted` to
-    /// here.
+    /// The keyspace's latest revision. Its uncompacted history runs from `compacted` to this
+    /// revision.
     pub(super) revision: i64,
     pub(super) compacted: i64,
     pub(super) compactor: Option<Compactor>,
@@ -81,8 +81,8 @@ impl Default for KvGroup {
     }
 }
 
-/// What stays in memory of a `KvGroup` while its keyspace is evicted. Such a keyspace has no
-/// leases.
+/// The part of a `KvGroup` that stays in memory while its idle keyspace is evicted. A keyspace is
+/// evicted only if it has no leases.
 #[derive(Debug)]
 pub struct EvictedKvGroup {
     timers_start_at: Option<LogIndex>,

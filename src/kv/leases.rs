@@ -20,13 +20,14 @@ use quorate_engine::types::AlarmKind;
 #[derive(Debug, Default)]
 pub(super) struct GroupLeases {
     lessor: Lessor,
-    /// Set on a new leader: the index that it must apply before it starts the lease timers, because
-    /// earlier entries may hold keepalives that previous leaders acknowledged.
+    /// The log index that a new leader must apply before it starts the lease timers. Entries up to
+    /// that index may record keepalives that previous leaders acknowledged.
     timers_start_at: Option<LogIndex>,
 }
 
 impl GroupLeases {
-    /// Recreates the state of a keyspace that has no leases.
+    /// Creates the lease state of a keyspace that has no leases, such as one that is loaded again
+    /// after eviction.
     pub fn empty(timers_start_at: Option<LogIndex>, is_leader: bool) -> GroupLeases {
         let mut lessor = Lessor::default();
         if is_leader && timers_start_at.is_none() {
@@ -94,8 +95,8 @@ fn leases(core: &mut Core, group: GroupId) -> &mut GroupLeases {
     &mut core.group_mut(group).extension.leases
 }
 
-/// Queues a lease request on the leader or forwards it there, unless it was sent less than
-/// `ROUND_RETRY_MS` ago.
+/// Dispatches the pending keepalive or TTL query `seq`: the leader starts a read index, and a
+/// follower forwards it to the leader. Does nothing if it was sent less than `ROUND_RETRY_MS` ago.
 pub(super) fn dispatch(core: &mut Core, seq: u64) {
     let now = core.now_ms();
     let Some(PendingQuery { group, start_ms, query }) = core.query_mut(seq) else { return };
@@ -112,8 +113,8 @@ pub(super) fn dispatch(core: &mut Core, seq: u64) {
             LeaseReader { asker: LeaseAsker::Here(seq), lease, renew, term },
             start_ms,
         );
-        // Disable the retry timer while the request waits for a read index. `unconfirmed` restarts
-        // it if leadership is not confirmed.
+        // A send time in the far future prevents retries while the request waits for its read
+        // index. If leadership is not confirmed, `unconfirmed` enables retries again.
         Some(u64::MAX - ROUND_RETRY_MS)
     } else if !leader.is_none() {
         let request = LeaseMessage::Request { group, id: core.request_id(seq), lease, renew };
@@ -199,8 +200,8 @@ pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
     reply(core, group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
 }
 
-/// Proposes clearing the lease's checkpointed TTL. The keepalive is acknowledged only afterwards,
-/// because a later leader would otherwise fall back to the shorter TTL.
+/// Proposes clearing the lease's checkpointed remaining TTL, and acknowledges the keepalive only
+/// afterwards. Otherwise a later leader would restart the renewed lease with that shorter TTL.
 fn clear_checkpoint(
     core: &mut Core,
     group: GroupId,
@@ -214,8 +215,8 @@ fn clear_checkpoint(
         LeaseAsker::Here(seq) => core.propose_for_query(group, &request, Some(seq), answer),
         LeaseAsker::There(..) => {
             core.propose_for_query(group, &request, None, answer);
-            // Make the forwarding peer retry. A retry is acknowledged once the checkpointed TTL has
-            // been cleared.
+            // Do not acknowledge a forwarded keepalive yet: make the peer retry it. A retry
+            // succeeds once the proposal above has been applied.
             unconfirmed(core, group, asker);
         }
     }

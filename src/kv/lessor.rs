@@ -28,7 +28,8 @@ pub const CHECKPOINTS_MAX: usize = 1_000;
 #[derive(Clone, Copy, Debug)]
 struct Lease {
     ttl_seconds: i64,
-    /// The checkpointed remaining TTL, or 0 if there is none.
+    /// The remaining TTL that the last lease checkpoint recorded in the Raft log, or 0 if there is
+    /// none.
     remaining_seconds: i64,
     /// The expiry time. Valid only while this member leads.
     deadline_ms: u64,
@@ -64,11 +65,11 @@ pub struct Lessor {
 /// A revocation that this member has proposed as the leader.
 #[derive(Debug)]
 struct Revoke {
-    /// Sequence number of the proposal.
+    /// The request sequence number under which this member proposed the revocation.
     seq: u64,
     ids: Vec<LeaseId>,
-    /// Set once the proposal is no longer pending: if the revocation is in the log at all, it is at
-    /// or before this index.
+    /// The last log index at the time when the proposal stopped being pending; `None` until then.
+    /// If the revocation reached the log, it is at or before this index.
     not_after: Option<LogIndex>,
 }
 
@@ -80,9 +81,9 @@ pub enum Renewal {
     Renewed { ttl_seconds: i64, checkpointed: bool },
     /// No such lease.
     Gone,
-    /// The lease is being revoked or its timer is stopped, so its fate depends on what the Raft log
-    /// commits. This leader cannot report it as gone: it may have been paused and replaced by a
-    /// leader that has since renewed the lease.
+    /// The lease is being revoked or its timer is stopped, so only the Raft log can decide whether
+    /// it survives. This member must not report it as gone: a newer leader, elected while this
+    /// member was paused, may have renewed it.
     Ending,
 }
 
@@ -181,7 +182,8 @@ impl Lessor {
         let before = lease.deadline_ms;
         lease.deadline_ms = before.max(now_ms.saturating_add(seconds_to_ms(lease.ttl_seconds)));
         let (ttl_seconds, after) = (lease.ttl_seconds, lease.deadline_ms);
-        // A pending TTL checkpoint would be applied after this renewal, so it must be cleared too.
+        // A TTL checkpoint that is proposed but not yet applied also needs clearing, or it would
+        // record the TTL from before this renewal.
         let checkpointed = lease.remaining_seconds > 0 || lease.checkpointing;
         lease.counted_ms = now_ms;
         self.deadline_moved(id, Some(before), after);
@@ -243,9 +245,9 @@ impl Lessor {
         self.revokes.push(Revoke { seq, ids, not_after: None });
     }
 
-    /// Detects lost revocations, so that their leases can expire again. `is_open` returns whether a
-    /// request may still reach the log, `last` is the last log index, and `applied` is the index up
-    /// to which this lessor has seen the results.
+    /// Finds proposed revocations that were lost, so that `expired` returns their leases again.
+    /// `is_open(seq)` says whether proposal `seq` may still reach the Raft log. `last` is the last
+    /// log index, and `applied` is the last index whose lease changes this lessor has received.
     pub fn settle(&mut self, applied: LogIndex, last: LogIndex, is_open: impl Fn(u64) -> bool) {
         let leases = &mut self.leases;
         self.revokes.retain_mut(|revoke| {

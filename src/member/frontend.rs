@@ -73,7 +73,8 @@ pub struct KvFrontend {
     /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
     /// streamed responses that are waiting for a slow client.
     pub upkeep: Notify,
-    /// The groups that have watch streams, or had them at the last maintenance pass.
+    /// The groups that the watch maintenance task visits: those with open watch streams. A group
+    /// whose last stream has closed stays until the task's next pass.
     pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
     /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
     pub computing: Semaphore,
@@ -111,8 +112,7 @@ impl KvFrontend {
 pub struct KeyspaceSlot {
     /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
-    /// Set once the keyspace is known not to be in the middle of a restore from a backup. Never
-    /// reset.
+    /// Set once it is known that no backup is being restored into the keyspace. Never reset.
     pub is_loaded: AtomicBool,
     pub watches: Mutex<WatchRegistry>,
     pub tokens: Mutex<Tokens>,
@@ -202,7 +202,8 @@ impl Frontend for KvFrontend {
         }
     }
 
-    /// Previous values cost a lookup, so they are read only if a watcher wants them.
+    /// Enables `prev_kv` in the keyspace's watch events only if a watcher wants it, because reading
+    /// a key's previous value costs a lookup.
     fn before_apply(shared: &Shared, applier: &mut Applier, group: GroupId) {
         if let Some((slot, keyspace)) = shared.slot(group).zip(applier.machine_mut(group)) {
             keyspace.want_prev_kv(lock(&slot.frontend.watches).wants_prev_kv());
@@ -233,8 +234,8 @@ impl Frontend for KvFrontend {
 
     fn after_publish(shared: &Shared, group: GroupId) {
         if let Some(slot) = shared.slot(group) {
-            // Wake the watch streams only after releasing the lock, because each woken stream takes
-            // that lock at once.
+            // Wake the watch streams only after releasing the `watches` lock, because each woken
+            // stream takes that lock at once.
             let mut woken = lock(&slot.frontend.watches).ready();
             woken.wake();
         }

@@ -81,7 +81,7 @@ pub struct LeaseTtl {
 #[derive(Clone)]
 pub struct NodeHandle {
     pub(super) shared: Arc<Shared>,
-    /// The published state of this handle's keyspace.
+    /// The state of this handle's keyspace that the member's tasks share with clients.
     pub(super) slot: Arc<GroupSlot>,
     /// The wake-up queue of the thread that uses this handle, if the thread has one.
     wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
@@ -187,12 +187,13 @@ impl NodeHandle {
     pub fn tunnel_to(&self, member: NodeId) -> Option<Tunnel> {
         self.peers()?.tunnel_to(member)
     }
-    /// Takes the receiver of inbound tunnels. Later calls return `None`.
+    /// Takes the receiver of inbound tunnels, the channels over which other members forward client
+    /// requests to this one. Later calls return `None`.
     pub fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
         self.peers()?.tunnels()
     }
-    /// Runs forever, waking the requests and watch streams of this handle's thread. Panics unless
-    /// the handle comes from `of_thread`.
+    /// Runs forever, and delivers queued wake-ups to the requests and watch streams on this
+    /// handle's thread. Panics unless the handle comes from `of_thread`.
     pub async fn attend(&self) {
         wake_queue::attend(self.wake_queue.as_ref().expect("the handle comes from `of_thread`"))
             .await;
@@ -340,7 +341,7 @@ impl NodeHandle {
     /// Like `propose_as`, but does not wait for the result.
     pub fn propose_and_forget(&self, caller: Option<Caller>, command: Command) {
         let group = self.slot.group;
-        // Drop the receiver, so that the response is discarded.
+        // Drop the reply channel's receiver (`_`), so that the response is discarded.
         let (token, _) = self.shared.waiters.register(None);
         let action = Action::Propose { group, token, command: Request { caller, command } };
         if self.shared.core.try_send(action, PENDING_PROPOSALS_MAX).is_err() {
@@ -373,8 +374,8 @@ impl NodeHandle {
         self.slot.view()
     }
 
-    /// Returns whether auth is enabled. A request that is admitted just before auth is enabled is
-    /// still checked when it is applied or read.
+    /// Returns whether auth is enabled. Acting on a stale `false` is safe, because permissions are
+    /// checked again when a request is applied or read.
     pub fn auth_enabled(&self) -> bool {
         self.slot.frontend.auth_enabled.load(Ordering::Acquire)
     }
@@ -602,8 +603,8 @@ impl NodeHandle {
 }
 
 impl NodeHandle {
-    /// Returns whether this member's replica of the keyspace is current: at least as new as any
-    /// state that the member has served from it, even before a restart.
+    /// Returns whether this member's replica of the keyspace has caught up with everything that the
+    /// member has served from it, including before a restart.
     pub fn is_current(&self) -> bool {
         self.shared.is_current(self.group())
     }
@@ -619,7 +620,8 @@ impl NodeHandle {
         self.shared.catching_up(self.group())
     }
 
-    /// Returns how many of this member's replicas are still catching up because of `cause`.
+    /// Returns the number of this member's replicas that are still catching up for the reason
+    /// `cause`.
     pub fn replicas_catching_up(&self, cause: Cause) -> usize {
         self.shared.replicas_catching_up(cause)
     }

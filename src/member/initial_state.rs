@@ -24,8 +24,8 @@ use std::path::Path;
 
 const FILE: &str = "member/initial-state";
 
-/// Returns the member's recorded fingerprint. If there is none and the store still holds its
-/// initial state, computes and records one, which reads the whole store.
+/// Returns the recorded fingerprint of the member's initial state. If none is recorded and the
+/// store still holds that state, reads the whole store to compute one, and records it.
 pub(super) fn load_or_compute(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -73,9 +73,9 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
             hash.bytes(listed.keyspace.name.as_bytes());
             hash.number(listed.keyspace.quota_bytes);
         }
-        // Include the running state hash that replicas compare. A restore from a store file keeps
-        // that hash and a restore from a snapshot does not, so members with equal keys could still
-        // differ in it and raise a CORRUPT alarm.
+        // Include the running state hash, which replicas compare to detect corruption. A restore
+        // from a store file keeps that hash, but a restore from a snapshot does not. So two members
+        // with equal keys could have different state hashes, and would raise a CORRUPT alarm.
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
     }

@@ -1,12 +1,13 @@
 //! Per-keyspace rate and queue limits, which keep one keyspace from slowing down the others.
 //!
 //! Each member enforces a keyspace's `Limits` on its own clients, before proposing. So rate and
-//! watcher limits apply per member, and requests in flight can exceed the key and lease limits, as
-//! they can exceed a quota. A request above the rate is delayed, or refused if the delay would be
-//! long. With auth enabled, only authenticated requests consume the rate.
+//! watcher limits apply per member. The key and lease limits count only applied commands, so
+//! requests in flight can exceed them, as they can exceed a quota. A request above the rate is
+//! delayed, or refused if the delay would be long. With auth enabled, only authenticated requests
+//! consume the rate.
 //!
-//! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue, and at
-//! most `META_BYTES_MAX` for data that etcd's quota does not count.
+//! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue. Its
+//! users, roles and alarms, which etcd's quota does not count, are limited to `META_BYTES_MAX`.
 
 use super::handle::NodeHandle;
 use crate::kv::codec::command::encode_command;
@@ -30,8 +31,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const BURST: Duration = Duration::from_millis(100);
 /// Maximum delay for a rate-limited request. Beyond it, the request is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// How long a write waits for the keyspace's earlier writes to finish. That is back-pressure, not a
-/// rate limit.
+/// Maximum time that a write waits while the keyspace has too many bytes of writes in flight. This
+/// wait is back-pressure, so it is separate from the rate limits' `WAIT_MAX`.
 const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
 const SHARE_DIVISOR: usize = 4;
 pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
@@ -46,7 +47,7 @@ const META_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug)]
 pub struct KeyspaceLimiter {
     rates: Mutex<Rates>,
-    /// Permits for requests that are waiting for the core.
+    /// Limits how many of the keyspace's requests may wait for the core at once.
     pub(super) request_permits: Semaphore,
     /// Permits for the bytes of writes in flight.
     write_permits: Semaphore,
@@ -128,15 +129,16 @@ impl Rates {
     }
 }
 
-/// A token bucket, represented as the time at which it will have refilled all tokens taken so far.
+/// A token bucket that may go into debt. It stores no token count, only the time by which all
+/// tokens taken so far will have been refilled.
 #[derive(Debug, Default)]
 struct TokenBucket {
     paid_until: Mono,
 }
 
 impl TokenBucket {
-    /// Takes `amount` tokens, and returns when they may be used, which is once all tokens taken
-    /// earlier have been refilled.
+    /// Takes `amount` tokens, and returns the time at which the caller may proceed: when the tokens
+    /// that earlier callers took have been refilled.
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
         let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
@@ -177,8 +179,8 @@ impl NodeHandle {
     ) -> Result<SemaphorePermit<'a>, ApiError> {
         let is_write =
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        // Reject an unauthenticated write early. It would fail with the same error when applied,
-        // but only after using up this keyspace's rate limit and shared resources.
+        // Reject an unauthenticated write now. Apply would reject it with the same error, but by
+        // then it would have used the keyspace's rate limit and the member's shared resources.
         if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
             return Err(ApiError::UserEmpty);
         }
@@ -196,8 +198,9 @@ impl NodeHandle {
             }
         }
         let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
-        // Charge commands that add no keys by their encoded size, because they still go through the
-        // Raft log.
+        // `quota_cost` counts only the data that a command adds. Deletes, txns and additions of
+        // users, roles or alarms also take space in the Raft log, so charge at least their encoded
+        // size.
         let is_paced = limits.of(Limit::BytesPerSecond).is_some();
         if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
             let mut encoded = BytesMut::new();
@@ -211,8 +214,8 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        // A command that adds users, roles or alarms takes a large share of the write permits. Only
-        // a few can then be in flight, where the size check below cannot see them.
+        // The `META_BYTES_MAX` check below counts only applied commands. To keep the uncounted ones
+        // few, a command that adds users, roles or alarms takes a large share of the write permits.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
         let permit = match share.write_permits.try_acquire_many(bytes) {

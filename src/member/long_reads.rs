@@ -46,9 +46,10 @@ const PERMIT_WAIT: Duration = Duration::from_secs(10);
 pub struct Patience {
     /// Maximum time without the client reading anything.
     idle: Duration,
-    /// Replaces `idle` while other reads are waiting for a permit.
+    /// The idle timeout that applies instead of `idle` while other long reads are waiting to start.
     idle_while_contended: Duration,
-    /// Maximum total time.
+    /// Maximum time for which the response may pin pages of the store, even if the client keeps
+    /// reading.
     total: Duration,
 }
 
@@ -97,8 +98,8 @@ impl Queue {
     }
 }
 
-/// The long-read worker's job queue, its permits, and the streamed responses that are waiting for
-/// their clients.
+/// The state of the long-read worker: its job queue, the permits that limit concurrent reads, and
+/// the streamed responses that are waiting for their clients to read.
 pub struct LongReadQueue {
     queue: Mutex<Queue>,
     filled: Notify,
@@ -149,8 +150,8 @@ impl LongReadQueue {
         }
     }
 
-    /// Returns whether any streamed response is held for a client. A finished response still counts
-    /// until the next `let_go`.
+    /// Returns whether any streamed response is being checked for timeouts (see
+    /// `NodeHandle::lend`). A finished response still counts until the next `let_go`.
     pub fn has_lent(&self) -> bool {
         !lock(&self.lent).is_empty()
     }
@@ -299,8 +300,8 @@ impl NodeHandle {
         InTurns(receiver)
     }
 
-    /// Holds `what`, the state of a streamed response, between its chunks. Drops that state if the
-    /// client exceeds the timeouts in `patience`.
+    /// Stores `what`, the state of a streamed response, while the response waits for its client to
+    /// read the next chunk. Drops that state if the client exceeds a timeout in `patience`.
     pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
         self.lend_suspendable(what, patience, |_| None)
     }
@@ -351,8 +352,8 @@ struct Kept<T> {
     what: Option<T>,
     patience: Patience,
     suspend: fn(T) -> Option<T>,
-    /// For a named keyspace, the semaphore that counts the reads waiting for one of the keyspace's
-    /// own permits.
+    /// A named keyspace's `read_queue_permits`, which show whether more of its reads are waiting to
+    /// start. `None` for the default keyspace.
     queue: Option<Arc<Semaphore>>,
     /// The time since which `what` has pinned pages of the store; `None` while it is suspended.
     began: Option<Mono>,
@@ -365,7 +366,8 @@ impl<T> Lent<T> {
     pub fn take(&self) -> Option<T> {
         lock(&self.0).what.take()
     }
-    /// Puts the value back until the client asks for more, and restarts the idle timeout.
+    /// Stores the response's state until the client asks for the next chunk, and restarts the idle
+    /// timeout.
     pub fn put(&self, what: T, now: Mono) {
         let mut kept = lock(&self.0);
         (kept.what, kept.touched) = (Some(what), now);
@@ -374,7 +376,8 @@ impl<T> Lent<T> {
 }
 
 trait Expire: Send + Sync {
-    /// Suspends or drops the value if it has timed out. Returns true if the response was aborted.
+    /// Suspends a streamed response whose client has timed out, or aborts it if it cannot be
+    /// suspended. Returns true if the response was aborted.
     fn let_go(&self, now: Mono, is_contended: bool) -> bool;
 }
 

@@ -6,8 +6,8 @@
 //! initial index. Each member of the new cluster must be restored from the same source with the
 //! same member list, because that is the state that all their logs start from.
 //!
-//! A placed keyspace keeps its replica count. It is restored onto every member, so that all
-//! restored stores are equal, and the running cluster then removes the surplus replicas.
+//! A keyspace that has a replica count keeps it. It is still restored onto every member, so that
+//! all restored stores are equal, and the running cluster then removes the surplus replicas.
 //!
 //! Members of the old cluster cannot join by accident: IDs are derived from the URLs and the token,
 //! and the handshake checks the cluster ID (the engine's `handshake`).
@@ -66,7 +66,7 @@ pub struct RestoreConfig {
     pub cluster: ClusterId,
     /// The member that this data directory is for.
     pub node: NodeId,
-    /// Must be a new random value for every directory and every attempt.
+    /// The random ID of the new data directory. Every directory and every attempt needs a new one.
     pub incarnation: Incarnation,
     /// Number of revisions to skip after the newest one (`--bump-revision`). The history is then
     /// marked as compacted. This forces clients that have seen revisions newer than the backup to
@@ -171,8 +171,8 @@ impl MissingKeyspace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timestamp {
     pub unix_ms: u64,
-    /// Whether the source itself records it. Otherwise it is a file's modification time, which is
-    /// later than the state if the file was copied since.
+    /// Whether `unix_ms` is recorded in the source itself. Otherwise it is the file's modification
+    /// time, which is too late if the file has been copied.
     pub is_recorded: bool,
 }
 
@@ -209,8 +209,8 @@ pub trait RestoreSource {
         Ok(Vec::new())
     }
 
-    /// Verifies the source. It is called last, so that a source can verify itself while the store
-    /// is being filled. The restore fails unless this succeeds.
+    /// Checks the source's integrity, and fails the restore if it is damaged. This is called after
+    /// `fill`, so a source can run its checks while `fill` is reading it.
     fn confirm(&mut self) -> Result<(), RestoreError> {
         Ok(())
     }
@@ -263,9 +263,9 @@ pub fn restore(
     Ok(Restored { cluster: config.cluster, revisions })
 }
 
-/// Returns whether the WAL at `wal_path` was created by the interrupted restore that left the store
-/// file `unfinished`. It may not be: a second attempt can name another `--wal-dir`, even that of a
-/// live member.
+/// Returns whether the WAL at `wal_path` belongs to the store file `unfinished`, which an
+/// interrupted restore left behind. The check is needed because a second attempt can name another
+/// `--wal-dir`, even that of a live member.
 fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
     let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());
     let (Ok(store), Ok(Some(wal))) = (store, Wal::owner(&**disk, wal_path)) else {

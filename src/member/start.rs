@@ -23,8 +23,8 @@ pub struct StartConfig {
     pub listen_peers: Vec<String>,
     /// The peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
-    /// The `host:port` addresses of the peers to ask for the member list, for as long as the
-    /// cluster has not recorded the ID of this member's data directory.
+    /// The `host:port` addresses of peers to ask for the member list. They are asked only until the
+    /// cluster has recorded this member's incarnation (the random ID of its data directory).
     pub ask_peers: Vec<String>,
     pub limits: RequestLimits,
     /// Number of applied entries that triggers a checkpoint (etcd's `--snapshot-count`).

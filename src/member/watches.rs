@@ -22,8 +22,8 @@ use tokio::sync::Notify;
 /// Maximum bytes taken from a stream's buffer at once: enough to fill the connection, while holding
 /// the lock only briefly.
 const TAKE_BYTES: usize = 1 << 20;
-/// Maximum number of history records read for lagging watchers in one pass. This bounds how long
-/// the apply worker waits for the lock.
+/// Maximum number of history records read for lagging watchers in one pass. A pass holds the hub's
+/// lock, so this bounds how long the apply worker waits to publish new events.
 const CATCH_UP_RECORDS: usize = 1_000;
 /// Maximum number of watchers closed per acquisition of the lock.
 const CLOSE_WATCHERS: usize = 1_000;
@@ -41,7 +41,7 @@ pub struct WatchRegistry {
 }
 
 impl WatchRegistry {
-    /// Creates a hub without streams, starting at `revision`.
+    /// Creates a registry without streams, for a keyspace that is at `revision`.
     pub fn new(revision: i64, progress_interval_ms: u64) -> WatchRegistry {
         WatchRegistry {
             hub: Hub::new(revision, progress_interval_ms),
@@ -78,8 +78,8 @@ impl WatchRegistry {
         self.hub.counts()
     }
 
-    /// Opens a stream and returns its waker. `id` must never be reused. Also advances the hub's
-    /// clock, which is not ticked while there are no streams.
+    /// Opens a stream and returns its waker. `id` must never be reused. Also sets the hub's clock
+    /// to `now_ms`, because nothing advances that clock while no stream is open.
     pub fn open(
         &mut self,
         id: StreamId,
@@ -131,9 +131,8 @@ impl WatchRegistry {
         out
     }
 
-    /// Returns whether any watcher wants previous values, in which case they are added to the
-    /// events at apply time. For events that were applied without them, a new watcher reads them
-    /// from the history.
+    /// Returns whether any watcher wants `prev_kv`. If so, apply adds previous values to its
+    /// events. A watcher that needs them for events applied earlier reads them from the history.
     pub fn wants_prev_kv(&self) -> bool {
         self.hub.wants_prev_kv()
     }
@@ -149,7 +148,7 @@ impl WatchRegistry {
     }
 
     /// Returns the wake-ups for streams that have received messages since the last call. If there
-    /// are many, deliver them after releasing the lock, because each woken stream needs that lock
+    /// are many, deliver them after unlocking this registry, because each woken stream locks it
     /// next.
     pub fn ready(&mut self) -> WakeBatch<Keyspace> {
         let mut woken = WakeBatch::default();
@@ -190,8 +189,8 @@ pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
         shared.clone().frontend.long_reads.add(
             slot.group,
             Box::new(move || {
-                // Clear the flag before the pass, so that a watcher that falls behind from now on
-                // can start a new job.
+                // Clear `is_catching_up` before the pass, so that a watcher that falls behind from
+                // now on can queue a new catch-up job.
                 slot.frontend.is_catching_up.store(false, Ordering::Release);
                 !(pass(&shared, &slot) && claim(&slot))
             }),
@@ -257,8 +256,8 @@ impl WatchStream {
             catch_up(&self.shared, self.slot.clone());
         }
     }
-    /// Exempts the stream's single watcher from the keyspace's watcher limit. For administrative
-    /// streams.
+    /// Exempts this stream from the keyspace's watcher limit. Meant for administrative streams that
+    /// have a single watcher, such as a backup's change feed.
     pub fn exempt_from_limit(&self) {
         self.with_hub(|hub| hub.exempt.insert(self.id));
     }
@@ -289,8 +288,8 @@ impl WatchStream {
             if self.shared.is_stopping() || self.slot.is_closed() {
                 return None;
             }
-            // No wake-up is lost: the hub notifies again if messages remain after a take or arrive
-            // later.
+            // Waiting first is safe: the waker is notified whenever messages arrive, and again if
+            // some are still queued after `said` has taken a batch.
             self.waker.notified().await;
             let out = self.said();
             if !out.is_empty() {
@@ -309,9 +308,9 @@ impl Drop for WatchStream {
 /// How often watchers are checked for progress notifications and for catching up.
 const WATCH_UPKEEP: Duration = Duration::from_millis(100);
 
-/// Periodically sends progress notifications, lets lagging watchers catch up, and releases streamed
-/// responses that clients have stopped reading. Sleeps while there are no watch streams and no such
-/// responses to check.
+/// The watch maintenance task. It periodically sends progress notifications and lets lagging
+/// watchers catch up. It also times out the long reads whose clients have stopped reading. It
+/// sleeps while there are neither watch streams nor streamed responses.
 pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {

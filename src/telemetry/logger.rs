@@ -33,7 +33,7 @@ const CLOCK_DRIFT_MAX: Duration = Duration::from_secs(1);
 /// Duration thresholds above which an operation is logged as slow.
 #[derive(Clone, Copy, Debug)]
 pub struct SlowThresholds {
-    /// Threshold for a round trip to a peer: the heartbeat interval.
+    /// Threshold for the round-trip time to a peer. It is set to the heartbeat interval.
     pub round_trip: Duration,
     /// Threshold for applying a write or serving a read (etcd's `--warning-apply-duration`).
     pub apply: Duration,

@@ -111,8 +111,8 @@ fn record_install_step(shared: &Shared, step: &InstallStep) {
     let (metrics, now) = (&shared.frontend.metrics, shared.io.clock.now());
     match step {
         InstallStep::Begin { group, .. } => {
-            // Assume that the snapshot comes from the current leader. If the leader has changed
-            // since the offer, only a metric is mislabelled.
+            // Assume that the snapshot comes from the current leader. If an earlier leader sent it,
+            // the only harm is a wrong sender in the metrics and the log output.
             let from = shared.leader(*group);
             metrics.snapshot_receive_begun(*group, from.unwrap_or_default(), now);
         }
@@ -126,8 +126,8 @@ fn record_install_step(shared: &Shared, step: &InstallStep) {
     }
 }
 
-/// Records the end of a snapshot transfer, if `message` is its last chunk or reports that the
-/// snapshot is gone.
+/// Records the end of a Raft snapshot transfer to `to`, if `message` ends one: it is the last
+/// chunk, or says that this member no longer has the snapshot.
 fn record_chunk_sent(shared: &Shared, to: NodeId, message: &NodeMessage) {
     let (group, is_ok) = match message {
         NodeMessage::SnapshotChunk(chunk) if chunk.last => (chunk.group, true),

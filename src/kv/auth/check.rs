@@ -119,9 +119,9 @@ impl AuthState {
         self.check_range(caller, Need::Read, &request.range)
     }
 
-    /// Checks at apply time that `caller` may run `command`. Commands that members propose
-    /// themselves need no caller. Clients cannot forge those: a lease expiry, for example, carries
-    /// the leader's term, which a client's revoke never does.
+    /// Checks at apply time that `caller` may run `command`. Commands that a member proposes on its
+    /// own, such as a lease expiry, need no caller. A client cannot forge such a command: an
+    /// expiry, for example, carries the leader's term, and a client's revoke never does.
     pub fn check_command(
         &self,
         caller: Option<&Caller>,

@@ -119,9 +119,9 @@ impl AuthState {
         Ok(done)
     }
 
-    /// Issues a token. The proposing member has already verified the password. It compares the auth
-    /// revision in the reply with the one it verified against, to detect that the password may have
-    /// changed in between.
+    /// Issues a token to a user whose password the proposing member has verified. The reply carries
+    /// the current auth revision. If that differs from the revision at verification, the proposer
+    /// knows that the password may have changed in between.
     fn authenticate(
         &self,
         user: &str,
@@ -169,7 +169,8 @@ impl AuthState {
             }
             AuthCommand::UserChangePassword { user: name, password_hash } => {
                 let mut user = User::clone(known(name)?);
-                // A user that was created without a password does not get one.
+                // Changing the password of a user that was created without one leaves the user
+                // without a password.
                 user.password_hash = user.password_hash.map(|_| password_hash.clone());
                 done.tokens.push(TokenChange::UserGone { user: name.clone() });
                 (name, user)

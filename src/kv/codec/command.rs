@@ -42,8 +42,8 @@ const LOAD: u8 = 19;
 
 /// Tag of a lease command without a `LeaseLeader`.
 const NO_LEADER: u8 = 0;
-/// Tag of a legacy `LeaseLeader` without an applied index. The index decodes as `u64::MAX` (`ALL`),
-/// as if the leader had applied every lease grant.
+/// Tag of the older encoding of `LeaseLeader`, which has only a term. The missing `applied` index
+/// decodes as `ALL` (`u64::MAX`), as if the leader had applied every lease grant.
 const LEADER_LEGACY: u8 = 1;
 const LEADER: u8 = 2;
 const ALL: LogIndex = LogIndex(u64::MAX);

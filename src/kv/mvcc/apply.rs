@@ -16,7 +16,7 @@ use quorate_engine::ApplyContext;
 /// The outcome of one command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Applied {
-    /// An error means that nothing was written.
+    /// The response to the command. If it is an error, the command wrote nothing.
     pub reply: Result<Reply, ApiError>,
     /// Range reads that the command deferred, in order. The caller runs them to complete the reply,
     /// or drops them if no client is waiting.
@@ -43,7 +43,8 @@ pub enum LeaseChange {
     Revoked {
         id: LeaseId,
     },
-    /// Sets the remaining TTL. 0 clears the checkpoint, so that the full TTL applies again.
+    /// Records the TTL with which a new leader restarts the lease. With 0, the full TTL applies
+    /// again.
     Checkpoint {
         id: LeaseId,
         remaining_seconds: i64,

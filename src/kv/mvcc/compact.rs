@@ -34,7 +34,7 @@ const ROUND_VERSIONS: usize = 1 << 20;
 /// One round of physical compaction: a part of the scan, and the obsolete versions found in it.
 #[derive(Debug)]
 pub(super) struct CompactionRound {
-    /// Whether the round is still scanning. Removal starts afterwards.
+    /// True while obsolete versions are being collected, and false while they are being removed.
     is_scanning: bool,
     /// Versions to remove. Sorted newest first when scanning ends, and popped from the back.
     obsolete: Vec<Revision>,

@@ -26,15 +26,15 @@ pub struct Deletion {
     leases: Vec<LeaseId>,
 }
 
-/// The estimated disk space for a deletion. The counts are partial if they reached the limit.
+/// The estimated disk space for a deletion. Counting stops at the byte limit given to
+/// `Keyspace::delete_cost`, so the numbers may cover only part of the deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeleteCost {
-    /// Estimated bytes. Counting stops once this exceeds the limit and more than one key was
-    /// counted.
+    /// Estimated bytes. Counting stops once this exceeds the caller's byte limit, but not before
+    /// the second key.
     pub bytes: u64,
     pub keys: u64,
-    /// Number of keys, counted from the start of the deletion, whose total cost fits in half of the
-    /// limit.
+    /// How many of the deletion's first keys could be deleted with half of the caller's byte limit.
     pub keys_in_half: u64,
 }
 
@@ -77,8 +77,9 @@ impl Deletion {
 struct Counter {
     cost: DeleteCost,
     limit: u64,
-    /// The deleted keys are scattered over a second tree, so each key is charged one leaf of that
-    /// tree, up to the tree's total size. This is how many of its bytes have not been charged yet.
+    /// Bytes that can still be charged for random writes to a second tree (`LEASE_KEYS` for a
+    /// range, `BY_KEY` for a lease). Each deleted key is charged one leaf of that tree, until the
+    /// whole tree has been charged.
     scattered_left: u64,
 }
 
@@ -99,8 +100,8 @@ impl Counter {
 impl Keyspace {
     /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
     pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
-        // A range's keys are scattered over the lease-keys tree, and a lease's keys over the by-key
-        // tree.
+        // Deleting a range also changes scattered leaves of the lease-keys tree. Revoking a lease
+        // changes scattered leaves of the by-key tree.
         let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         let scattered_left =
             if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };

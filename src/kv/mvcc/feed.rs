@@ -25,10 +25,12 @@ pub struct Feed {
 }
 
 impl KeyspaceView {
-    /// Returns the changes in revisions `from..=until` to the keys that `wanted` accepts, in order
-    /// and in whole revisions. Stops early after the revision that reaches `records_max` scanned
-    /// records or `bytes_max` bytes of events. With `prev_kv`, events include previous values that
-    /// are not compacted. Fails with `Compacted` if `from` is below the compact revision.
+    /// Returns the events in revisions `from..=until` for the keys that `wanted` accepts, in order.
+    /// Stops early once it has scanned `records_max` records or collected `bytes_max` bytes of
+    /// events, but never in the middle of a revision.
+    ///
+    /// With `prev_kv`, events include previous values that are not compacted. Fails with
+    /// `Compacted` if `from` is below the compact revision.
     pub fn feed(
         &self,
         from: i64,
@@ -98,8 +100,8 @@ impl TreeReader {
         self.is_newest_at(record, self.compact_revision)
     }
 
-    /// Returns the key-value pair as it was one revision before `record`, unless that revision is
-    /// compacted.
+    /// Returns the version of `record`'s key at the preceding main revision. Returns `None` if the
+    /// key did not exist then, or if that revision is compacted.
     fn prev_kv(&self, record: &Record) -> Result<Option<KeyValue>, StorageError> {
         let before = record.revision.main - 1;
         if before < self.compact_revision || record.parent().is_none() {

@@ -16,10 +16,11 @@ use std::hash::Hasher;
 /// Number of most recent entries whose hashes are all kept, for comparing replicas whose applied
 /// indexes are close.
 const RECENT_MAX: usize = 64;
-/// Sampling interval for older hashes: the first hash in each span of this many log indexes is
+/// Sampling interval for older state hashes, in log indexes. The first hash of each interval is
 /// kept.
 const SPAN: u64 = 64;
-/// Number of sampled hashes kept. They cover 4,096 entries, or a few heartbeats at full load.
+/// Number of sampled state hashes kept. At one per `SPAN` they cover 4,096 log entries, which at
+/// full load are written within a few heartbeat intervals.
 const SPANS_MAX: usize = 64;
 
 /// State hashes at recent and sampled log indexes, so that a lagging replica can still be compared.
@@ -42,8 +43,8 @@ impl HashRing {
         push(&mut self.recent, (index, hash), RECENT_MAX);
     }
 
-    /// Restarts the ring for a new Raft log after a restore: keeps only the current hash, and
-    /// records it at `index`.
+    /// Discards all state hashes except the current one, and records that one at `index`. Used when
+    /// a restore starts a new Raft log.
     pub fn rebase(&mut self, index: LogIndex) {
         let hash = self.current();
         self.recent = VecDeque::from([(index, hash)]);
@@ -269,8 +270,8 @@ pub struct HashRead {
     view: KeyspaceView,
     at: i64,
     cursor: Option<Cursor>,
-    /// The revision that selects which old versions are hashed (`TreeReader::keep_revision`).
-    /// Computed on first use.
+    /// A version at or below the compact revision is hashed only if it was its key's latest at this
+    /// revision (`TreeReader::keep_revision`). Computed on first use.
     keep_at: Option<i64>,
     crc: u32,
 }
@@ -317,9 +318,9 @@ impl HashRead {
 }
 
 impl TreeReader {
-    /// Returns the revision that selects the old versions to hash. Of the versions at or below the
-    /// compact revision, etcd hashes those that are their key's latest at the hash revision `at`.
-    /// If no key is live at `at`, it hashes all versions that the compaction kept.
+    /// HashKV includes a version at or below the compact revision only if it was its key's latest
+    /// at the revision that this function returns. As in etcd, that is the requested revision `at`,
+    /// or the compact revision if no key is live at `at`.
     fn keep_revision(&self, at: i64) -> Result<i64, StorageError> {
         let any_live =
             if at == self.revision { self.by_key.live() > 0 } else { self.any_live_at(at)? };

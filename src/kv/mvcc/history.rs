@@ -89,8 +89,8 @@ impl KeyspaceView {
     }
 }
 
-/// The value of one history row, not yet encoded. It is `None` for the generated row that marks
-/// revisions skipped by a restore (`--bump-revision`).
+/// The value of one row of etcd's history format, not yet encoded. Holds `None` for the row that
+/// `HistoryRead::next` generates to mark revisions skipped by a restore (`--bump-revision`).
 #[derive(Debug)]
 pub struct HistoryValue(Option<Record>);
 
@@ -119,8 +119,9 @@ impl HistoryValue {
 impl HistoryRead {
     /// Overwrites `key` with the next row's key and returns its value, or `None` at the end.
     ///
-    /// A store written by an older release may have skipped revisions without storing a marker
-    /// version. In that case a final marker row is generated.
+    /// A restore with `--bump-revision` marks the last skipped revision with a version of the empty
+    /// key. A store written by an older release may lack that version, in which case it is
+    /// generated as the final row.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Option<HistoryValue>, StorageError> {
         key.clear();
         let Some((_, stored, _)) = self.cursor.next()? else {

@@ -5,8 +5,9 @@
 //! they are collected in memory, spilled as a sorted run when they grow too large, and merged at
 //! the end. Memory use is thus bounded and pages are written sequentially, whatever the size.
 //!
-//! Each record points to its key's previous version (see `record`). The runs are searched for it
-//! only if it can exist: version 1 of a key that the history has not deleted has no predecessor.
+//! Each record points to its key's previous version (see `record`). Finding that version can mean
+//! searching the runs. The search is skipped for version 1 of a key that was never deleted, because
+//! no previous version exists.
 
 use super::auth::auth_row_key;
 use super::index_entries::IndexEntries;
@@ -22,9 +23,11 @@ use quorate_storage::btree::{BulkLoader, Cursor, Store, Tree};
 use quorate_storage::types::map::SecretState;
 use std::collections::BTreeSet;
 
-/// Memory for index entries before they are spilled as a run. Fits a few million small keys.
+/// Bytes of by-key entries that are collected in memory before they are written out as one sorted
+/// run of the external sort. Enough for a few million small keys.
 const RUN_BYTES: usize = 512 << 20;
-/// Maximum number of deleted keys to track.
+/// Maximum number of deleted keys that an import remembers. Remembering them saves the search for
+/// an earlier version when a key is created for the first time.
 const DELETED_MAX: usize = 200_000;
 
 /// The parts of an imported keyspace other than its history.
@@ -35,7 +38,8 @@ pub struct ImportedState {
     /// Whether the history still contains versions that the last compaction should remove.
     pub compaction_pending: bool,
     pub leases: Vec<LeaseInfo>,
-    /// Leases in `leases` that are imported only if keys are still attached to them.
+    /// The leases in `leases` that the backup shows as ended. Such a lease is imported only if keys
+    /// are still attached to it.
     pub ended_leases: BTreeSet<LeaseId>,
     pub alarms: Vec<(NodeId, AlarmKind)>,
     pub auth: AuthState,
@@ -51,7 +55,7 @@ pub struct Import {
     record: Vec<u8>,
     index_entry: Vec<u8>,
     pub(super) run_bytes: usize,
-    /// The sorted runs spilled so far, oldest first.
+    /// The sorted runs of the external sort that have been written to the store, oldest first.
     runs: Vec<Tree>,
     /// Keys deleted so far in the history, or `None` once there are more than `DELETED_MAX`.
     deleted: Option<BTreeSet<Bytes>>,
@@ -133,7 +137,8 @@ impl Import {
         Ok(())
     }
 
-    /// Builds the remaining trees and returns the keyspace, with no log entries applied.
+    /// Builds the by-key, lease and META trees, and returns the imported keyspace. It has no log
+    /// entries applied.
     pub fn finish(mut self, state: ImportedState) -> Result<Keyspace, StorageError> {
         if !self.runs.is_empty() {
             self.end_run()?;
@@ -190,7 +195,7 @@ impl Import {
     }
 }
 
-/// Returns the latest version of `key` in the spilled runs.
+/// Returns the latest version of `key` in the sorted runs of the external sort.
 fn newest(runs: &[Tree], key: &Bytes) -> Result<Option<Record>, StorageError> {
     for run in runs.iter().rev() {
         if let Some(item) = run.get(key)? {
@@ -200,7 +205,8 @@ fn newest(runs: &[Tree], key: &Bytes) -> Result<Option<Record>, StorageError> {
     Ok(None)
 }
 
-/// Merges the runs in key order, and yields only the latest index entry of each key.
+/// The merge phase of the external sort. Yields each key once, in key order, with its latest index
+/// entry.
 struct Merge {
     /// For each run, its cursor and its next entry.
     runs: Vec<(Cursor, Option<(Bytes, Bytes)>)>,

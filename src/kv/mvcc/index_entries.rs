@@ -3,7 +3,8 @@
 //!
 //! There can be millions of entries, most of a few dozen bytes, so keys and entries are packed into
 //! large blocks and located through a hash table. A replaced entry's bytes are not reclaimed.
-//! Passes over all keys iterate `places`, which is nearly in memory order, unlike the hash table.
+//! To visit all keys, the code iterates the list of their locations (`places`), because that list
+//! is nearly in memory order and the hash table is not.
 
 use quorate_storage::types::map::{HashTable, SecretState};
 use std::hash::BuildHasher;
@@ -15,7 +16,8 @@ const PLACE_COST: usize = 60;
 #[derive(Debug)]
 pub(super) struct IndexEntries {
     secret: SecretState,
-    /// Each key's hash and its index in `places`.
+    /// One entry per key: the key's hash, and the position in `places` that says where the key is
+    /// stored.
     table: HashTable<(u64, u32)>,
     places: Vec<Place>,
     blocks: Vec<Vec<u8>>,

@@ -16,7 +16,8 @@ use crate::kv::types::{KeyRange, LeaseId, NodeId, Revision};
 use std::ops::Bound;
 
 pub(super) const META_STATE: &[u8] = b"s";
-/// Key of the next expected chunk number, in a keyspace that is restored through its Raft log.
+/// The META key that stores the number of the next backup chunk, for a keyspace that is restored
+/// through its Raft log.
 pub(super) const META_LOADED: &[u8] = b"l";
 pub(super) const META_ALARM: u8 = b'a';
 pub(super) const META_AUTH: u8 = b'u';

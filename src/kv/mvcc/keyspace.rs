@@ -127,10 +127,10 @@ pub struct Keyspace {
     pub(super) next_chunk: u64,
     /// Whether events carry previous values.
     pub(super) want_prev_kv: bool,
-    /// The current round of physical compaction.
+    /// The batch of obsolete versions that physical compaction is collecting or removing.
     pub(super) round: Option<CompactionRound>,
-    /// Number of versions written or removed since the keyspace was opened. Measures the age of the
-    /// tree roots pinned for paginated lists (`Pins`).
+    /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
+    /// to decide when to release an old tree root that it keeps for a paginated list.
     pub(super) changes: u64,
     /// The applied index and compaction progress when `state` was last written to the META tree.
     /// Used to detect that it needs writing again.
@@ -238,7 +238,8 @@ impl Keyspace {
         assert!(self.lease_keys.len() <= by_key.live(), "a lease holds a key that is gone");
     }
 
-    /// Checks the key index against its overwrite buffer. `Store::verify` only checks single trees.
+    /// Checks that `BY_KEY_BUFFER` is consistent with `BY_KEY`. `Store::verify` cannot, because it
+    /// checks each tree on its own.
     pub fn verify(&self) -> Result<(), StorageError> {
         self.by_key.verify()
     }
@@ -259,13 +260,14 @@ impl Keyspace {
         let others = [&self.by_rev, &self.meta, &self.leases, &self.lease_keys];
         others.into_iter().chain(self.by_key.parts()).map(Tree::bytes).sum()
     }
-    /// Returns the number of keys in the overwrite buffer.
+    /// Returns the number of keys in the overwrite buffer (`BY_KEY_BUFFER`).
     #[cfg(any(test, feature = "inside"))]
     pub fn buffered_keys(&self) -> u64 {
         self.by_key.parts()[1].len()
     }
-    /// Sets the maximum size of the overwrite buffer, which never affects replies. By default
-    /// nothing is buffered.
+    /// Sets the maximum size of the overwrite buffer (`BY_KEY_BUFFER`), which never affects
+    /// replies. The buffer is used only once `BY_KEY` exceeds half of `bytes`, so the default of
+    /// `u64::MAX` disables it.
     pub fn set_buffer_bytes(&mut self, bytes: u64) {
         self.by_key.buffer_bytes = bytes;
     }
@@ -363,18 +365,20 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Returns whether the `META` tree has the current counters.
+    /// Returns whether the keyspace's counters (`State`) are unchanged since they were written to
+    /// the `META` tree.
     pub(crate) fn is_flushed(&self) -> bool {
         self.stored_progress == Some(self.progress())
     }
 
-    /// Records that a checkpoint has completed, and releases the roots pinned for paginated lists
-    /// that are too many checkpoints old. They keep freed pages from being reused.
+    /// Called after each checkpoint. Releases the old tree roots that have been kept for paginated
+    /// lists (`Pins`) for too many checkpoints, because they keep freed pages from being reused.
     pub(crate) fn age_pins(&mut self) {
         self.pins.age();
     }
 
-    /// Returns the tree views for a Raft snapshot, with the overwrite buffer merged into `BY_KEY`.
+    /// Returns the tree views to send as a Raft snapshot. The recent overwrites in `BY_KEY_BUFFER`
+    /// are sent as part of `BY_KEY`.
     pub fn trees_to_send(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
         let trees = self.trees()?.into_iter().filter(|(kind, _)| *kind != BY_KEY_BUFFER);
         let whole = |(kind, view)| (kind, if kind == BY_KEY { self.by_key.view() } else { view });

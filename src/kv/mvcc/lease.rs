@@ -21,8 +21,8 @@ pub struct LeaseInfo {
     pub ttl_seconds: i64,
     /// The remaining TTL at the last lease checkpoint, or 0 if the full TTL applies.
     pub remaining_seconds: i64,
-    /// Index of the entry that granted the lease. Zero if it was not recorded or belongs to an
-    /// earlier Raft log.
+    /// Log index of the entry that granted the lease. Zero if an older release did not record it,
+    /// or if the lease was granted before a restore started a new Raft log.
     pub granted: LogIndex,
     /// Attached keys in key order. Empty unless requested.
     pub keys: Vec<Bytes>,
@@ -169,9 +169,9 @@ impl Write<'_> {
         Ok(())
     }
 
-    /// Revokes leases and deletes their keys. For a client's revoke (`leader` is `None`), the
-    /// leases must exist. A leader's expiry may be stale, so it skips leases that no longer exist
-    /// or were granted again in the meantime; see `LeaseLeader`.
+    /// Revokes leases and deletes their keys. A client's revoke (`leader` is `None`) fails if a
+    /// lease does not exist. An expiry, which the leader proposes, skips leases that have since
+    /// been revoked or granted again (see `LeaseLeader`).
     pub(super) fn lease_revoke(
         &mut self,
         ids: &[LeaseId],

@@ -28,8 +28,8 @@ const ALL_LOADED: u64 = u64::MAX;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loaded {
     Nothing,
-    /// Some chunks have been applied. The last revision may be incomplete, and there are no users
-    /// yet.
+    /// Only some of the backup's chunks have been applied. The latest revision may be incomplete,
+    /// and users and roles are missing, because they come with the last chunk.
     Part,
     All,
 }
@@ -44,8 +44,9 @@ impl<'a> From<&'a Version> for NewRecord<'a> {
 impl Write<'_> {
     pub(super) fn load(&mut self, chunk: &LoadChunk, at: &ApplyContext) -> Result<(), ReadError> {
         let next = self.keyspace.next_chunk;
-        // Acknowledge duplicates. A final chunk with an old number is not a duplicate:
-        // acknowledging it would open the keyspace to clients before the restore is complete.
+        // Acknowledge a repeated chunk without applying it. But while the restore is incomplete,
+        // refuse a chunk that has an old number and claims to be the last: acknowledging it would
+        // open the keyspace to clients too early.
         if next == ALL_LOADED || chunk.number < next && chunk.end.is_none() {
             return Ok(());
         }

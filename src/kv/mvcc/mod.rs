@@ -18,7 +18,7 @@
 //!
 //! | kind | key | value |
 //! |---|---|---|
-//! | `BY_REV` | main, sub | every version of every key (`record`), for the history, the feed and HashKV |
+//! | `BY_REV` | main, sub | every version of every key (`record`), for old reads, watch catch-up and HashKV |
 //! | `BY_KEY` | user key | the key's latest version, which is *live* unless it is a tombstone |
 //! | `BY_KEY_BUFFER` | user key | recent overwrites in a large keyspace, read as part of `BY_KEY` until merged into it |
 //! | `META` | see `key` | counters, state hashes, alarms, users and roles |
@@ -38,8 +38,8 @@
 //!
 //! ## Invariants
 //!
-//! - A main revision with at least one change is exactly one effective transaction; `sub` numbers
-//!   its changes from 0. Commands that change nothing leave the revision alone.
+//! - Each transaction that changes keys gets one main revision of its own; `sub` numbers its
+//!   changes from 0. Commands that change nothing leave the revision alone.
 //! - An error reply means that nothing was written.
 //! - A compaction takes effect logically when it is applied. The progress of `compact_step` is
 //!   never visible: reads below the compact revision are rejected, and feeds and hashes skip

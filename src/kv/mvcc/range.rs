@@ -21,8 +21,8 @@ pub(super) trait Versions {
             let Some(next) = too_new.or_else(|| record.parent()) else { return Ok(None) };
             match self.version(next)? {
                 Some(found) => record = found,
-                // A missing version at or before `main` is a compacted tombstone: the key did not
-                // exist.
+                // Compaction has removed the version that was current at `main`. It does that only
+                // to a tombstone, so the key did not exist then.
                 None if next.main <= main => return Ok(None),
                 None => return Err(missing(next)),
             }
@@ -147,7 +147,7 @@ enum Place {
     End,
 }
 
-/// The result of one step of a `Walk`.
+/// The result of visiting one key of a range (`Walk::step`).
 #[derive(Debug)]
 pub(super) enum WalkStep {
     /// A key that exists at the revision, with its version there.

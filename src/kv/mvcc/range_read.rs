@@ -22,11 +22,12 @@ use crate::kv::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
 use quorate_storage::btree::Finder;
 
-/// Steps charged per key when reading a past revision, which needs lookups by revision.
+/// Cost in steps (units of work of about 0.5 µs) of reading one key at a past revision, which needs
+/// lookups in the by-revision tree.
 const PAST_STEPS: usize = 4;
-/// Steps charged for an extra lookup in the by-revision tree.
+/// Cost in steps (units of work of about 0.5 µs) of an extra lookup in the by-revision tree.
 const LOOKUP_STEPS: usize = 4;
-/// Number of bytes that can be copied in the time of one step.
+/// Number of copied bytes that count as one step (about 0.5 µs of work).
 const STEP_BYTES: usize = 128;
 /// Extra entries that a sort collects, beyond twice the limit, before it discards the excess.
 const SORT_SLACK: usize = 64;
@@ -72,14 +73,16 @@ impl RangeEntry<'_> {
     }
 }
 
-/// A callback that consumes an entry and returns its cost in steps. `usize::MAX` ends the slice.
+/// A callback that consumes one entry of a range, and returns the work that this took in steps of
+/// about 0.5 µs. Returning `usize::MAX` ends the current time slice.
 pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<usize, StorageError>;
 
 /// The state that a range is read from.
 #[derive(Clone, Debug)]
 pub(super) enum Source {
     View(KeyspaceView),
-    /// An earlier revision, read from the key index root that was pinned for a paginated list.
+    /// An earlier revision, read from an old root of the by-key tree that was kept for a paginated
+    /// list (`Pins`).
     Pinned(TreeReader),
     /// The state in the middle of a txn, which does not correspond to any revision.
     State(TreeReader),
@@ -113,10 +116,10 @@ pub struct RangeRead {
     passed: usize,
     passed_max: usize,
     live: i64,
-    /// The last live key of the walk, after which a resumed read continues.
+    /// The last live key that the read has visited. A resumed read continues after it.
     last: Option<Record>,
-    /// Number of live keys counted before the read was suspended. Suspending narrows
-    /// `request.range`, so they are no longer inside it.
+    /// Number of live keys that were counted before the read was suspended. A resumed read's
+    /// `request.range` covers only the remaining keys, so these are added to its count.
     live_before: i64,
     sorter: Option<Sorter>,
     stage: Stage,
@@ -213,8 +216,9 @@ impl RangeRead {
         }
     }
 
-    /// Captures the position after the last emitted entry. Returns `None` for a read that is sorted
-    /// in memory or that reads the middle of a txn.
+    /// Saves the read's position, so that it can resume after the last emitted entry. Returns
+    /// `None` if the read cannot resume: it sorts in memory, or it reads an intermediate state of a
+    /// txn.
     pub fn suspend(&self) -> Option<SuspendedRead> {
         if self.sorter.is_some() || matches!(self.source, Source::State(_)) {
             return None;

@@ -35,8 +35,8 @@
 //! may reach them. The pointers depend only on the Raft log, so they are the same on every node.
 //!
 //! Why not an index entry for each old version? That would double the by-key work of every put and
-//! of every compacted revision, only to speed up a rare kind of read: lists at a recent revision
-//! are served from pinned roots.
+//! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
+//! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
 
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{LeaseId, Revision, StorageError};
@@ -75,7 +75,8 @@ pub struct NewRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// The offsets of the sections of an encoded record, and its depth.
+/// The layout of an encoded record: the offsets of its sections, and its `depth`, which numbers the
+/// versions of a key from 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parts {
     depth: u64,
@@ -98,9 +99,10 @@ impl NewRecord<'_> {
         self.value.is_some() && !self.key.is_empty()
     }
 
-    /// Encodes this version as the successor of `parent` into `out`, which must be empty. Ancestors
-    /// at or below the compact revision `compact` are omitted, except for the parent. A parent that
-    /// is a tombstone below `compact` counts as already removed.
+    /// Encodes this version into `out`, which must be empty. `parent` is the key's previous
+    /// version. The record points to `parent`, and to older versions only if they are above the
+    /// compact revision `compact`. If `parent` is a tombstone below `compact`, it is treated as
+    /// absent.
     pub(super) fn put(&self, parent: Option<&Record>, compact: i64, out: &mut Vec<u8>) -> Parts {
         assert!(out.is_empty(), "record offsets assume an empty buffer");
         let parent = parent.filter(|p| !(p.tombstone() && p.revision.main < compact));
@@ -174,7 +176,8 @@ impl Record {
         }
     }
 
-    /// Returns those of this record's ancestor pointers that the key's next version inherits.
+    /// Returns the pointers to older versions that the key's next version copies from this record
+    /// (see "Ancestors" in the module documentation).
     fn inherited(&self, compact: i64) -> Vec<Revision> {
         let skip = self.parts.depth.trailing_zeros() as usize;
         self.ancestors().skip(skip).take_while(|a| a.main > compact).collect()
@@ -242,9 +245,9 @@ impl Record {
     pub fn tombstone(&self) -> bool {
         self.flags & TOMBSTONE != 0
     }
-    /// Whether clients can see this version. A version of the empty key is invisible: it marks the
-    /// last revision that a restore skipped. etcd writes such a marker and includes it in its
-    /// hashes.
+    /// Whether clients can see this version: it is neither a tombstone nor a version of the empty
+    /// key. The empty key marks the last revision that a restore skipped (`--bump-revision`). etcd
+    /// writes the same marker and includes it in its hashes.
     pub fn is_live(&self) -> bool {
         !self.tombstone() && !self.key.is_empty()
     }

@@ -50,7 +50,8 @@ struct CompareEvaluator {
 }
 
 impl CompareEvaluator {
-    /// Checks up to `steps` keys. Returns whether all compares hold, once that is known.
+    /// Evaluates the compares on up to `steps` more keys. Returns whether they all hold, or `None`
+    /// if that is not known yet.
     fn advance(
         &mut self,
         reads: &TreeReader,
@@ -114,9 +115,9 @@ impl TreeReader {
         })
     }
 
-    /// Checks everything that could fail in the selected branches, before any operation runs.
-    /// Revisions are checked against the logical compact revision, which is the same on all
-    /// replicas.
+    /// Checks everything that could fail in the selected branches, before any operation runs. A
+    /// range's revision is checked against the compact revision and not against the versions still
+    /// stored, so that all replicas decide alike.
     fn preflight(
         &self,
         txn: &TxnRequest,

@@ -18,15 +18,17 @@ use quorate_storage::btree::View;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of pinned roots: about the number of concurrent paginated lists in a keyspace.
+/// Maximum number of old by-key roots kept for paginated lists (`Pins`). Each list in progress
+/// needs about one.
 const PINS_MAX: usize = 32;
-/// Number of changes after which a pinned root is released. Each change copies at most a leaf and
-/// its path, so a pin retains about 8 KiB per change. 4,096 changes limit that to an eighth of the
-/// default cache, and give a paginated list a few seconds at a thousand writes per second.
+/// Number of changes to the keyspace after which an old root kept for a paginated list (`Pins`) is
+/// released. Each change copies at most a leaf and its path, so the old root retains about 8 KiB
+/// per change: 32 MiB in all, an eighth of the default cache. At 1,000 writes per second, a list
+/// has about four seconds to finish.
 const PIN_AGE_CHANGES_MAX: u64 = 4096;
-/// Number of checkpoints after which a pinned root is released. A pin retains the pages that any
-/// keyspace frees, even while its own keyspace is idle. Under light load there are two checkpoints
-/// per second.
+/// Number of checkpoints after which an old root kept for a paginated list (`Pins`) is released.
+/// While the root is kept, pages freed by any keyspace cannot be reused, so it must expire even if
+/// its own keyspace is idle. Under light load there are two checkpoints per second.
 const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
 
 /// Old roots of the by-key tree, each kept (pinned) because a range hit its limit. A paginating
@@ -63,15 +65,16 @@ impl Pins {
         }
         pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
     }
-    /// Releases the pins that are older than `PIN_AGE_CHANGES_MAX` changes. The writer calls this
-    /// and must not wait for readers, so if the lock is held, the pins stay until the writer takes
-    /// its next view.
+    /// Releases the pinned roots that are more than `PIN_AGE_CHANGES_MAX` changes old. The applier
+    /// calls this whenever it takes a view. It must not wait for readers, so the call does nothing
+    /// if a reader holds the lock.
     pub fn expire(&self, changes: u64) {
         if let Ok(mut pins) = self.0.try_lock() {
             pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
         }
     }
-    /// Counts one completed checkpoint against each pin, and releases those that are too old.
+    /// Called after each checkpoint. Releases the pinned roots that are more than
+    /// `PIN_AGE_CHECKPOINTS_MAX` checkpoints old.
     pub fn age(&self) {
         self.lock().retain_mut(|pin| {
             pin.checkpoints += 1;
@@ -144,8 +147,9 @@ impl KeyspaceView {
         }))
     }
 
-    /// Whether the view may be served to clients. It may not while a backup is partly restored, or
-    /// if the keyspace was created for a restore that has not started.
+    /// Whether the view is complete enough to serve to clients. False while a backup is partly
+    /// restored. Also false before a restore starts, if the keyspace was created for one
+    /// (`was_made_to_load`).
     pub fn is_whole(&self, was_made_to_load: bool) -> bool {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
     }

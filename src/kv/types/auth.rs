@@ -44,9 +44,9 @@ pub struct Permission {
 pub enum AuthCommand {
     Enable,
     Disable,
-    /// Records a successful password check. For a simple token, every member stores the token,
-    /// which consists of the random `token_prefix` and the entry's index (to make it unique). The
-    /// prefix is empty for signed tokens.
+    /// Records a successful password check. With etcd's simple tokens, every member stores a new
+    /// token: the random `token_prefix`, plus the entry's log index to make it unique. With signed
+    /// tokens, `token_prefix` is empty.
     Authenticate {
         user: String,
         token_prefix: String,

@@ -58,8 +58,8 @@ impl AnyCommand {
 /// The state of the leader that proposed a lease expiry or a lease checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseLeader {
-    /// The leader's term. The command is refused on apply if the entry has another term, because
-    /// the leader may have missed keepalives that its successor answered.
+    /// The proposing leader's term. Apply refuses the command if its log entry has another term:
+    /// the proposer was deposed, and does not know of keepalives that its successor answered.
     pub term: Term,
     /// The leader's applied index. Apply skips a lease granted after this index: it is a new lease
     /// with the same ID, which the leader did not know.
@@ -82,8 +82,9 @@ pub enum Command {
         ids: Vec<LeaseId>,
         leader: Option<LeaseLeader>,
     },
-    /// Records remaining TTLs, so that a new leader does not restart the leases at their full TTLs.
-    /// A TTL of 0 clears the checkpoint, and is the only value proposed without a `leader`.
+    /// Records the remaining TTLs of leases, so that a new leader does not restart them at their
+    /// full TTLs. A TTL of 0 clears a lease's record. Only such clearing is proposed with `leader:
+    /// None`.
     LeaseCheckpoint {
         remaining: Vec<(LeaseId, i64)>,
         leader: Option<LeaseLeader>,

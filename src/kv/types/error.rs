@@ -152,7 +152,8 @@ pub enum ApiError {
     KeyspaceElsewhere,
     /// The keyspace is replicated on every member, so its replicas cannot be moved.
     KeyspaceEverywhere,
-    /// The replica count is out of range, or does not match the available or pinned members.
+    /// The replica count is out of range, exceeds the number of available voters, or does not match
+    /// the given list of members.
     BadCopies,
     /// The disk has no space for the tombstones of this deletion.
     DeleteTooLarge {
@@ -163,7 +164,8 @@ pub enum ApiError {
     ClusterVersionTooLow {
         /// The cluster version that the request needs.
         needed: ClusterVersion,
-        /// Names of the members that cannot move to `needed` now. Empty if all can.
+        /// Names of the members that keep the cluster from upgrading to `needed`. Empty if there
+        /// are none.
         held_back_by: String,
     },
 }

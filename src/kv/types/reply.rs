@@ -72,7 +72,8 @@ pub struct TxnReply {
 }
 
 impl DeleteRangeReply {
-    /// Adds the previous key-value pairs from `late`, if reading them was deferred.
+    /// Fills `prev_kvs` from the next result in `late`, if there is one. `late` holds the results
+    /// of the range reads that apply deferred.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         self.prev_kvs.extend(late.next().into_iter().flat_map(|range| range.kvs));
     }
@@ -116,8 +117,9 @@ pub enum Reply {
     Alarm(Vec<(NodeId, AlarmKind)>),
     /// Users or roles were changed.
     Auth,
-    /// A successful authentication. `token` is empty if the serving member signs the token itself.
-    /// The result is valid only if the password was verified at auth revision `auth_revision`.
+    /// A successful authentication. `token` is empty for signed tokens, which the serving member
+    /// creates. That member must check that `auth_revision` is the auth revision at which it
+    /// verified the password.
     Authenticated {
         token: String,
         auth_revision: u64,

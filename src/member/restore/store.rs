@@ -1,8 +1,9 @@
 //! A restore source that reads a member's store file, `member/snap/db`: its last checkpoint, plus
 //! its WAL if there is one.
 //!
-//! Nothing is written to either. The WAL is opened on an overlay and replayed into memory, so the
-//! replay takes as much memory as the member needed for the changes not yet checkpointed.
+//! Nothing is written to either. The WAL is opened on an overlay disk, which keeps all writes in
+//! memory. Its entries are replayed into memory too, which takes as much memory as the member
+//! needed for the changes not yet checkpointed.
 //!
 //! ## Copies of a running member
 //!
@@ -251,8 +252,8 @@ impl RestoreSource for StoreSource {
         let groups: Vec<GroupId> = self.views().map(|(group, _)| group).collect();
         let mut keyspaces = Vec::new();
         for group in groups {
-            // Pin the group's B-trees, as when sending a Raft snapshot. Pinning first merges the
-            // buffered writes into the trees.
+            // `pin` returns immutable views of the group's B-trees, as for sending a Raft snapshot.
+            // The views include the keys' buffered overwrites.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {
@@ -311,8 +312,8 @@ fn lock_member(
     match disk.lock(&lock) {
         Ok(lock) => Ok(Some(lock)),
         Err(StorageError::Locked { .. }) => Err(RestoreError::SourceInUse { path: path.into() }),
-        // Machine images are mounted read-only, so continue without the lock. If a member is
-        // writing after all, the checksums will fail.
+        // The lock cannot be taken on a read-only mount, such as a machine image, so continue
+        // without it. If a member is writing to the store after all, page checksums will fail.
         Err(StorageError::Io { source, .. })
             if matches!(
                 source.kind(),

@@ -56,7 +56,8 @@ fn founding_survives_a_crash_at_every_operation() {
     assert!(cut > 10, "only {cut} crashes");
 }
 
-/// Files that a killed process removed without syncing can reappear after a later power failure.
+/// Interrupts the bootstrap of a data directory three times. If a killed attempt removed files
+/// without syncing, they can reappear after a power failure in the next attempt.
 #[test]
 fn a_second_founding_survives_being_killed_and_a_third_a_power_failure() {
     let cut = |disk: &Arc<MemDisk>, nth| {
@@ -169,15 +170,16 @@ fn a_destroyed_groups_log_stays_while_the_newest_checkpoint_knows_the_group() {
     cluster.settle(1);
     cluster.call(id, root(create("young"))).expect("a second group");
     cluster.run(500);
-    // The older checkpoint does not contain the group. The newer one does, but the group is
-    // destroyed before that checkpoint is durable.
+    // Begin the first checkpoint that contains the new group, and destroy the group before that
+    // checkpoint is durable.
     let job = cluster.begin_checkpoint(id);
     let destroyed =
         cluster.ask(id, root(ClusterCommand::DestroyGroup { group: GroupId(2), only_in: None }));
     cluster.wait(destroyed).expect("the group ends");
     cluster.finish_checkpoint(id, job);
     cluster.run(500);
-    // This write flushes the WAL records that were deferred until the next batch.
+    // Some WAL records are written only with the next batch. This put forces them to disk before
+    // the crash.
     cluster.write(id, GroupId::ROOT, "k", "v").expect("group 1 goes on");
     cluster.crash(id);
     cluster.start(id).expect("the store has a group and the log has it too");

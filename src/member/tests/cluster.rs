@@ -137,7 +137,8 @@ impl Cluster {
         config.core.origin = config.core.origin * 1000 + node.boots;
         config.core.seed = config.core.origin;
         if node.boots > 1 {
-            // A real start generates a new incarnation, which an existing data directory ignores.
+            // A real member draws a new random data directory ID (incarnation) at every start. An
+            // existing directory keeps the ID that it has.
             config.core.incarnation = Incarnation(config.core.incarnation.0 + 0x100 * node.boots);
         }
         let disk: Arc<dyn Disk> = node.disk.clone();
@@ -316,7 +317,7 @@ impl Cluster {
         }
     }
 
-    /// Runs the held apply jobs and stops holding new ones.
+    /// Runs the apply jobs that were delayed in `held_applies`, and stops delaying new ones.
     pub fn apply_held(&mut self, id: NodeId) {
         let node = self.nodes.get_mut(&id).expect("a known node");
         let mut member = node.member.take().expect("a running node");

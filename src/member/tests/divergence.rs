@@ -38,8 +38,8 @@ fn a_member_on_an_older_copy_of_its_disk_ends_and_costs_its_leader_nothing() {
         matches!(stopped, Some(StopReason::OlderCopy { acked, last }) if last < acked),
         "{stopped:?}"
     );
-    // Allow for heartbeats to both followers, read-index rounds for leases and reads, and one probe
-    // with each.
+    // The leader must not flood the outdated member. Ten messages per tick allow for heartbeats to
+    // both followers, read-index rounds for leases and reads, and a log probe with each of those.
     let (messages, ticks) = (sent(&cluster) - before, (cluster.now_ms - at) / 100 + 1);
     assert!(messages < 10 * ticks, "{messages} messages in {ticks} heartbeats");
     assert_eq!(cluster.leader(ROOT), Some(leader), "and disturbs nobody");

@@ -1,4 +1,5 @@
-//! The age of the store file in virtual time, and copies of the file taken during writes.
+//! Tests of how far the store file lags behind the applied entries, in virtual time, and of copies
+//! of the file taken during writes.
 
 use super::cluster::{Cluster, STEP_MS, group_ids};
 use crate::kv::types::{GroupId, LogIndex, NodeId};
@@ -11,8 +12,8 @@ use std::sync::Arc;
 
 const STORE: &str = "/data/member/snap/db";
 
-/// Writes `per_step` keys in each step for `ms`. Returns the longest time that an applied entry was
-/// not in the file.
+/// Runs for `ms` milliseconds and writes `per_step` keys every `STEP_MS`. Returns the longest delay
+/// in milliseconds between applying an entry and checkpointing it to the store file.
 fn greatest_age(cluster: &mut Cluster, id: NodeId, groups: u64, per_step: u64, ms: u64) -> u64 {
     let mut missing: VecDeque<(u64, GroupId, LogIndex)> = VecDeque::new();
     let (mut greatest, mut n) = (0, 0);

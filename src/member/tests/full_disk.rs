@@ -26,7 +26,8 @@ fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, Ap
     })
 }
 
-/// Returns a 1 kB key. With a short value, deleting it writes a tombstone as large as the put.
+/// Returns a 1 kB key. A tombstone contains its key, so deleting this key writes about as much as
+/// putting it with a short value.
 fn key(n: u64) -> String {
     format!("k{n:06}{}", "x".repeat(1_000))
 }
@@ -118,7 +119,7 @@ fn a_disk_without_a_free_byte_is_emptied_by_following_the_errors() {
         let mut cluster = Cluster::settled(members, 1, small_reserve);
         let id = cluster.leader(ROOT).unwrap();
         put_keys(&mut cluster, id, 4_000, LeaseId::NONE);
-        // The other program also takes any space that the members free.
+        // Keep the disks full, as if another program took all the space that the members free.
         for _ in 0..80 {
             cluster.ids().into_iter().for_each(|id| fill(&cluster, id, 0));
             run_with_upkeep(&mut cluster, 100);
@@ -205,8 +206,8 @@ fn a_follower_without_room_for_a_deletion_holds_its_checkpoint_back() {
     assert!(cluster.member(full).state.applier.is_held_back());
     assert_eq!(cluster.view(full, ROOT).live_keys(), 1);
 
-    // The member restarts on the full disk, and freeing the amount that it reports as missing is
-    // enough.
+    // The member must restart on the full disk, and recover once the space that it reports as
+    // missing is freed.
     cluster.crash(full);
     cluster.start(full).expect("it starts on a full disk");
     run_with_upkeep(&mut cluster, 5_000);
@@ -287,7 +288,8 @@ fn a_batch_that_finds_no_room_waits_for_it() {
     let mut cluster = Cluster::settled(1, 1, small_reserve);
     let id = cluster.ids()[0];
     cluster.write(id, ROOT, "first", "v").unwrap();
-    // The member has not noticed the full disk yet, and has no spare WAL segment.
+    // Write before the member notices that its disk is full. It has no preallocated WAL segment, so
+    // the write has to wait for space.
     fill(&cluster, id, 0);
     let token = cluster.put(id, ROOT, "large", &"v".repeat(1 << 20));
     cluster.run(2_000);

@@ -165,7 +165,8 @@ fn a_crash_anywhere_in_an_install_recovers() {
             cluster.run(200);
         }
         cluster.start(ids[2]).unwrap();
-        // Run until the fetch begins, then crash after `at` more iterations.
+        // Run until the member begins to fetch a Raft snapshot, then crash it after `at` more
+        // iterations.
         cluster.turn_until("a fetch", |cluster| cluster.member(ids[2]).core.is_fetching(ROOT));
         cluster.turns(at);
         let counters = cluster.member(ids[2]).core.counters().0;
@@ -199,7 +200,8 @@ fn a_wiped_member_is_refused_and_cannot_vote() {
     assert!(refused > 0, "its frames are refused");
     assert_eq!(cluster.view(wiped, ROOT).revision(), 1);
     assert_ne!(cluster.leader(ROOT), Some(wiped));
-    // One intact member and the wiped one do not form a quorum.
+    // The two intact members can commit a write. Once one of them crashes, the wiped member must
+    // not count towards a quorum.
     cluster.write(ids[0], ROOT, "b", "2").unwrap();
     cluster.crash(ids[1]);
     assert!(cluster.write(ids[0], ROOT, "c", "3").is_err());
@@ -421,8 +423,8 @@ fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     assert_eq!(members.len(), 2);
 }
 
-/// The two members that never start are half of all members in the joint configuration, but a
-/// minority in both its old and its new voter set, so a quorum remains.
+/// The joint configuration has four members, two of which never start. Its old and its new voter
+/// set each contain only one of those two, so both sets still have a quorum.
 #[test]
 fn writes_go_on_while_a_member_that_never_started_is_replaced_by_another() {
     let mut cluster = Cluster::settled(3, 1, |config| config.core.strict_reconfig = false);
@@ -562,9 +564,9 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
     });
     let checkpoints = cluster.member(id).state.applier.checkpoints() - before;
     assert!(checkpoints > 1, "{checkpoints} checkpoints for the whole tree");
-    // The dirty pages are those that a running checkpoint is writing, plus those changed since it
-    // began. Each set may exceed the limit by one compaction step, which changes 100 records in 100
-    // leaves.
+    // There are two sets of dirty pages: those that a running checkpoint is writing, and those
+    // changed since it began. Each set may exceed `CACHE_BYTES` by one compaction step, which
+    // changes up to 100 leaves of about 5,000 bytes.
     let step = 100 * 5_000;
     assert!(most < 2 * (CACHE_BYTES as u64 + step), "{most} bytes of nodes that are not saved");
     assert_eq!(cluster.value(id, ROOT, "k0007").as_deref(), Some(value.as_bytes()));

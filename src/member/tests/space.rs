@@ -87,8 +87,9 @@ fn a_disarmed_alarm_stays_off_until_the_next_write() {
     cluster.crash(full);
     cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
     cluster.start(full).expect("it starts");
-    // The full member refuses a write from its own client, but a write through the leader succeeds
-    // and reaches the full member through the Raft log. Both raise the alarm again.
+    // The member that is over its quota refuses a write from its own client. A write through the
+    // leader succeeds, and reaches that member through the Raft log. Either write raises the
+    // NOSPACE alarm again.
     for (asked, is_accepted) in [(full, false), (leader, true)] {
         cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
         disarm(&mut cluster, leader);
@@ -228,7 +229,8 @@ fn defragmenting_gives_the_files_space_back_while_others_write() {
     assert_eq!(cluster.wait(third), Ok(Answer::Defragmented { began: true }));
     let (after, in_use) = sizes(&cluster, id);
     assert!(after < before / 4, "{after} of {before}");
-    // Allow for the pages that every checkpoint rewrites, which take up space twice.
+    // Allow 64 KiB for the pages that every checkpoint rewrites: the file holds both their old and
+    // their new copies.
     assert!(after <= in_use + (64 << 10), "{in_use} in use of {after}");
     let report = cluster.member(id).state.applier.store().verify().unwrap();
     assert!(report.is_clean(), "{report:?}");

@@ -67,7 +67,8 @@ fn versions(cluster: &Cluster) -> Vec<ClusterVersion> {
     cluster.ids().into_iter().map(|id| cluster.member(id).core.root().version).collect()
 }
 
-/// Returns the format version that each of the two meta pages records, for every member's store.
+/// Returns the store format versions of all members, two per member: one from each of the store
+/// file's two meta pages.
 fn formats(cluster: &Cluster) -> Vec<u32> {
     let stores = cluster.nodes.values().map(|it| it.disk.contents("/data/member/snap/db").unwrap());
     stores.flat_map(|store| [0, 4096].map(|at| format_of(&store[at..]).unwrap())).collect()

@@ -179,7 +179,8 @@ impl Default for Metrics {
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {
-    /// Adds the bytes that a checkpoint wrote, by cause.
+    /// Adds the bytes that a checkpoint wrote to the totals for requests, compaction and
+    /// defragmentation.
     pub fn saved(&self, written: Causes) {
         let mut totals = lock(&self.saved);
         totals.requests += written.requests;

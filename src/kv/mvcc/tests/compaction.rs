@@ -1,4 +1,4 @@
-//! Tests of compaction, the feed at the compact revision, and HashKV.
+//! Tests of compaction, of watch events read at the compact revision, and of HashKV.
 
 use super::*;
 
@@ -150,8 +150,8 @@ fn hash_kv_is_etcds_where_a_restore_has_skipped_revisions() {
     assert_eq!(kit.keyspace.view().live_keys(), 3);
     kit.put("x", "y");
     assert_eq!(kit.keyspace.view().hash_kv(0).unwrap().hash, 2_392_559_016);
-    // A later compaction keeps the version that marks the skipped revisions. Skipping revisions
-    // again replaces that marker, so the record count stays the same.
+    // `skip_revisions` stored a version of the empty key as a marker, and a later compaction keeps
+    // it. Skipping again replaces the marker, so the record count stays the same.
     kit.compact(1012).unwrap();
     kit.compact_fully();
     assert_eq!(records(&mut kit), 5);

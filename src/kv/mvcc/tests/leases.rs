@@ -108,10 +108,11 @@ fn a_leader_expires_and_checkpoints_only_grants_it_has_applied() {
     assert!(kit.apply(&end(granted.0 - 1)).lease_changes.is_empty(), "the first of the two");
     assert!(kit.apply(&left(granted.0 - 1)).lease_changes.is_empty());
     assert_eq!(kit.apply(&left(granted.0)).lease_changes.len(), 1);
-    // After a move to a new Raft log, the lease counts as granted before all of its entries.
+    // A restore moves the keyspace to a new Raft log. The lease then counts as granted before that
+    // log's first entry.
     kit.keyspace.rebase(LogIndex(1), Term(1)).unwrap();
-    // The lease can be expired even by a leader whose applied index is below the lease's grant
-    // index in the old log.
+    // So an expiry takes effect even if its leader's applied index is below `granted`, the index of
+    // the grant in the old log.
     let at = ApplyContext { index: granted.next(), term: Term(1) };
     let applied = kit.keyspace.apply_for(None, &end(granted.0 - 1), &at).unwrap();
     assert_eq!(applied.lease_changes, [LeaseChange::Revoked { id: LeaseId(1) }]);

@@ -46,7 +46,8 @@ impl Kit {
         let store = Store::create(Arc::clone(&disk), Path::new(PATH), identity, OPTIONS).unwrap();
         Kit { keyspace: Kit::open(&store), disk, store, index: 0 }
     }
-    /// Opens the keyspace with the overwrite buffer enabled, as in a large keyspace.
+    /// Opens the keyspace with its overwrite buffer (`BY_KEY_BUFFER`) in use at any size. In
+    /// production only a large keyspace uses it.
     fn open(store: &Store) -> Keyspace {
         let mut keyspace = Keyspace::open(GroupId::ROOT, store).unwrap();
         keyspace.set_buffer_bytes(0);
@@ -187,7 +188,8 @@ pub(super) fn with_suspensions(
         if let Some(Totals { more, count }) = totals {
             return Ok(RangeReply { kvs, more, count });
         }
-        // A resumed read revisits deleted keys, so raise the budget until it makes progress.
+        // A resumed read starts after the last live key, so it passes over the same deleted keys
+        // again. Double `steps` until it gets beyond them.
         steps = if kvs.len() > before { 1 } else { steps * 2 };
     }
 }

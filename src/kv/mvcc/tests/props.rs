@@ -288,8 +288,8 @@ proptest! {
 
     #[test]
     fn twins_agree(steps in steps()) {
-        // The `busy` keyspace runs physical compaction and restarts whenever the generated steps
-        // say so. The `lazy` one compacts physically only at the end, and has no overwrite buffer.
+        // `busy` compacts physically and restarts whenever the generated steps say so. `lazy`
+        // compacts physically only at the end, and does not use `BY_KEY_BUFFER`.
         let mut busy = Kit::new();
         let mut lazy = Kit::new();
         lazy.keyspace.set_buffer_bytes(u64::MAX);

@@ -67,8 +67,9 @@ impl Hub {
         Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_capacity(*key)))
     }
 
-    /// Distributes feed revisions to the `ready` watchers. Returns, for each watcher, its event
-    /// batches, their size in bytes, and the revision at which its stream filled up, if it did.
+    /// Matches the past events in `revisions` to the `ready` watchers. Returns three things per
+    /// watcher: its events by revision, their size in bytes, and the first revision that did not
+    /// fit into its stream's buffer, if any.
     #[allow(clippy::type_complexity)]
     fn distribute(
         &self,
@@ -102,8 +103,8 @@ impl Hub {
                 let bytes = refs_bytes(&refs, watcher.request.prev_kv);
                 let added = added.entry(watcher.stream).or_default();
                 let buffered = self.streams[&watcher.stream].bytes + *added;
-                // A stream for which `has_capacity` holds always accepts one revision, however large.
-                // Otherwise a large revision could never be sent.
+                // A buffer that is less than half full accepts the next revision, however large it
+                // is. Otherwise a revision larger than the buffer could never be sent.
                 if buffered > 0
                     && buffered >= self.buffer_bytes_max / 2
                     && buffered + bytes > self.buffer_bytes_max

@@ -64,7 +64,7 @@ pub struct CreateRequest {
 pub enum WatchRefusal {
     EmptyRange,
     DuplicateId,
-    /// The start revision is negative.
+    /// The start revision is negative, which is reported as a compacted revision.
     Compacted,
     /// The stream or the member has reached its limit of watchers or of watched key bytes.
     TooMany,
@@ -74,7 +74,7 @@ pub enum WatchRefusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Picked {
     All,
-    /// The indexes of the selected events, ascending.
+    /// Only the events at these positions in the revision, in ascending order.
     Some(Box<[u32]>),
 }
 
@@ -127,8 +127,8 @@ pub enum WatchOut {
         compact_revision: Option<i64>,
         revision: i64,
     },
-    /// Events for a watcher. Previous values must be sent only if `prev_kv` is set, although the
-    /// events may carry them in any case.
+    /// Events for a watcher. The events may carry previous values even if this watcher did not ask
+    /// for them, so send those only if `prev_kv` is set.
     Events {
         watch_id: i64,
         revision: i64,
@@ -180,10 +180,11 @@ pub(super) struct Watcher {
     pub(super) synced: bool,
     /// When the watcher was last sent something. Used to schedule progress notifications.
     pub(super) sent_ms: u64,
-    /// The watcher's deadline in `Hub::progress`, if it requested progress notifications.
+    /// When the watcher is next checked for a progress notification (its key in `Hub::progress`).
+    /// Used only if it requested such notifications.
     pub(super) due_ms: u64,
-    /// Sequence number, within the stream's queue, of the watcher's last events message. New events
-    /// may be appended to that message.
+    /// Sequence number of the last `WatchOut::Events` queued for this watcher. New events may be
+    /// appended to that message while it is still in the stream's queue.
     pub(super) message: Option<u64>,
 }
 
@@ -194,13 +195,13 @@ pub(super) struct Stream {
     pub(super) queue: VecDeque<(WatchOut, usize)>,
     /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
     pub(super) taken: u64,
-    /// Sequence number of the first message to which events may still be appended. Queuing any
-    /// other kind of message, such as a progress notification, advances it, so that events cannot
-    /// overtake that message.
+    /// Events may be appended only to queued messages with at least this sequence number. Queuing a
+    /// message without events, such as a progress notification, advances the number, so that later
+    /// events cannot overtake that message.
     pub(super) open_from: u64,
-    /// Header revision of the last events message dequeued. Appending events can raise an earlier
-    /// message's revision above a later one's, so later headers are raised to this value to keep
-    /// them from decreasing.
+    /// The header revision of the last `WatchOut::Events` dequeued. Later headers are raised to at
+    /// least this value, so that they never decrease. They otherwise could, because appending
+    /// events to a queued message raises its revision.
     pub(super) header: i64,
     /// Total size of the messages in `queue`.
     pub(super) bytes: usize,
@@ -213,7 +214,8 @@ impl Stream {
     fn next_number(&self) -> u64 {
         self.taken + self.queue.len() as u64
     }
-    /// Returns message `number` and its size, if it is still queued and may receive more events.
+    /// Returns the queued message with sequence number `number`, and its size in bytes, if events
+    /// may still be appended to it.
     fn open_message(&mut self, number: Option<u64>) -> Option<&mut (WatchOut, usize)> {
         let number = number.filter(|number| *number >= self.open_from)?;
         let at = number.checked_sub(self.taken)?;
@@ -228,7 +230,7 @@ pub struct Hub {
     pub(super) now_ms: u64,
     pub(super) progress_interval_ms: u64,
     pub(super) buffer_bytes_max: usize,
-    /// Limit on the buffers of all streams together.
+    /// Maximum bytes in the buffers of all streams together.
     pub(super) total_bytes_max: usize,
     pub(super) streams: BTreeMap<StreamId, Stream>,
     pub(super) watchers: Map<WatcherKey, Watcher>,
@@ -247,7 +249,8 @@ pub struct Hub {
     pub(super) events_sent: u64,
     /// Total size of all streams' buffers.
     pub(super) buffered_bytes: usize,
-    /// Total size of the watched ranges that are longer than `WATCH_KEY_BYTES_FREE`.
+    /// Total bytes of the watchers' keys and range ends. A watcher counts only if its own exceed
+    /// `WATCH_KEY_BYTES_FREE`.
     pub(super) key_bytes: usize,
 }
 
@@ -664,7 +667,7 @@ impl Hub {
         }
     }
 
-    /// Returns the streams that have become ready to send since the last call.
+    /// Returns the streams that have gained messages to send since the last call.
     pub fn take_ready(&mut self) -> Vec<StreamId> {
         std::mem::take(&mut self.ready)
     }
@@ -700,7 +703,8 @@ impl Hub {
     }
 }
 
-/// Applies a watcher's filters to the events picked for it. Returns `None` if no event passes.
+/// Applies a watcher's put and delete filters to `picked`, the events in its key range. Returns
+/// `None` if no event passes.
 pub(super) fn refs_for(
     watcher: &Watcher,
     revision: i64,
