@@ -112,7 +112,7 @@ fn rounds(c: &mut Criterion) {
     group.finish();
 }
 
-/// Measures one tick of an idle leader, which is the cost of every group that is not quiesced.
+/// Measures one tick of an idle leader. Every Raft group pays this cost unless it is quiesced.
 fn ticks(c: &mut Criterion) {
     let mut cluster = Cluster::new();
     let mut effects = Effects::new();

@@ -30,11 +30,11 @@ const BASELINE_GROUPS: u64 = 48;
 struct Options {
     groups: Vec<u64>,
     bytes: Vec<u64>,
-    /// Concurrent clients in each of the three processes.
+    /// Number of concurrent clients in each of the three member processes.
     clients: u64,
     seconds: u64,
     dir: PathBuf,
-    /// The log store to run dragonboat with, or `none` to skip dragonboat.
+    /// The log store of dragonboat, the Go Raft library to compare with. `none` skips dragonboat.
     peer: String,
 }
 

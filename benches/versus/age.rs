@@ -65,8 +65,8 @@ pub async fn run(options: &Options) {
     }
 }
 
-/// Overwrites random keys for `seconds`. The device bytes include the checkpoint that follows the
-/// last put.
+/// Overwrites random keys for `seconds`, and measures the store file's lag and the bytes written to
+/// the device. The byte count includes the checkpoint that follows the last put.
 async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) -> Round {
     let address = &cluster.addresses()[0];
     let file = cluster.members()[0].data_dir.join("member/snap/db");
@@ -75,7 +75,7 @@ async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) ->
     let before_mb = written_mb(cluster.dir());
     let (began, puts) = (Instant::now(), Rc::new(Cell::new(0_u64)));
     let end = began + Duration::from_secs_f64(seconds);
-    // The probe's puts are part of the steady rate.
+    // The probe that measures the lag also sends puts, so subtract them from the clients' rate.
     let steady = f64::from(STEADY_PER_SECOND) - 1.0 / PROBE_INTERVAL.as_secs_f64();
     let clients = if is_steady { 50 } else { SATURATING_CLIENTS };
     let (mut tasks, mut connection) = (Vec::new(), probe.clone());

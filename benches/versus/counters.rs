@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 const FILE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../benches/counters.txt");
 const PUTS: u64 = 60_000;
-/// Number of measured rounds. Each counter's lowest value is used.
+/// Number of times that the measurement is repeated. The lowest value of each counter is reported.
 const ROUNDS: usize = 5;
 
 /// Returns the factor by which a counter may vary between runs. Most counters depend on how many

@@ -33,7 +33,8 @@ struct Queue {
     filled: Condvar,
 }
 
-/// If the process was started with a member's flags, runs the minimal server and never returns.
+/// Runs the minimal server and never returns, if this process was started with `--data-dir` and
+/// `--listen-client-urls` like a cluster member. Otherwise does nothing.
 pub fn serve_if_member() {
     let flag = |name: &str| std::env::args().skip_while(|arg| arg != name).nth(1);
     let (Some(dir), Some(url)) = (flag("--data-dir"), flag("--listen-client-urls")) else {

@@ -131,8 +131,8 @@ async fn put(keyspace: &Connection, n: u64) -> bool {
     loads::request(keyspace, Load::Put, format!("key-{n:012}").into(), value).await.is_ok()
 }
 
-/// Waits until no named keyspace is in any of `states`. Each `quorate_keyspaces_<state>` gauge then
-/// reads 1, which is the default keyspace.
+/// Waits until no named keyspace is in any of `states`. The gauges `quorate_keyspaces_<state>` then
+/// read 1, because they still count the default keyspace.
 async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
     let limit = Instant::now() + Duration::from_secs(60);
     for member in cluster.members().iter().filter(|member| member.is_running()) {
@@ -202,8 +202,8 @@ async fn clients(
     clients
 }
 
-/// Returns the puts per second when `clients` write in round-robin order, `concurrency` of them
-/// concurrently. Each client overwrites its own key.
+/// Returns the puts per second when `clients` take turns to write, with `concurrency` puts in
+/// flight. Each client overwrites its own key.
 async fn round_robin_puts(clients: Rc<[Connection]>, concurrency: usize, seconds: f64) -> f64 {
     let end = Instant::now() + Duration::from_secs_f64(seconds);
     let next_client = Rc::new(Cell::new(0));
@@ -281,8 +281,8 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
     }
 }
 
-/// Loads `heavy` until the result is dropped: 100 clients write new keys, one client lists all keys
-/// repeatedly, and 10,000 watchers stay open.
+/// Puts load on the keyspace `heavy` until the returned tasks are dropped: 100 clients write new
+/// keys, one client lists all keys repeatedly, and 10,000 watchers stay open.
 fn noise(heavy: &Connection, keys: u64) -> JoinSet<()> {
     let mut noise = JoinSet::new();
     for first in 0..100 {

@@ -116,7 +116,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
         spent
     };
     let begun = Instant::now();
-    // Spread the overwrites over the whole store, in an order that gives a tree no locality.
+    // Scatter the overwrites over the whole store, so that consecutive puts hit different B+tree
+    // pages.
     let scattered = move |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
     puts(cluster, OVERWRITES, scattered).await;
     figures.push((
@@ -135,7 +136,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     figures.push(("written to the device, MB", disk));
     figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
 
-    // Overwrite enough keys that any work the server defers is included in the measurement.
+    // Overwrite an eighth of all keys. In a run this long, the server cannot defer its work until
+    // after the measurement.
     let (begun, more) = (Instant::now(), keys / 8);
     puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
     let rate = more as f64 / begun.elapsed().as_secs_f64();

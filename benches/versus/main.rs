@@ -163,7 +163,8 @@ async fn run(options: &Options) -> bool {
     false
 }
 
-/// Starts one cluster per server under test. etcd is included only if `--etcd` was given.
+/// Starts a cluster of Quorate, one of etcd if `--etcd` was given, and one of the minimal server
+/// (see `floor`) if `has_floor` is set.
 async fn servers(options: &Options, members: usize, secure: bool, has_floor: bool) -> Vec<Cluster> {
     let mut clusters = Vec::new();
     for (kind, binary) in kinds(options) {

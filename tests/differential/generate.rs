@@ -33,8 +33,7 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    /// Returns whether the scenario leaves state that `play::reset` does not remove: users or
-    /// members.
+    /// Returns whether the scenario creates users or members, which `play::reset` does not remove.
     pub fn leaves_state(self) -> bool {
         matches!(self, Scenario::Auth | Scenario::Cluster)
     }

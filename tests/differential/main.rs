@@ -49,7 +49,7 @@ use shrink::Shrinker;
 use std::fmt::Write as _;
 
 const SHORT_SEQUENCES: u64 = 40;
-/// Number of sequences after which every listed difference should have occurred.
+/// Number of test sequences after which every intended difference in `known` should have occurred.
 const STALE_AFTER: u64 = 2_000;
 /// Maximum number of operations in a sequence.
 const OPS_MAX: usize = 60;

@@ -33,7 +33,7 @@ pub enum Op {
         stream: usize,
         ask: WatchRequest,
     },
-    /// Authenticates as `user`, and stores the token for `As`.
+    /// Authenticates as `user`, and stores the token for later `Op::As` operations.
     Login {
         user: &'static str,
         password: &'static str,
@@ -310,7 +310,8 @@ impl<'a> Runner<'a> {
         Ok(answers)
     }
 
-    /// Replaces a leader key that has an empty name with the key of the last election winner.
+    /// Replaces `leader` with the leader key of the last election winner, if its name is empty. The
+    /// generator uses an empty name as a placeholder for that key.
     fn fill_in(&self, leader: &mut Option<election::LeaderKey>) {
         if leader.as_ref().is_some_and(|leader| leader.name.is_empty()) {
             leader.clone_from(&self.leader);

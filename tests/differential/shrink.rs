@@ -18,8 +18,8 @@ pub struct Shrinker<'a> {
 }
 
 impl<'a> Shrinker<'a> {
-    /// Creates a shrinker. `number` is the number of the server pair on which the sequence failed,
-    /// which determines whether Quorate is tested in a named keyspace.
+    /// Creates a shrinker. `number` is the argument of `Pair::start` with which the sequence
+    /// failed. It determines whether Quorate is tested in a named keyspace.
     pub fn new(etcd: &'a Path, number: u64) -> Shrinker<'a> {
         Shrinker { etcd, number, attempts: 0, path: None }
     }

@@ -1,24 +1,25 @@
-//! Symbolic revisions and member IDs, whose values are known only at run time. For example, the
-//! generator writes "the current revision minus two" as `NOW - 2`, and the marker is resolved just
-//! before the request is sent.
+//! Placeholders for revisions and member IDs, whose values are known only at run time. For example,
+//! the generator writes "the current revision minus two" as `NOW - 2`, and the placeholder is
+//! resolved just before the request is sent.
 
 use crate::call::Call;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// Marker for the current revision, taken from the last response header.
+/// Placeholder in a generated request for the current revision. It is replaced by the revision in
+/// the last response header.
 pub const NOW: i64 = 1 << 40;
-/// Marker for the revision of the last compaction.
+/// Placeholder in a generated request for the revision of the last compaction.
 pub const COMPACTED: i64 = 1 << 41;
-/// A number that is less than this far from a marker is treated as an offset from that marker.
+/// A revision closer than this to `NOW` or `COMPACTED` is relative to it, as in `NOW - 2`.
 const NEAR: i64 = 1 << 20;
 
-/// Marker for the server's own member ID.
+/// Placeholder in a generated request for the member ID of the server that receives the request.
 pub const OWN: u64 = 1;
-/// Marker for the ID of the most recently added learner. It stays an unknown ID if no learner has
-/// been added.
+/// Placeholder in a generated request for the ID of the most recently added learner. If no learner
+/// has been added, it is sent unchanged and names no member.
 pub const LEARNER: u64 = 2;
 
-/// The current values of the markers `NOW` and `COMPACTED`.
+/// The revisions that the placeholders `NOW` and `COMPACTED` currently stand for.
 #[derive(Clone, Copy, Debug)]
 pub struct Revisions {
     pub now: i64,
@@ -45,7 +46,7 @@ impl Revisions {
         }
     }
 
-    /// Replaces the markers `OWN` and `LEARNER` in `call` with one server's member IDs.
+    /// Replaces the placeholders `OWN` and `LEARNER` in `call` with one server's member IDs.
     pub fn resolve_members(call: &mut Call, own: u64, learner: Option<u64>) {
         let id = match call {
             Call::MemberRemove(request) => &mut request.id,

@@ -279,7 +279,8 @@ async fn read(
 pub struct OpenWatchers {
     /// Start revision by watch ID. 0 means the current revision.
     pub starts: BTreeMap<i64, i64>,
-    /// When the last watcher with a past start revision was created.
+    /// When a watcher was last created with a start revision in the past. Such a watcher needs time
+    /// to catch up.
     pub lagging_since: Option<Instant>,
 }
 

@@ -27,7 +27,7 @@ use tokio::task::JoinSet;
 use tokio_stream::wrappers::UnboundedReceiverStream;
 use tonic::transport::{Channel, Endpoint};
 
-/// Number of leases that the bystander keeps alive.
+/// Number of leases that the bystander (the well-behaved client) keeps alive during an attack.
 const LEASES: usize = 8;
 
 /// The size and duration of an attack.
@@ -59,7 +59,8 @@ const LONG: Scale = Scale {
     is_long: true,
 };
 
-/// The bystander's put latencies, put errors and number of lost leases.
+/// What the bystander (the well-behaved client) observed during an attack: put latencies, put
+/// errors and the number of lost leases.
 #[derive(Debug, Default)]
 struct BystanderReport {
     puts: Vec<Duration>,
@@ -84,8 +85,9 @@ fn everything() -> pb::RangeRequest {
     pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() }
 }
 
-/// Sends puts and keepalives on separate connections until `stop` is set. Signals `ready` once the leases
-/// are granted, and sends at least one put after that.
+/// Runs the well-behaved client, which sends puts and lease keepalives on separate connections
+/// until `stop` is set. Signals `ready` once its leases are granted, and sends at least one put
+/// after that.
 async fn run_bystander(
     address: String,
     ttl: i64,
@@ -102,7 +104,8 @@ async fn run_bystander(
     let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let renew = |ids: &[i64]| {
         for &id in ids {
-            // A send fails only if the stream has ended, which the `lost` task observes.
+            // A send fails only if the keepalive stream has ended. The task that reads the
+            // responses notices that.
             let _ = sender.send(pb::LeaseKeepAliveRequest { id });
         }
     };
@@ -218,7 +221,8 @@ async fn txns(address: String, scale: Scale) {
     .await;
 }
 
-/// Creates many watchers of the bystander's key on one stream, and then stops reading it.
+/// Creates many watchers on one stream, all for the key that the well-behaved client writes, and
+/// then stops reading the stream.
 async fn watchers(address: String, scale: Scale) {
     let (sender, requests) = tokio::sync::mpsc::unbounded_channel();
     let create = pb::WatchCreateRequest { key: "bystander".into(), ..Default::default() };
@@ -357,7 +361,8 @@ fn nobody_stops_or_starves_the_others() {
         let address = cluster.members[0].client();
         let pid = cluster.members[0].pid();
         runtime().block_on(fill(address.clone(), scale.keys));
-        // Reset the peak RSS, so that it does not include the fill.
+        // Reset the server's peak RSS, so that it does not include the memory used to write the
+        // keys.
         let _ = std::fs::write(format!("/proc/{pid}/clear_refs"), "5");
         let stop = Arc::new(AtomicBool::new(false));
         let (ready, is_ready) = std::sync::mpsc::channel();

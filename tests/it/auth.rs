@@ -256,7 +256,8 @@ async fn no_rpc_was_forgotten() {
     for rpc in RPCS.iter().filter(|rpc| rpc.access == Access::ByRequest) {
         let (anonymous, user) = (&anonymous[rpc.path], &user[rpc.path]);
         assert_eq!(anonymous.message(), empty, "{}", rpc.path);
-        // Any user may renew a lease without keys, and list leases if none has keys.
+        // Any user may renew a lease that has no keys, and may list the leases if none of them has
+        // keys.
         if rpc.service() == "etcdserverpb.Lease" {
             assert_eq!(user.code(), Code::Ok, "{}: {user:?}", rpc.path);
         } else {
@@ -291,7 +292,8 @@ async fn who_is_refused_leaves_no_lease_behind() {
         let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
         election.proclaim(with_token(request, token)).await.expect_err("not hers");
     }
-    // Alice may write this key but is not the leader, so the lease is granted and then revoked.
+    // Alice may write this key, so Proclaim gets as far as granting a lease. It then fails because
+    // she has not won the election, and must revoke that lease.
     let leader = v3electionpb::LeaderKey { key: "a1".into(), rev: 77, ..Default::default() };
     let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
     let refused =

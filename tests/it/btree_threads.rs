@@ -28,8 +28,9 @@ fn handles_may_cross_threads() {
     crosses::<quorate_storage::btree::BulkLoader>();
 }
 
-/// Asserts that `view` shows the state at the end of `round`. Every value begins with the number of
-/// the round that wrote it, so the view must contain this round and no later one.
+/// Asserts that `view` shows the tree as it was after the writer's iteration number `round`. Each
+/// value begins with the number of the iteration that wrote it, so the highest number in the view
+/// must be `round`.
 fn check(view: &View, round: u64) {
     let mut cursor = view.cursor();
     cursor.seek_first().expect("a healthy disk");

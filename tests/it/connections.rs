@@ -99,7 +99,8 @@ fn silent_clients_are_asked_whether_they_are_there() {
     let cluster = Cluster::start("keepalive", 1, &[]);
     for port in [cluster.members[0].client_port, cluster.members[0].peer_port] {
         let own = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-        // Match both ports: a client of another server may just have used the same local port.
+        // Find the connection in `/proc/net/tcp` by both of its ports, because a client of another
+        // server may just have used the same local port.
         let ends = [port, own.local_addr().expect("connected").port()]
             .map(|port| format!("0100007F:{port:04X}"));
         let begun = Instant::now();
@@ -121,7 +122,8 @@ fn silent_clients_are_asked_whether_they_are_there() {
     }
 }
 
-/// All in-flight JSON requests share the stream limit of one connection, as with etcd's gateway.
+/// `--max-concurrent-streams` limits all in-flight JSON requests together, as if they shared one
+/// connection, which they do in etcd's gateway. Further requests wait.
 #[test]
 fn json_requests_wait_beyond_the_bound_of_a_connection() {
     let cluster = Cluster::start("streams", 1, &["--max-concurrent-streams=2"]);

@@ -311,8 +311,8 @@ async fn three_members(seen: &mut SeenErrors) {
     let mut members = ClusterClient::new(channel(&addresses[leader]));
     let add =
         pb::MemberAddRequest { peer_ur_ls: vec!["http://127.0.0.1:3".into()], is_learner: false };
-    // Wait until the leader notices that the member is down. Before that, it would accept the
-    // request.
+    // Wait until the leader notices that the follower is down. Before that, the leader would agree
+    // to add the voter.
     tokio::time::sleep(Duration::from_secs(1)).await;
     let refused = members.member_add(add).await;
     record(seen, refused);

@@ -183,7 +183,8 @@ fn watches(ctl: &Etcdctl) {
     ctl.ok(&["del", "w/a"]);
     past.expect(&["DELETE", "w/a", ""]);
     with_previous.expect(&["DELETE", "w/a", "3", "w/a", ""]);
-    // This watch starts at the current revision, so put a marker until the watch sees it.
+    // This watch has no start revision, so it misses puts made before it is established. Repeat the
+    // put until the watch reports one.
     let now = WatchProcess::start(ctl, &["watch", "w/now"]);
     for attempt in 0.. {
         assert!(attempt < 100, "the watch never saw a put");

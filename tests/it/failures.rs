@@ -192,9 +192,9 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
             let request = pb::TxnRequest { success: puts.collect(), ..Default::default() };
             clients[leader_index].txn(request).await.expect("a txn with a quorum");
         }
-        // Write more entries than are retained for slow followers, so that the member needs a Raft
-        // snapshot. The Raft log is trimmed up to the older of two checkpoints, which are a second
-        // apart.
+        // Write more entries than the leader keeps for slow followers, so that the stopped member
+        // needs a Raft snapshot. Write them in several rounds, because the Raft log is trimmed only
+        // up to the older of the last two checkpoints, and checkpoints are a second apart.
         for round in 0..4 {
             let mut tasks = Vec::new();
             for writer in 0..32 {

@@ -1,4 +1,4 @@
-//! A copy of a busy member's store file holds its recent writes.
+//! Tests that a copy of a member's store file, taken under steady load, contains the recent writes.
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get, server_binary};
@@ -17,8 +17,8 @@ async fn a_copy_taken_during_steady_writes_restores_them() {
     let (member, client) = (&cluster.members[0], Client::new(&cluster.endpoints()));
     let checkpoint_bytes =
         || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
-    // Keep the member busy until two checkpoints have finished after the 20th write. The second one
-    // must have begun after that write.
+    // Keep writing until two checkpoints have finished after the 20th write. The first may have
+    // begun before that write, but the second must contain it.
     let (began, mut written) = (Instant::now(), 0);
     let (mut checkpoints, mut before, mut greatest_age) = (0, checkpoint_bytes(), 0.0_f64);
     while checkpoints < 2 {

@@ -131,7 +131,8 @@ fn bodies_to_the_letter() {
 #[test]
 fn every_path_leads_somewhere() {
     let (_cluster, web) = start("gateway-paths", &[]);
-    // The election routes get a name and an unknown lease, so that they fail instead of blocking.
+    // Two election routes need a non-empty request to fail instead of blocking: both get an
+    // election name, and `campaign` also gets an unknown lease.
     let body = |path: &str| match path {
         "election/campaign" => r#"{"name":"ZQ==","lease":"12345"}"#,
         "election/leader" => r#"{"name":"ZQ=="}"#,

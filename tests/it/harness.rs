@@ -319,7 +319,7 @@ impl Cluster {
     pub fn with_keyspace(name: &str, extra: &[&str]) -> (Cluster, String) {
         let address = format!("127.0.0.1:{}", free_port());
         let listen = format!("inner=http://{address}");
-        // With `--keyspace-domain`, the keyspace's member list includes client URLs.
+        // Without `--keyspace-domain`, a named keyspace's member list would have no client URLs.
         let own = ["--listen-keyspace-urls", &listen, "--keyspace-domain", "kv.test"];
         let flags = [extra, &own].concat();
         let cluster = Cluster::start(name, 1, &flags);

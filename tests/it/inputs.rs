@@ -59,7 +59,8 @@ fn files_past_the_limits_are_refused_and_bad_values_are_escaped() {
         ("#".repeat(2 << 20), "limit of 1048576 bytes"),
         ("log-level: \"\\e[2J\\nx\"".to_string(), "--log-level=\\x1b[2J\\nx is invalid"),
     ] {
-        // The invalid election timeout ensures that no member starts, even if the rest is accepted.
+        // Add an invalid election timeout, so that no member starts even if `text` is wrongly
+        // accepted.
         std::fs::write(dir.path().join("config"), format!("election-timeout: 0\n{text}"))
             .expect("written");
         let mut command = Command::new("sh");
@@ -128,8 +129,8 @@ fn etcd_does_not_close_a_waiting_connection_for_its_pings() {
         .expect("it runs");
     let mut held = BufReader::new(holder.stdout.take().expect("piped"));
     held.read_line(&mut String::new()).expect("it has the lock");
-    // etcd closes a connection after three keepalive pings that come too early, so the tool must
-    // not ping as often as this flag asks.
+    // The tool must ping less often than `--keepalive-time=50ms` asks, because etcd closes a
+    // connection after three keepalive pings that come too early.
     let waiter = ctl(&etcd, "--keepalive-time=50ms lock l -- echo mine");
     assert!(holder.wait().expect("it ends").success());
     assert_eq!(output(waiter), "mine\n");

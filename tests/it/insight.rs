@@ -31,8 +31,9 @@ fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
     ok(first, &["put", "all", "are there"]);
     let before = index(first);
     assert!(ok(first, &["top", "--once", "--interval=10ms"]).contains("leader"));
-    // `top` must not append to the Raft log, as listing alarms would (six entries: twice on each
-    // member). Allow fewer than that, because members may still be publishing their names.
+    // `top` must not append to the Raft log. If it listed alarms, it would append six entries, two
+    // per member. Up to five entries are tolerated, because members may still be publishing their
+    // names.
     assert!(index(first) < before + 6);
 
     cluster.members[2].kill();
@@ -57,8 +58,8 @@ fn written_bytes_have_their_causes_and_verify_reads_the_log_too() {
         page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("a line")
     };
     (0..10).for_each(|_| drop(ok(member, &["put", "key", &"v".repeat(100_000)])));
-    // Small keys share a B+tree page, so the compaction has to rewrite that page instead of freeing
-    // it, and therefore writes some bytes.
+    // Add small keys, so that the compaction below has something to write. They share a B+tree
+    // page, which the compaction must rewrite instead of freeing.
     for key in ["a", "b", "a"] {
         ok(member, &["put", key, "v"]);
     }

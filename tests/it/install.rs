@@ -61,8 +61,8 @@ fn the_tools_are_binaries_of_their_own() {
 fn a_boolean_flag_with_its_value_after_a_space_takes_effect() {
     let mut cluster = Cluster::start("spaced", 3, &["--strict-reconfig-check", "false"]);
     cluster.members[2].terminate();
-    // The strict check would refuse a new voter while a member is down, so success shows that the
-    // flag took effect.
+    // With `--strict-reconfig-check` on, adding a voter is refused while a member is down. Success
+    // therefore shows that the value `false` took effect.
     let endpoints = format!("--endpoints={}", cluster.members[0].client());
     let peer_urls = format!("--peer-urls=http://127.0.0.1:{}", free_port());
     let add = [&endpoints, "member", "add", "fourth", &peer_urls];
@@ -102,8 +102,9 @@ fn packaging_and_docs_name_this_release() {
     }
 }
 
-/// Uses `cargo package --list`, which compiles nothing but still fails on a dangling symlink or a
-/// build script outside the package.
+/// Checks that each published crate contains the files that its build needs. Uses `cargo package
+/// --list`, which compiles nothing but still fails on a dangling symlink or a build script outside
+/// the package.
 #[test]
 fn the_published_packages_hold_what_their_builds_read() {
     for (package, files) in [

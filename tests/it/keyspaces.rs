@@ -103,7 +103,8 @@ fn a_keyspace_is_a_cluster_of_its_own_from_its_creation_to_its_end() {
     ok(member, &["put", "k", "of the default one"]);
     let made = ok(member, &["keyspace", "create", "team-7", "--quota=64MiB"]);
     assert!(made.starts_with("team-7, serving, 0, 1, "), "{made}");
-    // Ignore the size: an empty keyspace gets its first page with the next checkpoint.
+    // Drop the size column, which can change between the two calls: an empty keyspace gets its
+    // first page at the next checkpoint.
     let without_size = |row: &str| {
         let columns = row.split(", ").enumerate().filter(|(at, _)| *at != 4);
         columns.map(|(_, column)| column.to_string()).collect::<Vec<_>>()
@@ -233,7 +234,8 @@ fn clients_that_know_nothing_of_keyspaces_find_theirs_by_its_host_name_or_port()
     assert!(status == 403 && text.contains("names two keyspaces"), "{text}");
     let (_, text) = post_with_host(&client, "kv.test", "/v3/kv/range", get);
     assert!(!text.contains("\"value\""), "the default one has no such key: {text}");
-    // A client that switches to the member list's client URLs stays in its keyspace.
+    // The member list's client URLs contain the keyspace's host name, so a client that switches to
+    // those URLs stays in its keyspace.
     let (_, text) = post_with_host(&client, "a.kv.test", "/v3/cluster/member/list", "{}");
     let port = member.client_port;
     assert!(text.contains(&format!("\"clientURLs\":[\"http://a.kv.test:{port}\"]")), "{text}");

@@ -158,9 +158,9 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     started(&ctl, 4);
     assert_ne!(id_of(&ctl, "m3"), lost, "an id was used twice");
 
-    // A member that has already joined restarts from its data directory, whatever
-    // `--initial-cluster` says. The exception is `--initial-cluster-state=new`: then the list must
-    // include a member of the cluster, to rule out a directory from another cluster.
+    // A member that has already joined restarts from its data directory, and ignores
+    // `--initial-cluster`. Only with `--initial-cluster-state=new` must that list name a member of
+    // the cluster, which rules out a data directory from another cluster.
     let first_member = format!("{},m4=http://127.0.0.1:9", cluster.members[0].initial());
     for (state, initial) in [("existing", "m4=http://127.0.0.1:9"), ("new", &*first_member)] {
         let member = &mut cluster.members[fourth];
@@ -222,7 +222,8 @@ fn learners_are_added_promoted_and_moved() {
     let url = format!("http://127.0.0.1:{}", free_port());
     let output = ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
     assert!(output.contains(&format!("Member {id:>16} updated in cluster ")), "{output}");
-    // Until that restart the member is unreachable, and a cluster of two voters has no quorum.
+    // Restart the member at its new URL. Until then it is unreachable, so this cluster of two
+    // voters has no quorum.
     let member = &mut cluster.members[learner];
     member.kill();
     member.set_peer_url(&url);
@@ -257,8 +258,9 @@ fn leaders_move_and_are_removed() {
     let target_id = u64::from_str_radix(&target, 16).expect("etcdctl prints ids in hex");
     assert_eq!(move_to(all[next], target_id).expect("to itself is fine").header, None);
 
-    // The leader removes itself, once it has been connected for long enough. An etcd leader may
-    // exit before it responds, so with etcd the request goes to another member.
+    // Remove the leader, retrying until the members have been connected for long enough. Quorate's
+    // leader gets the request itself. With etcd another member gets it, because a removed etcd
+    // leader may exit before it responds.
     let ctl = all[if is_quorate() { next } else { first }].ctl();
     once_healthy(&ctl, &["member", "remove", &target]);
     let status = cluster.members[next].wait_for_exit(WAIT_TIMEOUT);
@@ -364,7 +366,8 @@ fn too_few_started_members_and_the_last_one() {
         all_started(&client).await;
         let members = client.members(true).await.expect("a list").members;
         assert_eq!(error_of(client.remove(members[0].id).await), refused);
-        // A single member may add a second voter, which must start before any other change.
+        // A single-member cluster may add a second voter. Further membership changes are refused
+        // until that voter has started.
         let url = format!("http://127.0.0.1:{}", free_port());
         client.add(&[&url], false).await.expect("the second");
         let url = format!("http://127.0.0.1:{}", free_port());
@@ -506,7 +509,7 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     moved.set_peer_url(&url);
     moved.start();
     moved.wait_until_serving();
-    // Restart again, this time with the new URL in the member's own checkpoint.
+    // Restart again. The member's own checkpoint now contains its new peer URL.
     stop(moved);
     moved.start();
     moved.wait_until_serving();
@@ -617,7 +620,8 @@ fn first_members_find_each_other_through_a_cluster_that_runs() {
         let row = format!("started, {}, {}", member.name, member.peer_url());
         assert!(rows.contains(&row), "{rows} lacks {row}");
     }
-    // A fourth member is refused. A restarting member no longer needs the discovery service.
+    // A fourth member is refused, because the cluster is full. Then check that an existing member
+    // can restart without the discovery service.
     cluster.members[3].start();
     assert!(!end(&mut cluster.members[3]));
     let log = cluster.members[3].log_text();

@@ -126,7 +126,8 @@ fn an_incident_is_told_by_the_log_alone() {
     reader.expect_line("info", &["received signal; shutting down", "terminated"]);
     reader.expect_line("info", &["closed etcd server"]);
 
-    // The log output stays short enough to read, despite the repeated elections.
+    // The log output for the whole incident must stay short enough to read, despite the repeated
+    // elections.
     let count = lines(&log).len();
     assert!(count < 200, "{count} lines for one incident");
 }

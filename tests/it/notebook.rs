@@ -353,7 +353,8 @@ fn and_once_more_with_certificates() {
     whole_notebook("notebook-tls", true);
 }
 
-/// With the addresses and tokens of the runbook, a restore yields the IDs that the runbook shows.
+/// A restore derives the cluster and member IDs from the peer URLs and the cluster token. Checks
+/// them against the IDs in the operator's runbook that this file follows.
 #[test]
 fn ids_follow_from_addresses_and_token() {
     if !is_quorate() {

@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a member with the environment of Debian's unit, plus the addresses that are commented out
-/// in its defaults file. The test acts as systemd's notification socket.
+/// Starts a member with the environment variables of Debian's systemd unit, plus the URL settings
+/// that are commented out in the unit's defaults file. The test plays systemd, and receives the
+/// member's notifications.
 #[test]
 fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
     if !is_quorate() {
@@ -369,11 +370,12 @@ fn traces_of_requests_reach_a_collector() {
     }
 }
 
-/// kubeadm enables the initial corruption check, and the kubelet kills a member that ignores
-/// SIGTERM.
+/// SIGTERM must stop a member during the initial corruption check. kubeadm enables that check, and
+/// the kubelet kills a member that ignores SIGTERM.
 #[test]
 fn sigterm_during_the_initial_corruption_check_stops_the_member() {
-    // The check waits for the other two members, which never start, and then for an election timeout.
+    // Make the corruption check slow: it waits for the other two members, which never start, and
+    // then for the 30 s election timeout.
     let flags = ["--feature-gates=InitialCorruptCheck=true", "--election-timeout=30000"];
     let mut cluster = Cluster::prepare("early-stop", 3, &flags);
     let member = &mut cluster.members[0];

@@ -19,8 +19,8 @@ pub fn commands(page: &str) -> String {
     blocks.map(|block| block.split("```").next().unwrap_or_default()).collect()
 }
 
-/// Starts the example cluster on three addresses with the prefix `net`, then runs the page's
-/// commands.
+/// Runs the commands of the docs page `page`, after starting the example cluster of
+/// docs/recovery/README.md. The members listen on the IP addresses `{net}.1` to `{net}.3`.
 pub fn works(page: &str, net: &str) {
     runs(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
 }

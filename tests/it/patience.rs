@@ -55,8 +55,8 @@ async fn who_compresses_is_understood_and_answered_so() {
     assert_eq!(refused.code(), tonic::Code::ResourceExhausted, "{refused:?}");
 }
 
-/// Debian's etcdctl 3.4 sends its endpoint URL as `:authority`, and early 3.5 clients send a list
-/// of endpoints.
+/// The server must accept a request whose `:authority` is not a valid `host:port`. Debian's etcdctl
+/// 3.4 sends its endpoint URL there, and early 3.5 clients send a list of endpoints.
 #[test]
 fn an_authority_that_is_none_is_overlooked() {
     use std::io::{Read as _, Write as _};

@@ -214,8 +214,8 @@ fn no_voice_makes_a_term_leap() {
     put(&cluster.members[1], "after a restart");
 }
 
-/// Answers every handshake at `port` with a refusal that would stop the dialing member if it
-/// trusted the sender. Returns the number of connections.
+/// Poses as a peer at `port`, and refuses every handshake. The refusal is one that would make the
+/// dialing member exit if it came from a real peer. Returns the number of connections.
 fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("the port is free");
     listener.set_nonblocking(true).expect("it can be polled");
@@ -375,7 +375,8 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
     cluster.members[2].start();
     cluster.members[2].wait_for_log(&["a peer rejected this member"]);
-    // Only one peer has rejected the wiped member so far, so it keeps running but serves nothing.
+    // Only one peer has rejected the member with the empty data directory so far. The member serves
+    // nothing, but exits only when the second peer rejects it too.
     assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
     cluster.members[1].start();
     let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);

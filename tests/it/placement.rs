@@ -161,18 +161,20 @@ fn a_member_answers_for_what_it_does_not_have() {
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
-    // A proxy strips the headers that `Connection` lists. Listing the header that carries the
-    // keyspace's name must not remove it when a member forwards the request.
+    // A member that forwards a request acts as a proxy, and strips the headers listed in
+    // `Connection`. A client must not be able to use that to remove the header with the keyspace's
+    // name.
     let host = "t.kv.test\r\nConnection: close, quorate-via-keyspace";
     let (status, json) = post_with_host(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
     assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
-    // The clone is placed on the second member, which has the fewest replicas, so the data is
-    // copied there from the third.
+    // `t` is on the third member. Its clone is placed on the second member, which has the fewest
+    // replicas, so the data must be copied between members.
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 
-    // A client cannot spoof the header in which members forward a client's certificate name.
+    // A member that forwards a request passes on the name in the client's certificate in a header.
+    // A client must not be able to authenticate by sending that header itself.
     ok(here, &["--keyspace=t", "user", "add", "root:secret"]);
     ok(here, &["--keyspace=t", "auth", "enable"]);
     assert_eq!(ok(here, &["--keyspace=t", "--user=root:secret", "get", "k"]), "k\nv\n");

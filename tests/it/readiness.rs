@@ -102,8 +102,8 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
     let last = write(&cluster.members[0], "default");
     cluster.members.iter_mut().for_each(Member::kill);
     let member = &mut cluster.members[0];
-    // The second pass follows a graceful stop. The member has still not caught up since its crash,
-    // so it must still refuse reads.
+    // Start the member twice: after the crash, and then after a graceful stop. It must refuse reads
+    // both times, because without a quorum it cannot catch up after the crash.
     for _ in 0..2 {
         if member.is_running() {
             assert!(member.terminate().0.success());

@@ -43,8 +43,8 @@ fn bad_deploy() {
     works("recovery/bad-deploy.md", "127.3.5");
 }
 
-/// A continuous backup includes leases and users, which a watch does not report. A restore refuses
-/// a backup that is ambiguous, incomplete or damaged.
+/// A continuous backup includes leases and users, although watch events do not carry them. A
+/// restore refuses a backup that is ambiguous, incomplete or damaged.
 #[requires(etcdctl)]
 #[test]
 fn continuous_backups_are_whole_or_refused() {

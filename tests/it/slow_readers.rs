@@ -33,8 +33,9 @@ fn stalled_range_streams_make_room_for_others_and_continue() {
             server.put(put(&format!("k{n:03}"), &value)).await.expect("a put");
         }
         let mut streams = Vec::new();
-        // Open two more streams than the limit on concurrent long reads. They proceed only if the
-        // server takes a slot back from a stalled stream.
+        // The server limits the number of concurrent long reads (ranges too large to buffer). Open
+        // two streams more than that limit. Those two proceed only if the server stops counting
+        // stalled streams against it.
         let slots = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
         for _ in 0..slots + 2 {
             streams.push(stalled_stream(&server).await);

@@ -160,8 +160,8 @@ const ASYNC_MODULES: [&str; 10] = [
 ];
 /// The modules that may use protobuf. The rows of snapshot files are protobuf messages.
 const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/"];
-/// The other files that wrap the operating system or a library, each with the banned words that it
-/// may use.
+/// Individual files that wrap the operating system or a library, each with the otherwise banned
+/// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
     // Starts the runtime and the thread on which an application's node runs.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
@@ -267,8 +267,8 @@ fn every_public_function_of_the_server_is_used() {
 fn released_paths(compat: &str) -> Vec<String> {
     let (_, body) = compat.split_once("pub mod paths {").expect("the module `paths`");
     let mut paths = Vec::new();
-    // Inside a module `NAME_items`, this holds `NAME`: the existing module that re-exports its
-    // contents.
+    // While the loop is inside a module `NAME_items`, `parent` is `NAME`. The crate's module `NAME`
+    // re-exports the contents of `NAME_items`.
     let mut parent = None;
     for line in body.lines().take_while(|line| *line != "}") {
         let Some((indent, rest)) = line.split_once("pub mod ") else { continue };
@@ -285,9 +285,9 @@ fn released_paths(compat: &str) -> Vec<String> {
     paths
 }
 
-/// Checks that no code uses the module paths kept for earlier releases. The `deprecated` lint
-/// catches the wrappers and renamed methods in the `compat.rs` files, but not a non-deprecated item
-/// that is imported through a deprecated module.
+/// Checks that no code uses the deprecated module paths that are kept for compatibility with
+/// earlier releases. The `deprecated` lint is not enough: it catches deprecated functions, but
+/// misses a current item that is imported through a deprecated module.
 #[test]
 fn nothing_uses_the_paths_of_earlier_releases() {
     let all = sources(&["src", "cli/src", "sim", "benches"]);
@@ -325,9 +325,9 @@ fn words_are_matched_whole_and_only_in_code() {
     assert!(!has_word("brand::new()", "rand::"));
 }
 
-/// The simulator works by overriding system calls. The server must not contain these overrides,
-/// even when built with the `sim` feature: the library never refers to madsim, so only the `sim`
-/// target links it.
+/// The simulator's runtime, madsim, overrides system calls such as `clock_gettime`. The server must
+/// not contain these overrides, even when built with the `sim` feature. This holds as long as the
+/// library never refers to madsim, so that only the `sim` target links it.
 #[requires(nm)]
 #[test]
 fn the_server_overrides_no_system_call() {

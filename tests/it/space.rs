@@ -183,7 +183,7 @@ impl Drop for SmallDisk {
     }
 }
 
-/// ramfs reports a size of zero and no free blocks.
+/// A member on ramfs must accept writes, although ramfs reports a size of zero and no free blocks.
 #[requires(mount)]
 #[tokio::test]
 async fn a_file_system_without_a_size_is_not_full() {

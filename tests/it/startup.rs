@@ -37,7 +37,7 @@ fn restore(tool: &Path, member: &Member, file: &Path, extra: &[&str]) {
     assert_eq!(ran.code, 0, "{ran:?}");
 }
 
-/// Returns one snapshot file for each value of the key `k`.
+/// Returns one snapshot file per element of `values`, in which the key `k` has that value.
 fn snapshots<const N: usize>(dir: &Path, values: [&str; N]) -> [PathBuf; N] {
     values.map(|value| {
         let source = Cluster::start("source", 1, &[]);
@@ -116,7 +116,8 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
     std::fs::write(&segment, old).expect("written");
     refused(member, "the WAL has lost entries");
 
-    // Simulate a write whose first sector was lost in a power failure.
+    // Simulate a torn WAL write after a power failure: its first sector is missing, but its second
+    // reached the disk.
     let used = current.iter().rposition(|byte| *byte != 0).expect("a batch");
     current[used + 512..used + 1024].fill(0xab);
     std::fs::write(&segment, current).expect("written");
@@ -206,8 +207,8 @@ fn a_member_with_another_initial_state_is_refused_until_it_is_restored_like_the_
     restore(&theirs, second, &right, &[]);
     first.start();
     starts_with_value(second, "right");
-    // The fingerprint of the restored state, which members compare to detect different restores,
-    // must survive later writes and a restart.
+    // Members compare a fingerprint of their restored state, to detect that they were restored from
+    // different snapshots. The fingerprint must survive later writes and a restart.
     ok(second, &["put", "later", "v"]);
     first.terminate();
     starts_with_value(first, "right");

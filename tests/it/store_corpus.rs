@@ -140,8 +140,8 @@ fn a_store_of_an_earlier_format_is_whole() {
     }
 }
 
-/// Mutates single bytes of every seed input, with checksums recomputed. This is a weak fuzzer, but
-/// it is part of every test run.
+/// Changes one byte at a time in every seed input of the fuzzing corpus, and opens the result with
+/// its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
 #[test]
 fn neighbours_of_the_corpus_are_opened_or_refused() {
     let (mut clean, mut tried) = (0, 0);

@@ -15,8 +15,8 @@ fn flag(name: &str, path: &std::path::Path) -> [String; 2] {
     [format!("--{name}"), path.display().to_string()]
 }
 
-/// A member with TLS on a client port and its peer port, and one plaintext client port for
-/// `wait_serving`.
+/// A member with three ports: a TLS client port, a TLS peer port, and a plaintext client port on
+/// which the test checks that the member is up.
 struct Secured {
     member: Member,
     /// `host:port` of the TLS client port. `peers` is that of the peer port.
@@ -124,7 +124,8 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let connect = || connect(&it.clients, &it.authority.file, Some(&guest)).expect("TCP");
     let serial = |stream: &crate::certificates::TlsStream| {
         let chain = stream.conn.peer_certificates().expect("a certificate");
-        // Compare the whole certificate, which includes the serial number.
+        // Return the whole certificate instead of parsing out its serial number. Callers only
+        // compare the results.
         chain[0].to_vec()
     };
     let mut old = connect();
@@ -142,7 +143,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let mut new = connect();
     assert_eq!(request(&mut new, "/version", false).expect("answered").0, 200);
     assert_ne!(serial(&new), serial(&old));
-    // Existing connections survive the change.
+    // Existing connections survive the change of certificate.
     assert_eq!(request(&mut old, "/version", false).expect("still there").0, 200);
 
     // A newly revoked certificate is refused at its next handshake.
@@ -175,7 +176,8 @@ async fn a_certificate_names_its_user_to_grpc_alone() {
     assert_eq!(&answer, b"HTTP/1.1 400");
 }
 
-/// The members authenticate each other with peer certificates.
+/// A cluster whose members authenticate each other with peer certificates keeps serving while those
+/// certificates are renewed.
 #[test]
 fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     let flags = ["--peer-client-cert-auth", "--peer-cert-allowed-cn=m1,m2,m3"];

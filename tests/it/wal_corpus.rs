@@ -124,8 +124,8 @@ fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
     }
 }
 
-/// Mutates single bytes of every seed input, with checksums recomputed. This is a weak fuzzer, but
-/// it is part of every test run.
+/// Changes one byte at a time in every seed input of the fuzzing corpus, and recovers the result
+/// with its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
 #[test]
 fn neighbours_of_the_corpus_are_opened_or_refused() {
     let mut logs = 0;

@@ -206,8 +206,8 @@ fn manage() -> Gen<Op> {
     prop_oneof![7 => users, 7 => roles, 1 => all].prop_map(Op::Call).boxed()
 }
 
-/// Generates a permission of a valid type only, because etcd stores an unknown type, which then
-/// permits nothing.
+/// Generates a permission whose type is always valid. Unknown types are left out because etcd
+/// accepts them and stores a permission that allows nothing.
 fn permission() -> Gen<authpb::Permission> {
     (0..=2, range())
         .prop_map(|(perm_type, (key, range_end))| authpb::Permission { perm_type, key, range_end })

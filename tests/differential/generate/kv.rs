@@ -49,7 +49,8 @@ pub fn put() -> Gen<pb::PutRequest> {
         prop::bool::weighted(0.12),
     )
         .prop_map(|(key, value, lease, prev_kv, ignore_value, ignore_lease)| {
-            // Make most requests valid for the chosen `ignore_*` options.
+            // A put with `ignore_value` must have no value, and one with `ignore_lease` no lease.
+            // Make most requests obey this.
             let value = if ignore_value && value.len() < 2 { Bytes::new() } else { value };
             let lease = if ignore_lease && lease < 3 { 0 } else { lease };
             pb::PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease }

@@ -11,9 +11,9 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::v3electionpb as election;
 use quorate::api::proto::v3lockpb;
 
-/// Pairs of a lock or election name and the lease ID to acquire it with. A name is always acquired
-/// with the same lease, and a lease that already holds a name does not wait for it, so no call
-/// blocks. Lease 77 usually does not exist.
+/// Pairs of a lock or election name and the lease ID to acquire it with. No call blocks, because
+/// each name is always acquired with the same lease, and acquiring it again with that lease returns
+/// at once. Lease 77 usually does not exist.
 const HELD: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
 
 pub fn op() -> Gen<Op> {

@@ -47,7 +47,8 @@ fn create() -> Gen<pb::WatchCreateRequest> {
                     key,
                     range_end,
                     start_revision,
-                    // Notifications are sent every ten minutes, so none arrives during a sequence.
+                    // Periodic progress notifications are ten minutes apart, so none arrives during
+                    // a test sequence.
                     progress_notify: notify,
                     filters,
                     prev_kv,

@@ -71,7 +71,7 @@ pub enum Outcome {
     Refused(String),
 }
 
-/// The outcomes of one input on etcd and on Quorate.
+/// The outcomes of one test input (such as a command line or a certificate) on etcd and on Quorate.
 pub struct Trial {
     /// One outcome per etcd release that the input applies to. If there are none, the input is
     /// skipped.
@@ -92,9 +92,9 @@ pub fn prng() -> Prng {
     Prng::new(crate::number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1))
 }
 
-/// Runs `try_form` on each input in `forms`, and fails if etcd and Quorate differ in a way that
-/// `intended` does not list for the category `area`. By default only a seeded random sample of
-/// `quick` inputs is tested.
+/// Runs `try_form` on the test inputs in `forms`, and fails if etcd and Quorate differ, unless the
+/// module `intended` lists that difference for the category `area`. By default only a seeded random
+/// sample is tested, whose size is `quick`.
 pub fn compare<F: Send>(
     area: &str,
     mut forms: Vec<(String, F)>,

@@ -37,7 +37,8 @@ fn the_server_reads_its_configuration_as_etcd_does() {
     compare("configuration", forms(), 30, |input| {
         // Member and cluster IDs are derived from URLs, so all servers must use the same ports.
         let ports = ["client", "peer", "spare"].map(|name| (name, free_port()));
-        // etcd 3.7 has no experimental settings, and ignores them in a variable or a file.
+        // Compare `experimental-*` settings only with etcd before 3.7. That release has removed
+        // them, and ignores them in an environment variable or a file.
         let is_experimental = input.replaces.is_some_and(|key| key.starts_with("experimental-"));
         let minors = input.since..if is_experimental { 7 } else { u32::MAX };
         let releases = releases.iter().filter(|etcd| minors.contains(&etcd.minor));

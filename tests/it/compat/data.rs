@@ -41,7 +41,8 @@ fn opens_whole(commit: &str, format: u32) {
         start(&mut member);
         fixture.replay("content.json", &member);
         if directory == "stopped" {
-            // Overwriting, compacting and deleting old rows gives the old server's responses.
+            // Overwrite, compact and delete data that the old server wrote. The responses must
+            // match those recorded from the old server.
             fixture.replay("workload.json", &member);
         } else {
             // Restart from a checkpoint that this build wrote on top of the old pages.
@@ -77,7 +78,8 @@ fn store_format_4_opens_whole() {
 fn restores_whole(source: &str) {
     let fixture = Fixture::unpack("9d62c21");
     let mut member = fixture.member("restored", &[]);
-    // The recorded peer URL gives the recorded cluster and member IDs. Nothing dials it.
+    // Restore with the old server's peer URL, so that the cluster and member IDs match the recorded
+    // responses. Nothing connects to that URL.
     tool(&[
         "utl",
         "snapshot",

@@ -1,5 +1,5 @@
-//! While the cluster is at version 1, this build writes only what 9d62c21 reads, so that a member
-//! can roll back.
+//! Tests that, while the cluster version is 1, this build writes only what the second release
+//! (commit 9d62c21) can read, so that a member can be rolled back to that release.
 
 use super::codec::{Value, decode};
 use super::fixture::{FLAGS, Fixture, Gateway, start, tool};
@@ -14,7 +14,8 @@ use std::path::Path;
 
 const HOLD: &str = "--hold-cluster-version";
 
-/// Reads a data directory, and requires that all of it belongs to version 1.
+/// Reads a data directory, and panics if it contains anything that is not allowed at cluster
+/// version 1.
 #[track_caller]
 fn read(data_dir: &Path) -> Directory {
     let directory = version1::read(data_dir).unwrap_or_else(|what| {
@@ -42,13 +43,15 @@ fn read(data_dir: &Path) -> Directory {
     directory
 }
 
-/// Returns the rows that do not depend on when and where the member ran.
+/// Returns the store's B+tree entries (rows) that must be equal on every member, whenever and
+/// wherever it ran.
 fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String> {
     let mut rows = BTreeMap::new();
     for ((group, kind, key), (value, live)) in &directory.rows {
         // Skip the rows that hold the applied index and a member's client URLs.
         if !matches!((*kind, &key[..]), (META, b"s") | (ROOT, [b'm', ..])) {
-            // A buffered row replaces the one in the by-key tree, which comes first.
+            // A row in the overwrite buffer is newer than the row with the same key in the `BY_KEY`
+            // tree. It is visited later, so it replaces that row in the map.
             let kind = if *kind == BY_KEY_BUFFER { BY_KEY } else { *kind };
             rows.insert((*group, kind, key.clone()), format!("{live} {}", value.escape_ascii()));
         }
@@ -56,8 +59,9 @@ fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String
     rows
 }
 
-/// Members of both releases install each other's rows from Raft snapshots, and raise CORRUPT if
-/// their running hashes differ.
+/// Replaying the Raft log of release 9d62c21 must give the same store contents and state hashes as
+/// that release computed. In a mixed cluster, members install each other's Raft snapshots, and
+/// raise the CORRUPT alarm if their hashes differ.
 #[test]
 fn a_released_log_gives_the_released_rows_and_state_hashes() {
     let fixture = Fixture::unpack("9d62c21");
@@ -151,8 +155,8 @@ fn a_cluster_created_at_version_1_writes_nothing_newer() {
     assert!(read(&member.data_dir).rows.contains_key(&(1, BY_KEY, b"key".to_vec())));
 }
 
-/// The directories whose code defines the disk format, each after the module name under which
-/// tests/compat/disk/ records its constants.
+/// The source directories that define the disk format, as (module name in tests/compat/disk/,
+/// directory).
 const FORMAT_SOURCES: [(&str, &str); 7] = [
     ("btree", "crates/storage/src/btree"),
     ("wal", "crates/storage/src/wal"),
@@ -189,7 +193,8 @@ fn format_constants() -> BTreeSet<String> {
     found
 }
 
-/// The workload above cannot reach a feature that is added later, so the source is searched too.
+/// Searches the source for disk format constants, and requires each to be listed in
+/// tests/compat/disk/. This catches new features that the other tests' workloads never use.
 #[test]
 fn every_disk_format_constant_is_recorded_under_a_cluster_version() {
     let recorded: BTreeSet<String> =

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The flags that the archives were recorded with.
+/// The flags that the old servers ran with when they wrote the archives in tests/compat/data/.
 pub const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--cache-bytes=1048576"];
 
 pub struct Fixture(TempDir);
@@ -30,7 +30,7 @@ impl Fixture {
         self.0.path().join(name)
     }
 
-    /// Configures the recorded member with the data directory `directory`, without starting it.
+    /// Configures a member to run on the fixture's data directory `directory`, without starting it.
     pub fn member(&self, directory: &str, flags: &[&str]) -> Member {
         let ports = (free_port(), free_port());
         let cluster = format!("m1=http://127.0.0.1:{}", ports.1);
@@ -73,15 +73,16 @@ fn is_expected(step: &Value, response: &Value) -> bool {
     let Some(expected) = step["response"].as_object() else {
         return response["code"] == step["code"];
     };
-    // An omitted field counts as empty, so an exact response must have no extra fields either.
+    // `contains` ignores extra fields, so compare the field counts too. A field that the recorded
+    // response omits was empty, and must still be empty.
     let is_exact = response.as_object().is_some_and(|it| it.len() == expected.len());
     response.get("code").is_none()
         && contains(response, &step["response"])
         && (is_exact || step["partial"] == true)
 }
 
-/// Returns whether `actual` matches `expected`, ignoring extra fields. Key-value pairs must be
-/// equal.
+/// Returns whether `actual` matches `expected`. An object in `actual` may have extra fields, unless
+/// it is an etcd key-value pair (it has a `key` field).
 fn contains(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(_), Value::Object(fields)) if !fields.contains_key("key") => {
@@ -148,7 +149,7 @@ impl Gateway {
     fn post(&self, path: &str, headers: &str, body: &str) -> std::io::Result<Value> {
         let mut socket = std::net::TcpStream::connect(&self.address)?;
         socket.set_read_timeout(Some(WAIT_TIMEOUT))?;
-        // HTTP/1.0 has no chunked responses.
+        // Use HTTP/1.0, so that the response is not chunked.
         let (host, length) = (&self.address, body.len());
         let request = format!(
             "POST /v3/{path} HTTP/1.0\r\nHost: {host}\r\n{headers}Content-Length: {length}\r\n\r\n{body}"
@@ -160,12 +161,14 @@ impl Gateway {
     }
 }
 
-/// Starts a member and waits until it serves. `/health` cannot be used: the fixtures have an alarm.
+/// Starts a member and waits until it serves. It does not poll `/health`, which always fails
+/// because the fixtures have an active alarm.
 pub fn start(member: &mut Member) {
     member.start();
     let (begun, mut gateway) = (Instant::now(), Gateway::new(member));
     loop {
-        // Auth is enabled in every fixture, so this error means that the member is serving.
+        // Auth is enabled in every fixture, so a serving member refuses this anonymous read with
+        // "user name is empty".
         let response = gateway.send("", "", "kv/range", &json!({"key": "eA=="}));
         if response["message"] == "etcdserver: user name is empty" {
             return;

@@ -10,8 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// Returns the recorded lines of both releases that start with one of `kinds`, except the lines of
-/// 8451ed1 that 9d62c21 has superseded.
+/// Returns the recorded interface lines that start with one of `kinds`, for the first release
+/// (commit 8451ed1) and the second (9d62c21). Omits the lines of the first that the second
+/// replaced.
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
@@ -56,7 +57,8 @@ fn commands_keep_their_options_and_variables() {
     let tools =
         [("quoratectl", quorate_cli::ctl::command()), ("quorateutl", quorate_cli::utl::command())];
     let current = tools.into_iter().flat_map(|(name, mut command)| {
-        // Copies global options into the subcommands, so that an option may move upwards.
+        // `build` copies global options into the subcommands. A subcommand's option therefore still
+        // counts as present after it has been made global.
         command.build();
         describe::command(name, &command)
     });
@@ -73,7 +75,8 @@ fn watch_still_reads_its_variables() {
     let endpoints = format!("--endpoints={}", cluster.endpoints());
     super::fixture::tool(&["ctl", &endpoints, "put", "inside", "value"]);
     let mut watch = Command::new(server_binary());
-    // `false` fails on the first event, which ends the watch.
+    // The watch runs the program `false` for each event. Its failure on the first event ends the
+    // watch.
     watch
         .args(["ctl", &endpoints, "watch", "--rev=1", "--", "false"])
         .envs(named.into_iter().zip(["a", "z"]));
@@ -141,7 +144,8 @@ fn metrics(page: &str) -> Vec<String> {
     found
 }
 
-/// The scenario is that of tests/compat/record/endpoints.py.
+/// Checks that every metric of the earlier releases is still exported. The cluster gets the same
+/// requests as in tests/compat/record/endpoints.py, which recorded those metrics.
 #[test]
 fn metrics_are_still_exported() {
     let cluster = Cluster::start("compat-metrics", 2, &["--metrics=extensive"]);
@@ -153,7 +157,7 @@ fn metrics_are_still_exported() {
     ctl(&["keyspace", "create", "team", "--copies=2"]);
     ctl(&["--keyspace=team", "put", "k", ""]);
     http_get(&cluster.members[0].client(), "/readyz").expect("a page");
-    // Some series appear only with the first round trip between the members.
+    // Poll, because some series appear only after the members have measured their first round trip.
     let (kinds, begun, mut current) = (["metric ", "label "], Instant::now(), BTreeSet::new());
     while !released(&kinds).is_subset(&current) && begun.elapsed() < WAIT_TIMEOUT {
         for member in &cluster.members {

@@ -1,8 +1,9 @@
 //! A strict reader of data directories at cluster version 1: store format 4 and WAL format 1, as
-//! 9d62c21 reads and writes them.
+//! the second release (commit 9d62c21) reads and writes them.
 //!
-//! It shares no code with the store and the WAL, so that it does not change when they do. It must
-//! never learn a new tag or field: 9d62c21 will not. Checksums are left to the fixtures' tests.
+//! The reader shares no code with the store and the WAL, so that it does not change when they do.
+//! Never add a tag or field to it, because it must accept only what that release accepts. It does
+//! not verify checksums; the tests that open the recorded data directories cover those.
 
 use bytes::Bytes;
 use std::collections::BTreeMap;
@@ -14,15 +15,15 @@ pub const META: u8 = 3;
 pub const BY_KEY_BUFFER: u8 = 6;
 pub const ROOT: u8 = 10;
 
-/// Group, tree kind and key.
+/// Identifies a B+tree entry (a row) in the store: Raft group ID, tree kind and key.
 pub type RowKey = (u64, u8, Vec<u8>);
 
 /// What a data directory holds.
 #[derive(Default)]
 pub struct Directory {
-    /// The value and the live flag of each row.
+    /// Every B+tree entry in the store: its value, and whether the tree counts it as live.
     pub rows: BTreeMap<RowKey, (Vec<u8>, bool)>,
-    /// The running state hashes that the store remembers, by group and log index.
+    /// The hashes of the replicated state that the store has saved, by Raft group and log index.
     pub hashes: BTreeMap<(u64, u64), u64>,
     /// Kind and data of the WAL's entries, by group and log index.
     pub entries: BTreeMap<(u64, u64), (u8, Bytes)>,
@@ -80,7 +81,7 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
             }
             wal if wal.starts_with("wal/") && wal.ends_with(".tmp") => Ok(()),
             "lock" => Ok(()),
-            // 9d62c21 ignores these files, and they hold no data that it would miss.
+            // Release 9d62c21 ignores these files, which is safe because it needs nothing in them.
             "clean-shutdown" | "initial-state" | "wal-dir" | "snap/reserve" => Ok(()),
             _ => Err("a file that 9d62c21 neither reads nor keeps up to date".to_string()),
         };
@@ -89,7 +90,7 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
     Ok(directory)
 }
 
-/// The extent that a page reference points to.
+/// Returns the bytes of the consecutive pages that an encoded page reference points to.
 fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
     let (page, pages) = (Scan(reference).fixed(8)?, Scan(reference.get(20..)?).fixed(4)?);
     file.get(page as usize * PAGE..)?.get(..pages as usize * PAGE)
@@ -97,7 +98,8 @@ fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
 
 type Leaves<'a> = Vec<(&'a [u8], &'a [u8], bool)>;
 
-/// Key, value and live flag of every entry below a node.
+/// Returns the key, value and live flag of every leaf entry in the B+tree whose root is at
+/// `reference`.
 fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
     let node = extent(file, reference)?;
     let mut header = Scan(node);
@@ -174,7 +176,7 @@ fn auth_row(key: &[u8], value: &mut Scan) -> Option<()> {
 fn keyspace_row(value: &mut Scan) -> Option<()> {
     let members = |value: &mut Scan| value.list(Scan::varint).map(drop);
     members(value)?;
-    // Name, quota, phase, limits and the kind of load.
+    // The keyspace's name, quota, phase and limits, and the backup it was restored from, if any.
     value.bytes()?;
     value.varint()?;
     value.byte_below(4)?;
@@ -185,7 +187,7 @@ fn keyspace_row(value: &mut Scan) -> Option<()> {
     if value.0.is_empty() {
         return Some(());
     }
-    // The placement, in the order of its fields. The weight is optional.
+    // The fields of `Placement`, in order. The last one, `weight`, is optional.
     value.varint()?;
     (0..3).try_for_each(|_| members(value))?;
     value.byte_below(8)?;
@@ -210,7 +212,8 @@ fn root_row(tag: u8, value: &mut Scan) -> Option<()> {
         b'g' => keyspace_row(value)?,
         b's' => drop((value.bytes()?, value.flag()?, value.flag()?)),
         b'r' | b'n' => {}
-        // The text of a downgrade target, and the context of a configuration change (see `wire`).
+        // Skip the value: `v` holds a downgrade's target version as text, and `d` holds the context
+        // of a configuration change, whose encoding the `wire` tests cover.
         b'v' | b'd' => value.0 = &[],
         _ => return None,
     }
@@ -273,7 +276,7 @@ impl Directory {
             (META, b"l", _) => value.take(8).map(drop)?,
             (META, [b'a', .., 1 | 2], 10) => {}
             (META, [b'u', key @ ..], _) => auth_row(key, value)?,
-            // A lease, and a key that is attached to one.
+            // Tree kind 4 holds the leases, and kind 5 the keys attached to each lease.
             (4, _, 8) => value.varints(3)?,
             (5, _, 9..) => {}
             (ROOT, [tag, ..], 9) if group == 1 => root_row(*tag, value)?,
@@ -288,7 +291,8 @@ impl Directory {
         }
         let word = |at: usize| Scan(&file[at..]).fixed(8).expect("a whole word");
         let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
-        // In a recycled segment, the current batches are followed by stale ones with lower numbers.
+        // Stop at the first batch that is out of sequence: a recycled segment still has old batches
+        // after the current ones.
         while file[at..].starts_with(b"BTCH") && word(at + 8) == number {
             let mut records = Scan(&file[at + 24..]);
             loop {

@@ -9,9 +9,9 @@ use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
 use quorate_engine::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The types that `Value` wraps. Every type that they contain is also sent to peers or written to
-/// the Raft log. `LeaseMessage` and `Limit` are listed because the engine carries them as plain
-/// bytes and numbers.
+/// The top-level types that are sent to peers or written to the Raft log, and that `codec::Value`
+/// can hold. The types nested in them are found from the source. `LeaseMessage` and `Limit` must be
+/// listed too, because the engine carries them as plain bytes and numbers.
 const ROOTS: [&str; 10] = [
     "Proposal",
     "ConfChange",
@@ -24,8 +24,8 @@ const ROOTS: [&str; 10] = [
     "LeaseMessage",
     "Limit",
 ];
-/// The modules that declare `ROOTS` and the types they contain. If two declare the same name, the
-/// later one counts: the server's `Proposal` hides the engine's generic one.
+/// The source paths that declare the types in `ROOTS` and the types nested in them. If a name is
+/// declared twice, the later path wins, so the server's `Proposal` hides the engine's generic one.
 const SOURCES: [&str; 8] = [
     "crates/raft/src/types",
     "crates/engine/src/types",
@@ -36,7 +36,8 @@ const SOURCES: [&str; 8] = [
     "src/kv/types",
     "src/kv/lease_messages.rs",
 ];
-/// Types and variants that were renamed after they were recorded, as (current, recorded).
+/// Types and variants that were renamed after tests/compat/wire/ recorded them, as (current name,
+/// recorded name).
 const RENAMED: [(&str, &str); 12] = [
     ("ClusterCommand::CreateGroup", "RootCommand::CreateKeyspace"),
     ("ClusterCommand::GroupLoaded", "RootCommand::KeyspaceLoaded"),
@@ -51,17 +52,19 @@ const RENAMED: [(&str, &str); 12] = [
     ("DirectoryMark(", "Mark("),
     ("LoadChunk {", "Piece {"),
 ];
-/// An enum that may gain variants: it is sent as a number, and a member reads an unknown number as
-/// `Unhealthy`.
+/// An enum that may gain variants without breaking older members. It is sent as a number, and a
+/// member decodes an unknown number as `Error::Unhealthy`.
 const OPEN_ENDED: &str = "Error";
-/// A variant that only carries an encoded `LeaseMessage`, whose own variants are recorded.
+/// A variant that needs no recorded sample. It only wraps an encoded `LeaseMessage`, whose variants
+/// have their own samples.
 const ENVELOPE: &str = "NodeMessage::Extension";
-/// A variant that has no encoding of its own. It is sent as `Refusal::NotMet`, which a test below
-/// checks.
+/// A variant that needs no recorded sample, because it is encoded as `Refusal::NotMet`. A test
+/// below checks that encoding.
 const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 
-/// The cluster version that the code demands before it uses a value. Types without a
-/// `min_version()` cannot be held back, so they cannot get new variants until they have one.
+/// Returns the cluster version that must be in effect before a member may send `value`. A type
+/// without a `min_version()` method is always sent, so it needs that method before it can gain a
+/// variant.
 pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
         Value::Proposal(proposal) => proposal.command.min_version(),
@@ -70,7 +73,8 @@ pub fn min_version(value: &Value) -> ClusterVersion {
     }
 }
 
-/// Replaces the current names in a variant's label or a `Debug` text with the recorded ones.
+/// Replaces the type and variant names in `text` with the older names that tests/compat/wire/ uses
+/// (see `RENAMED`).
 fn with_recorded_names(text: &str) -> String {
     RENAMED.iter().fold(text.to_string(), |text, &(current, old)| text.replace(current, old))
 }
@@ -81,7 +85,8 @@ fn unhex(text: &str) -> Bytes {
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// The lines that start with `kind`, split into the `N` fields after it.
+/// Returns the lines of tests/compat/wire/vN.txt whose first word is `kind`. Each comes with its
+/// file's cluster version, and with the rest of the line split into `N` fields.
 fn records<const N: usize>(kind: &str) -> Vec<(ClusterVersion, [String; N])> {
     let record = |(version, line): (ClusterVersion, String)| {
         let rest = line.strip_prefix(kind)?.strip_prefix(' ')?;
@@ -143,7 +148,8 @@ fn declarations(code: &str) -> BTreeMap<&str, (bool, &str)> {
     found
 }
 
-/// `Enum::Variant` for every enum that `ROOTS` contain, as the source declares them.
+/// Returns `Enum::Variant` for each variant of every enum reachable from the types in `ROOTS`, by
+/// parsing the source code.
 fn declared_variants() -> BTreeSet<String> {
     let code: String = SOURCES.map(source).concat();
     let declarations = declarations(&code);

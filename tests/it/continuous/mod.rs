@@ -145,9 +145,10 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
     script("continuous-bases", "127.3.62", commands);
 }
 
-/// A script that backs up a cluster, a rolled-back copy of it and a newly created cluster, and
-/// checks that the backup keeps three separate histories. To make them hard to tell apart, the
-/// later clusters reach the first one's revision, and the rolled-back copy repeats its last write.
+/// A script that backs up three clusters into one directory: an original, a rolled-back copy of it,
+/// and a newly created cluster. The backup must keep three separate histories. To make the clusters
+/// hard to tell apart, the later two reach the original's revision, and the copy repeats the
+/// original's last write.
 const HISTORIES: &str = r#"
     histories() { test "$(ls kept | wc -l)" = $1; }
     up one; ctl put a 0; down; cp -a one image
@@ -288,9 +289,9 @@ fn one_keyspace_is_restored_into_a_running_cluster() {
     script("continuous-tenant", "127.3.69", commands);
 }
 
-/// Restores and extends a backup that the first release wrote. The backup starts with a snapshot
-/// that holds `a`=1, and `who`=first in the keyspace `team`. The changes `a`=2, `leased`=x and
-/// `who`=second follow at 10:10:05, and `b`=1 and a delete of `a` at 10:10:07.
+/// Restores and extends a checked-in backup of format 1, which earlier releases wrote. Its snapshot
+/// holds `a`=1 in the default keyspace and `who`=first in the keyspace `team`. The changes `a`=2,
+/// `leased`=x and `who`=second follow at 10:10:05. At 10:10:07, `b` is set to 1 and `a` is deleted.
 #[requires(etcdctl)]
 #[test]
 fn format_1_is_restored_and_added_to() {
@@ -364,7 +365,7 @@ fn many_idle_keyspaces_are_followed() {
 #[requires(etcdctl)]
 #[test]
 fn endpoints_come_from_discovery_srv() {
-    // An invalid name fails before any query is sent.
+    // Use an invalid domain name, so that the command fails without sending a DNS query.
     let commands = r#"
         up one; refused "" once --discovery-srv 'not..a domain'; test "$(count '*.gz')" = 0
     "#;

@@ -107,7 +107,8 @@ fn a_member_without_a_replica_names_what_is_lost() {
     lists(first, &[], &healthy);
     assert_eq!(labelled("single", "no-replicas"), None);
 
-    // Deleting the affected keyspaces, as the error message advises, unblocks the removal.
+    // `member remove` succeeds once the keyspaces that depend on the member have been deleted, as
+    // its error message advises.
     third.kill();
     ok_eventually(first, &["keyspace", "delete", "single"]);
     assert_eq!(labelled("single", "no-replicas"), None, "a deleted keyspace raises no alert");
@@ -149,7 +150,8 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
     lists(first, &["--command-timeout=1s"], &partial).fails("the list is partial");
     diagnoses(first, &[], &[&findings[..], &["is catching up"]].concat());
 
-    // Authentication by password needs a quorum too.
+    // Repeat the checks with auth enabled. They must still work, although authentication by
+    // password also needs a quorum.
     second.start();
     first.wait_until_serving();
     ok_eventually(first, &["user", "add", "root:secret"]);

@@ -33,7 +33,8 @@ fn place(at: &Member, name: &str, on: &str) {
     ok(at, &["--keyspace", name, "put", "who", name]);
 }
 
-/// Waits until `key` has `value`. It retries because a restored keyspace may be moving.
+/// Waits until `key` has `value`. The read is retried because a restored keyspace may still be
+/// moving between members.
 #[track_caller]
 fn has_value(at: &Member, flags: &[&str], key: &str, value: &str) {
     let get = [flags, &["get", key, "--print-value-only"]].concat();
@@ -202,8 +203,8 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
     assert_eq!(replicas(member, &[], "e").0, "all");
-    // Without `--from`, the restore would copy the default keyspace's keys and users, so it is
-    // refused.
+    // `all` is a snapshot of the whole cluster. Restoring it into a keyspace without `--from` is
+    // refused, because that would copy the default keyspace's keys and users.
     ok(member, &["keyspace", "delete", "a", "--now"]);
     ctl(member, &["keyspace", "restore", "a", &all]).fails("pass --from=a");
 }

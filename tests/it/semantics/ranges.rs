@@ -80,8 +80,8 @@ fn expected(past: &History, request: &pb::RangeRequest) -> pb::RangeResponse {
         (request.min_create_revision, request.max_create_revision),
     ];
     if request.sort_order() == SortOrder::None && bounds == [(0, 0); 2] && limit > 0 {
-        // With a limit but no sort order or revision filter, etcd takes the first `limit + 1` pairs
-        // in key order before it sorts.
+        // If a request has a limit but no sort order or revision filter, etcd reads only the first
+        // `limit + 1` pairs in key order, and sorts just those.
         kvs.truncate(limit + 1);
     }
     let within =
@@ -188,7 +188,8 @@ fn which_revisions_can_be_read() {
         assert_eq!(&edge.kvs[0].value[..], b"2");
         let newest = server.range(at(-1)).await.expect("below zero means the newest");
         assert_eq!(&newest.kvs[0].value[..], b"3");
-        // In a txn, only revision 0 means the current revision.
+        // A negative revision means the current revision only outside a txn. Inside a txn it is
+        // refused as compacted.
         let inside = |revision| txn([Op::RequestRange(at(revision)), Op::RequestPut(put("j", ""))]);
         assert_eq!(text(server.txn(inside(-1)).await), COMPACTED);
         assert_eq!(text(server.txn(inside(2)).await), COMPACTED);

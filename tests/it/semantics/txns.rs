@@ -178,7 +178,7 @@ fn a_key_is_put_once_and_not_where_it_is_deleted() {
             vec![put("b"), delete("a", "\0")],
             // The two branches of one txn may share a key.
             vec![either(vec![put("a")], vec![put("a")])],
-            // A delete in a later nested txn is not checked against an earlier one's put.
+            // One nested txn may put a key that a later nested txn deletes.
             vec![sub(vec![put("a")]), sub(vec![delete("a", "")])],
         ];
         for ops in allowed {
@@ -203,11 +203,12 @@ fn operations_are_counted_level_by_level() {
         assert_eq!(text(server.txn(request).await), TOO_MANY);
         let other = pb::TxnRequest { failure: list(reads(5)), ..Default::default() };
         assert_eq!(text(server.txn(other).await), TOO_MANY);
-        // A nested txn may have only as many operations as `--max-txn-ops` minus its parent's
-        // count.
+        // The operation limit of a nested txn is `--max-txn-ops` minus the number of operations in
+        // its parent.
         server.txn(txn([Op::RequestTxn(txn(reads(3)))])).await.expect("one and three");
         assert_eq!(text(server.txn(txn([Op::RequestTxn(txn(reads(4)))])).await), TOO_MANY);
-        // Sibling nested txns do not share that remaining allowance: each may use all of it.
+        // Sibling nested txns do not share an operation limit: each may have `--max-txn-ops` minus
+        // the number of operations in the parent.
         let twice = txn([Op::RequestTxn(txn(reads(2))), Op::RequestTxn(txn(reads(2)))]);
         server.txn(twice).await.expect("two and two");
     });

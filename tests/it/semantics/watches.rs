@@ -201,8 +201,8 @@ fn ranges_filters_and_previous_pairs() {
         assert_eq!(previous(&before.next().await), None, "there was none");
         assert_eq!(previous(&before.next().await), Some((b"1".to_vec(), 3)));
         assert_eq!(previous(&before.next().await), Some((b"2".to_vec(), 4)));
-        // A newly created key has no `prev_kv`, even if the same revision deleted its previous
-        // version.
+        // An event that creates a key has no `prev_kv`, even if the key was deleted earlier in the
+        // same revision.
         server.set("c", "3").await;
         assert_eq!(previous(&before.next().await), None);
         let recreate = [Op::RequestDeleteRange(delete("b", "\0")), Op::RequestPut(put("c", "4"))];
@@ -255,7 +255,8 @@ fn one_revision_in_fragments() {
         let (mut whole, _) = WatchStream::start(&server, all.clone()).await;
         let in_parts = pb::WatchCreateRequest { fragment: true, ..all };
         let (mut parts, _) = WatchStream::start(&server, in_parts).await;
-        // Values and previous values together exceed the size of one fragment.
+        // The values and previous values of one txn's events together exceed the size limit of a
+        // watch response, so the response is fragmented.
         let value = "v".repeat(35_000);
         for round in 0..2 {
             let puts = (0..100).map(|n| Op::RequestPut(put(&format!("f/{n:03}"), &value)));

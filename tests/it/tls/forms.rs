@@ -14,8 +14,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 const BOTH_VERSIONS: &str = "1.2 1.3";
 
-/// Asserts that each form's outcome is the expected effect or refusal, and reports all mismatches
-/// together.
+/// Asserts that each test case had its expected result, and reports all mismatches together. Each
+/// item of `outcomes` is (name, actual, expected). An expected error is a substring of the actual
+/// one.
 fn check<'a>(
     outcomes: impl Iterator<Item = (&'a str, Result<String, String>, Result<&'a str, &'a str>)>,
 ) {
@@ -120,8 +121,8 @@ fn a_session_is_not_resumed_after_its_ca_has_expired() {
     let mut server = Server::with_tls(quorate(), "");
     server.set_file("trusted-ca-file", Spec::ca("root").self_signed_pem());
     server.start().expect("it starts");
-    // The CA certificate must not expire before two handshakes have completed. If a slow machine
-    // misses that, retry with a longer lifetime (in seconds).
+    // The test needs two handshakes to complete before the CA certificate expires. If the machine
+    // is too slow for that, retry with a longer lifetime (in seconds).
     for lifetime in [2, 8, 32] {
         let end = SystemTime::now() + Duration::from_secs(lifetime);
         let text = chrono::DateTime::<chrono::Utc>::from(end).format("%Y%m%d%H%M%SZ").to_string();
@@ -225,7 +226,8 @@ fn damaged_certificates_and_keys_cause_no_panic() {
     for spec in specs.filter(|it| it.key.kind == "P-256" && it.signing.hash == "sha256") {
         let der = spec.signed_by(&Spec::ca("root"));
         for _ in 0..20 {
-            // `Jwt::new` is the public entry point to the parser that TLS uses.
+            // TLS uses the same DER parser as `Jwt::new`, which is the public way to reach that
+            // parser.
             match Jwt::new("ES256", None, Some(&damage(&der)), 1) {
                 Ok(_) => accepted += 1,
                 Err(_) => refused += 1,

@@ -11,7 +11,8 @@ use quorate_requires::requires;
 use std::net::UdpSocket;
 use std::process::Command;
 
-/// Set to the path of the hosts file once the test is inside the namespaces.
+/// Environment variable that holds the path of the test's hosts file. It is set only after the test
+/// has restarted itself in its own network and mount namespaces.
 const INSIDE: &str = "QUORATE_TEST_HOSTS_FILE";
 /// A pod has one name for each headless Service that selects it.
 const NAMES: [&str; 2] = ["m1.clients.test", "m1.peers.test"];

@@ -25,7 +25,8 @@ pub struct Chain {
     pub has_wrong_key: bool,
     /// The value of `--client-cert-allowed-hostname` or `--peer-cert-allowed-hostname`.
     pub allowed_hostname: Option<&'static str>,
-    /// Makes the contents of the revocation list's file.
+    /// Returns the contents of the certificate revocation list (CRL) file, if the test case has
+    /// one.
     pub revocations: Option<fn(&Chain) -> Vec<u8>>,
 }
 
@@ -269,7 +270,8 @@ fn keys(table: &mut Table) {
     for (kind, refusal) in KEY_TYPES {
         table.add(&format!("leaf with key {kind}"), refusal, move |it| it.leaf.key.kind = kind);
         table.add(&format!("root with key {kind}"), refusal, move |it| {
-            // The leaf's key of this type is reused, because keys take time to generate.
+            // Give the root the cached key that the test case above uses for its leaf, because keys
+            // are slow to generate.
             it.root.key = Key { kind, owner: "leaf" };
         });
     }

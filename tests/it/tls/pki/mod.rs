@@ -48,7 +48,7 @@ fn cached(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     std::fs::read(path).expect("the key is there")
 }
 
-/// Writes this thread's scratch file in the key directory.
+/// Writes `contents` to a scratch file that only this thread uses, and returns its path.
 fn draft(contents: &[u8]) -> PathBuf {
     let name = format!("draft-{}-{:?}", std::process::id(), std::thread::current().id());
     let path = key_directory().join(name);
@@ -69,8 +69,9 @@ pub fn unpem(text: &[u8]) -> Vec<u8> {
     base64::engine::general_purpose::STANDARD.decode(body).expect("base64")
 }
 
-/// A key is identified by its type and its owner. Types are curve names, `ED25519`, `ED448`,
-/// `RSA-PSS`, and `RSA-BITS` with an optional `-e3` or `-Nprimes`.
+/// Names a cached private key. `kind` is the key type: a curve name, `ED25519`, `ED448`, `RSA-PSS`,
+/// or `RSA-BITS` with an optional `-e3` or `-Nprimes`. `owner` is a label that distinguishes keys
+/// of the same type.
 #[derive(Clone, Copy, Debug)]
 pub struct Key {
     pub kind: &'static str,
@@ -132,7 +133,8 @@ impl Key {
             return key.expect("a key").sign(&random, message).expect("signed").as_ref().to_vec();
         }
         if self.kind.starts_with("ED") {
-            // EdDSA cannot read its message from a pipe.
+            // Use a file, because `openssl` cannot read the message for an EdDSA signature from a
+            // pipe.
             let path = draft(message);
             let name = path.file_name().expect("a file").display();
             let signature = openssl(&format!("pkeyutl -sign -rawin -inkey {file} -in {name}"), b"");

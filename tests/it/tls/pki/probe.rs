@@ -45,8 +45,8 @@ impl Server {
         Server { member, secure: String::new(), prefix: "", dir }
     }
 
-    /// A member with an ordinary certificate on a client port (`prefix` is empty) or on its peer
-    /// port (`peer-`).
+    /// Configures a member with a valid certificate. TLS is on a client port if `prefix` is empty,
+    /// and on the peer port if `prefix` is `peer-`.
     pub fn with_tls(binary: &Path, prefix: &'static str) -> Server {
         let mut server = Server { prefix, ..Server::plain(binary) };
         let member = &mut server.member;
@@ -87,8 +87,8 @@ impl Server {
     pub fn start(&mut self) -> Result<(), String> {
         self.member.start();
         let (begun, runtime, address) = (Instant::now(), runtime(), self.member.client());
-        // Probe over gRPC, because etcd's JSON gateway needs the member's own certificate to be
-        // trusted.
+        // Check for readiness over gRPC, because etcd's JSON gateway works only if the member
+        // trusts its own certificate.
         let read = async || {
             let request = pb::RangeRequest { key: "a".into(), ..Default::default() };
             let mut client = KvClient::new(channel(&address));
@@ -167,7 +167,8 @@ impl Server {
         self.accepts(issued).ok_or_else(|| self.rejection())
     }
 
-    /// The TLS versions with which a client that presents the chain gets an answer.
+    /// Returns the TLS versions, such as `1.2 1.3`, with which the server answers a client that
+    /// presents the certificate chain `issued`. Returns `None` if there are none.
     pub fn accepts(&self, issued: &Issued) -> Option<String> {
         let versions = [("1.2", &rustls::version::TLS12), ("1.3", &rustls::version::TLS13)];
         let accepted =
@@ -176,7 +177,8 @@ impl Server {
             .filter(|it| !it.is_empty())
     }
 
-    /// Starts a member with the files, and returns the TLS versions that OpenSSL can use with it.
+    /// Starts the member with the certificate, key and CA in `files`. Returns the TLS versions with
+    /// which OpenSSL can connect to it.
     pub fn try_files(&mut self, files: &Files) -> Result<String, String> {
         self.set_file("cert-file", &files.certificate);
         self.set_file("key-file", &files.key);
@@ -187,8 +189,8 @@ impl Server {
         self.openssl_versions("").ok_or_else(|| self.rejection())
     }
 
-    /// The TLS versions with which `openssl s_client` completes a handshake. It presents an
-    /// ordinary certificate on request.
+    /// Returns the TLS versions with which `openssl s_client` completes a handshake with the
+    /// member. The client presents a valid certificate if the member asks for one.
     pub fn openssl_versions(&self, options: &str) -> Option<String> {
         let leaf = Spec::leaf("leaf");
         let certificate = pem("CERTIFICATE", &leaf.signed_by(&Spec::ca("root")));
@@ -213,8 +215,8 @@ impl Server {
         Some(versions.join(" ")).filter(|it| !it.is_empty())
     }
 
-    /// Returns the user that a certificate with this subject authenticates as. The first call
-    /// starts the member and creates the users.
+    /// Returns the user that a client certificate with this subject authenticates as. The first
+    /// call starts the member, enables auth, and creates the users `root`, `alice` and `zoé`.
     pub fn user_of(&mut self, subject: &[u8]) -> String {
         let root = Spec::ca("root");
         if !self.member.is_running() {
@@ -246,7 +248,7 @@ pub fn quorate() -> &'static Path {
     Path::new(env!("CARGO_BIN_EXE_quorate"))
 }
 
-/// `quorate ctl` for a TLS endpoint.
+/// Returns a `quorate ctl` command that connects to `address` over TLS.
 pub fn ctl(address: &str) -> Command {
     let mut command = Command::new(quorate());
     command.env_clear().args(["ctl", "--dial-timeout=30s", "--command-timeout=30s"]);
@@ -254,8 +256,9 @@ pub fn ctl(address: &str) -> Command {
     command
 }
 
-/// Whether a tool completes a handshake with a server that presents the chain. `tool` makes the
-/// command from the server's address and the path of the trusted certificates.
+/// Returns whether a command-line tool completes a handshake with a server that presents the
+/// certificate chain `issued`. `tool` builds the command from the server's address and the path of
+/// the trusted certificates.
 pub fn tool_accepts(issued: &Issued, tool: impl FnOnce(&str, &Path) -> Command) -> bool {
     let dir = TempDir::new("pki-tool");
     let trusted = dir.path().join("ca.crt");
@@ -286,7 +289,8 @@ pub fn tool_accepts(issued: &Issued, tool: impl FnOnce(&str, &Path) -> Command) 
     is_accepted
 }
 
-/// A client that presents the chain, accepts any server and resumes its sessions.
+/// Returns a TLS client configuration that presents the certificate chain `issued`, accepts any
+/// server certificate, and resumes sessions.
 pub fn client(
     issued: &Issued,
     version: &'static rustls::SupportedProtocolVersion,

@@ -23,8 +23,8 @@ pub struct Form {
     key: Key,
     private: Contents,
     public: Contents,
-    /// What `try_on` should return for Quorate: its description of which tokens work, or a
-    /// substring of the startup error.
+    /// The expected result of `try_on` for Quorate. `Ok` describes which tokens work, and `Err` is
+    /// a substring of the startup error.
     pub expected: Result<&'static str, &'static str>,
 }
 
@@ -57,8 +57,8 @@ impl Form {
         Ok(())
     }
 
-    /// Starts the member. Reports whether a login gives a usable token, and whether a token that
-    /// OpenSSL signed with the same key is accepted.
+    /// Starts the member with this `--auth-token` configuration. Reports whether a login gives a
+    /// usable token, and whether the member accepts a token that OpenSSL signed with the same key.
     pub fn try_on(&self, server: &mut Server) -> Result<String, String> {
         self.start(server)?;
         let login = pb::AuthenticateRequest { name: "root".into(), password: "secret".into() };

@@ -39,8 +39,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let connections = options.number("connections", 30) as usize;
     let kills = options.number("kills", 2);
     let seconds = options.number("seconds", ttl + 10);
-    // etcd and Quorate revoke 1,000 expired leases per second, so the default limit grows with the
-    // number of leases.
+    // `bound` is how many seconds late a lease may expire. Its default grows with the number of
+    // leases, because etcd and Quorate revoke only 1,000 expired leases per second.
     let bound = options.number("bound", count as u64 / 800 + 5);
     cluster.leader().await;
     let shared = Arc::new(Shared {
@@ -199,7 +199,8 @@ async fn run_keep_alives(cluster: Arc<Cluster>, shared: Arc<Shared>, s: usize, s
                 let mut round_start = Instant::now();
                 loop {
                     for (at, &i) in mine.iter().enumerate() {
-                        // Pause after every 50 leases, to spread the load evenly over the round.
+                        // Pause after every 50 leases, to spread the keep-alives evenly over a
+                        // third of the TTL.
                         if at % 50 == 0 {
                             let due = round_start + round.mul_f64(at as f64 / mine.len() as f64);
                             tokio::time::sleep_until(due.into()).await;

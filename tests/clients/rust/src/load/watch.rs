@@ -119,7 +119,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
                             break;
                         }
                         // The failed txn may still have been applied. That is harmless, because the
-                        // watchers are checked against the history.
+                        // watchers' events are checked against the history read back from the
+                        // cluster.
                         _ => {
                             failures.fetch_add(1, Ordering::Relaxed);
                             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -329,8 +330,8 @@ async fn oracle(cluster: &Cluster, base: i64, prefixes: u64) -> History {
             let end = *kv.key.last().expect("no key is empty");
             history.by_prefix.entry(p).or_default().push((kv.mod_revision, end));
             *history.by_revision.entry(kv.mod_revision).or_default() += 1;
-            // A final key is written twice if its response was lost, so count only the first
-            // occurrence.
+            // The last key of a prefix (`LAST`) is written twice if the response to its first put
+            // was lost, so count only its first event.
             if end == LAST && history.by_prefix[&p].iter().filter(|seen| seen.1 == LAST).count() == 1 {
                 ends += 1;
             }
@@ -362,7 +363,8 @@ fn check_deliveries(received: &[(u64, Vec<Seen>)], history: &BTreeMap<u64, Vec<S
                 _ => verdict.lost += 1,
             }
         }
-        // Any remaining count is an event that was delivered more often than it occurred.
+        // A count that is still positive means that the watcher received that event more often than
+        // the history contains it.
         verdict.twice += times.values().map(|left| *left as u64).sum::<u64>();
     }
     verdict
