@@ -22,8 +22,8 @@ const SOURCES: [&str; 11] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Enables debug assertions in this crate without the profile's `debug-assertions` setting,
-    // which would also compile in the standard library's checks of its unsafe code.
+    // Enable debug assertions in this crate directly. The profile's `debug-assertions` setting
+    // would also compile in the standard library's checks of its own unsafe code.
     if env::var("PROFILE")? == "debug" {
         println!("cargo:rustc-cfg=debug_assertions");
     }
@@ -37,7 +37,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let package = PathBuf::from(env::var("CARGO_MANIFEST_DIR")?);
     let commit = match env::var("QUORATE_GIT_SHA") {
         Ok(commit) if !commit.is_empty() => Some(commit),
-        // Tracking the commit would recompile the tests and the simulator after every `git commit`.
+        // Test builds (feature `inside`) omit the commit. Otherwise every `git commit` would
+        // recompile the tests and the simulator.
         _ if env::var_os("CARGO_FEATURE_INSIDE").is_some() => Some("unknown (test build)".into()),
         // Only a packaged crate has this file. Any enclosing git repository belongs to another
         // project.
@@ -66,7 +67,8 @@ fn checked_out_commit(root: &Path) -> Option<String> {
         return commit_without_git(&git_dir);
     };
     let branch = git(root, &["symbolic-ref", "HEAD"]);
-    // Watch the reflog too, because a packed branch has no ref file until its next commit.
+    // Watch the reflog too. A branch in `packed-refs` has no ref file to watch, but a commit on it
+    // still changes the reflog.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         watch(&root.join(git(root, &["rev-parse", "--git-path", name])?));
     }
@@ -110,8 +112,9 @@ fn abbreviate(hash: &str, is_dirty: bool) -> Option<String> {
 
 /// Compiles mimalloc, the allocator of the binaries.
 fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
-    // libmimalloc-sys has no feature for MI_ENABLE_LARGE_PAGES, and CFLAGS in .cargo/config.toml would
-    // not reach `cargo install`. So that crate only supplies the sources; it is never linked.
+    // Compile mimalloc here in order to set MI_ENABLE_LARGE_PAGES. libmimalloc-sys has no feature
+    // for it, and CFLAGS in .cargo/config.toml would not apply to `cargo install`. That crate only
+    // supplies the sources, and is never linked.
     let include = PathBuf::from(std::env::var("DEP_MIMALLOC_INCLUDE_DIR")?);
     cc::Build::new()
         .file(include.join("../src/static.c"))
@@ -122,9 +125,11 @@ fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .define("MI_BUILD_RELEASE", None)
         .define("MI_DEBUG", "0")
-        // The first access to a transparent huge page waits for 2 MiB to be zeroed.
+        // Disable transparent huge pages, because the first access to one waits for 2 MiB to be
+        // zeroed.
         .define("MI_NO_THP", "1")
-        // With large pages, one live block of 84 to 512 KiB retains up to 4 MiB per size class and thread.
+        // Disable mimalloc's large pages. With them, one live block of 84 to 512 KiB can keep up to
+        // 4 MiB allocated, for each size class and thread.
         .define("MI_ENABLE_LARGE_PAGES", "0")
         .try_compile("quorate_mimalloc")?;
     Ok(())

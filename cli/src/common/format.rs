@@ -9,9 +9,9 @@ pub fn human_limit(bytes: u64) -> String {
     if is_binary(bytes) { binary_bytes(bytes) } else { human_bytes(bytes) }
 }
 
-/// Formats a measured size, such as that of a store. A terminal gets binary units, unless `quota`,
-/// the limit that is shown next to the size (0 for none), looks like a decimal size. Scripts always
-/// get decimal units.
+/// Formats a measured size, such as that of a store. `quota` is the limit that is shown next to the
+/// size, or 0 for none. A terminal gets binary units (MiB), unless `quota` looks like a decimal
+/// size. Scripts always get decimal units (MB).
 pub fn human_size(bytes: u64, quota: u64) -> String {
     match super::terminal::stdout_is_terminal() && is_binary(quota) {
         true => binary_bytes(bytes),

@@ -20,7 +20,8 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\0'..='\x7f' => {
                     write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail")
                 }
-                // Go also prints the characters that Rust leaves unescaped.
+                // If Rust's `escape_debug` leaves a character unescaped, Go treats it as printable
+                // too.
                 _ if c.escape_debug().len() == 1 && !c.is_whitespace() => out.push(c),
                 _ if c as u32 > 0xffff => {
                     write!(out, "\\U{:08x}", c as u32).expect("writing to memory cannot fail");

@@ -8,9 +8,9 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that were added next to commands of etcd or of an earlier release. An abbreviation
-/// matches one of these only if it matches no older command, so that existing abbreviations stay
-/// unambiguous.
+/// Commands that etcd's tools and earlier Quorate releases do not have. An abbreviation matches one
+/// of these only if it matches no other command, so that they make no existing abbreviation
+/// ambiguous.
 const OWN_COMMANDS: [&str; 8] =
     ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
@@ -65,7 +65,8 @@ pub fn normalize(tool: &Command, mut args: Vec<OsString>) -> Vec<OsString> {
     let program = usize::from(!tool.is_no_binary_name_set()).min(args.len());
     let mut out: Vec<OsString> = args.drain(..program).collect();
     let mut path = CommandPath(vec![tool]);
-    // clap adds `help` later, so it is not among the commands that `h` could abbreviate.
+    // Expand `h` to `help` here. clap adds the `help` command only when it parses, so the search
+    // for abbreviations below would not find it.
     if let Some(at) = path.next_word(&args).filter(|at| args[*at] == "h") {
         args[at] = "help".into();
     }
@@ -139,8 +140,9 @@ impl<'a> CommandPath<'a> {
         self.flag(|flag| flag.get_short() == Some(letter.into()))
     }
 
-    /// Returns the position of the first argument that is neither a flag nor a flag's value. A flag
-    /// of a subcommand that has not been found yet is assumed to take a value.
+    /// Returns the position of the first argument that is neither a flag nor a flag's value. An
+    /// unknown flag is assumed to take a value, because it may belong to a subcommand later on the
+    /// line.
     fn next_word(&self, args: &[OsString]) -> Option<usize> {
         let mut at = 0;
         loop {

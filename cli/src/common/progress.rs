@@ -26,7 +26,7 @@ enum Unit {
     Steps,
     Bytes,
     /// Progress is the number of bytes that this process has read since the operation started. The
-    /// field is the process's total at that start.
+    /// field is the number that it had read before then.
     Reading(u64),
 }
 

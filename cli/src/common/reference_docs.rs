@@ -91,8 +91,8 @@ fn visible(command: &Command) -> impl Iterator<Item = &Command> {
     command.get_subcommands().filter(|command| !command.is_hide_set())
 }
 
-/// Appends the section for `command` and its subcommands. `names` is the tool's name to print on
-/// the page, and the name that the help text's examples use, which is replaced by the first.
+/// Appends the section for `command` and its subcommands. `names.0` is the tool's name on the page.
+/// It replaces `names.1`, which is the tool's name in the help text's examples.
 fn section(out: &mut String, names: (&str, &str), parent: &str, command: &Command) {
     let path = format!("{parent}{}", command.get_name());
     let level = if parent.is_empty() { "##" } else { "###" };

@@ -216,7 +216,8 @@ impl Service<Request<Body>> for ClientChannel {
     }
 }
 
-/// Minimum size of a Range response for which a progress thread is started.
+/// Minimum size of a Range response whose download shows a progress indicator. The indicator needs
+/// its own thread.
 const LARGE_RANGE_BYTES: u64 = 1 << 20;
 
 /// The body of a Range response, which shows the download's progress. The total size comes from the
@@ -352,7 +353,8 @@ impl Connection {
         }
     }
 
-    /// Wraps `channel` for the selected keyspace, and authenticates if credentials were given.
+    /// Wraps `channel` so that each request names the selected keyspace. If credentials were given,
+    /// also authenticates, so that each request carries the auth token.
     async fn authenticate_channel(&self, channel: Channel) -> Result<ClientChannel, Failure> {
         let value = |text: &str| HeaderValue::from_str(text).map_err(|error| error.to_string());
         let keyspace = self.keyspace.as_deref().map(value).transpose()?;
@@ -386,8 +388,9 @@ impl Connection {
         let name =
             self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
         let Some(name) = name else { return Ok(()) };
-        // Only a server without keyspaces answers this RPC with `Unimplemented`. Quorate also
-        // rejects it inside a named keyspace, immediately, but with another code.
+        // Probe with the List RPC. A server without keyspaces answers `Unimplemented`. Quorate
+        // rejects the RPC at once too, because it is sent inside a named keyspace, but with a
+        // different code.
         let mut client = KeyspacesClient::new(client_channel.clone());
         let list_call = client.list(KeyspaceListRequest { name: name.clone() });
         match tokio::time::timeout(self.wait_limit(), list_call).await {
@@ -396,7 +399,8 @@ impl Connection {
                  the flag and unset QUORATE_KEYSPACE"
             )
             .into()),
-            // A transport error does not reveal whether the server is Quorate.
+            // Report a transport error as it is, because it does not show whether the server is
+            // Quorate.
             Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(status.into()),
             Ok(_) => Ok(()),
             Err(_) => Err("context deadline exceeded".to_string().into()),
@@ -419,9 +423,10 @@ impl Connection {
             stated => stated == Scheme::Tls,
         };
         let side = is_tls.then(|| self.side(port)).transpose()?;
-        // Fall back from TLS to plaintext only where the user does not expect to authenticate a
-        // remote server: on a Unix socket, or if --insecure-skip-tls-verify is the only TLS flag.
-        // With that flag alone, etcdctl 3.5 uses plaintext and 3.6 uses TLS.
+        // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
+        // verified. That is the case on a Unix socket, and if --insecure-skip-tls-verify is the
+        // only TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
+        // must work.
         let may_be_plain = scheme == Scheme::Unstated
             && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
         let host = self.discovery_srv.clone().unwrap_or(server_name);
@@ -447,8 +452,8 @@ impl Connection {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
             client_key_file: self.key_file.clone(),
-            // `auto` skips verification of the server, as it does between members with self-signed
-            // certificates.
+            // `auto` turns off verification of the server's certificate. Members use the same
+            // setting with self-signed certificates.
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
@@ -457,7 +462,8 @@ impl Connection {
 
     /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
     pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
-        // Use the TLS settings for peer ports, which do not offer HTTP/2 through ALPN.
+        // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. The TLS settings for peer
+        // ports do not offer it through ALPN.
         let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
         let host = match &self.discovery_srv {
             Some(domain) => domain.clone(),
@@ -481,9 +487,9 @@ impl Connection {
     }
 }
 
-/// Returns a hint to append to the text of a status that was caused by a broken connection. In TLS
-/// 1.3, a server rejects a client certificate only after the client has finished its handshake, so
-/// the rejection shows up as such a status.
+/// If `status` was caused by a closed connection, returns a hint about TLS to append to its text.
+/// In TLS 1.3, a server rejects a client certificate only after the client has finished its
+/// handshake, so the client sees only a closed connection.
 pub fn why_closed(status: &tonic::Status) -> Option<String> {
     let why = root_cause(std::error::Error::source(status)?);
     (why != tonic::TimeoutExpired(()).to_string()).then(|| {

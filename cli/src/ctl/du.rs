@@ -90,7 +90,8 @@ impl Du {
     /// or the whole key if it has no more segments.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let delimiter = self.delimiter.to_string().into_bytes();
-        // A leading delimiter belongs to the first segment and does not end one.
+        // Skip the first byte after the prefix, so that a leading delimiter does not produce an
+        // empty segment.
         let ends =
             (self.prefix.0.len() + 1..key.len()).filter(|at| key[*at..].starts_with(&delimiter));
         let end = ends.map(|at| at + delimiter.len()).nth(self.depth.max(1) - 1);

@@ -56,10 +56,11 @@ impl History {
             ..Default::default()
         };
         watches.add(from(1));
-        // Open the stream before the loop. Inside the loop, each tick of the progress timer would
-        // cancel the connection attempt.
+        // Open the watch stream here. If `watches.next()` opened it in the loop below, each tick of
+        // the timer would cancel the connection attempt.
         watches.open().await?;
-        // The server answers a progress request only after it has sent all past events.
+        // Progress requests detect the end of the history: the server answers one only after it has
+        // sent all past events.
         let mut progress_timer = tokio::time::interval(PROGRESS_INTERVAL);
         loop {
             let response = biased_select! {
@@ -81,8 +82,8 @@ impl History {
                     .call_kv(then, async |kv, request| kv.range(request).await)
                     .await?
                     .into_inner();
-                // A value that was written before the compaction and survived it has no watch
-                // event.
+                // Report the value that the key had at the compaction. It was written earlier, so
+                // the watch delivers no event for it.
                 then.kvs
                     .iter()
                     .filter(|kv| kv.mod_revision < revision)

@@ -77,7 +77,8 @@ impl Form {
             }
         }
         let text = match (self, std::str::from_utf8(&kv.value)) {
-            // Print the original text to keep large integers exact. JSON is also valid YAML.
+            // Parsing has rounded a large integer, so print the original JSON text instead. JSON is
+            // also valid YAML.
             (Form::Json | Form::Yaml, Ok(json)) if is_rounded(&value) => json.trim().to_string(),
             (Form::Json, _) => format!("{value:#}"),
             _ => yaml_text(&value),

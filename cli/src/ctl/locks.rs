@@ -126,7 +126,8 @@ impl Lock {
         let stop = async {
             interrupted.await;
             if session.has_won.get() && !exec.is_empty() {
-                // A terminal also sends the signal to the child, which decides whether to exit.
+                // Keep the lock while the child process runs. A terminal sends the signal to the
+                // child too, and the child decides whether to exit.
                 std::future::pending().await
             }
         };

@@ -53,9 +53,9 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
         let incomplete =
             why_incomplete(&saved, downloaded.left_out).map_err(|it| it.to_string())?;
         let name = || {
-            // Keep the existing file as `.previous` if it is complete and the new snapshot is
-            // worse. A scheduled job that always writes the same name must not lose its last
-            // complete backup.
+            // Keep an existing complete snapshot as `.previous` if the new one is worse: it lacks
+            // keyspaces, or only the new one has a keyspace that was saved without a quorum. A
+            // scheduled job that always writes the same file must not lose its last good backup.
             let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
             let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {

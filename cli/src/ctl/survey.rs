@@ -49,8 +49,8 @@ impl EndpointReport {
             let (status, began) = (status.map_err(text)?.into_inner(), Instant::now());
             let get =
                 pb::RangeRequest { key: "health".into(), count_only: true, ..Default::default() };
-            // Permissions are checked only after the quorum has confirmed the read, so an auth
-            // error counts as success.
+            // Count an authorization error as a successful read, because the server checks
+            // permissions only after a quorum has confirmed the read.
             let reads = !status.is_learner
                 && status.leader != 0
                 && (KvClient::new(channel).range(get).await.err()).is_none_or(|refused| {
@@ -64,8 +64,8 @@ impl EndpointReport {
             Ok((status, read, metrics)) => {
                 EndpointReport { endpoint, status: Ok(status), read, metrics }
             }
-            // A member that cannot authenticate users, or is still catching up, still serves its
-            // metrics.
+            // Fetch the metrics even though the probe failed. A member serves them even if it
+            // cannot authenticate users or is still catching up.
             Err(why) => {
                 let metrics = connection.http_get(&endpoint, "/metrics").await.unwrap_or_default();
                 EndpointReport { endpoint, status: Err(why), read: None, metrics }

@@ -36,7 +36,7 @@ impl Upgrade {
             out.line(format_args!("{}", summary(&status)));
             out.line(format_args!("{}", crate::common::format::table(&COLUMNS, &rows).trim_end()));
         };
-        // A table has no summary line, so each row carries the cluster version.
+        // `-w table` prints no summary line, so add the cluster version to each row.
         let columns = [&COLUMNS[..], &["CLUSTER VERSION"]].concat();
         let with_version = |row: &Vec<String>| [&row[..], &[cluster_version(&status)]].concat();
         let table = (&columns[..], rows.iter().map(with_version).collect());

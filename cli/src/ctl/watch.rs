@@ -75,7 +75,7 @@ impl Watch {
         let args = match &args[..] {
             [] => return Err(Failure::usage("bad number of arguments")),
             [_] | [_, _] => &args[..],
-            // etcdctl also ignores the extra arguments.
+            // More than two arguments: watch only the first, as etcdctl does.
             _ => {
                 eprintln!(
                     "Warning: watch was given more than two arguments: the first argument is the \
@@ -248,8 +248,9 @@ impl Watches<'_> {
         let revisions =
             response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
         let next = revisions.max().unwrap_or(response.header.unwrap_or_default().revision) + 1;
-        // A watch that starts in the past is acknowledged before its events are sent, so the
-        // acknowledgement must not advance its start revision.
+        // Do not advance the start revision on the response that confirms the watch's creation, if
+        // the watch starts at a given revision. That response carries the current revision, but
+        // arrives before the past events.
         if !response.created || create.start_revision == 0 {
             create.start_revision = create.start_revision.max(next);
         }

@@ -30,8 +30,8 @@ impl Listeners {
         let socket = SocketOptions { reuse_port: config.reuse_port };
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
-        // Check only the client URLs for plaintext. Plaintext is normal on the metrics URLs, which
-        // are a separate port for health probes and scrapers.
+        // Do not warn about plaintext on the metrics URLs. It is normal there, because they are a
+        // separate port for health probes and scrapers.
         warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
         let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
         warn_if_plaintext(&config.client_tls, of_keyspaces);

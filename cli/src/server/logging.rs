@@ -213,7 +213,7 @@ where
 #[derive(Default)]
 struct Fields {
     message: String,
-    /// `,"name":value` for each field.
+    /// The event's fields other than its message, each encoded as the JSON text `,"name":value`.
     rest: String,
 }
 

@@ -6,7 +6,7 @@
 use quorate::kv::types::limits;
 use std::path::Path;
 
-/// Amount of the memory limit that is needed for each client thread.
+/// Memory to allow for each client thread. The memory limit divided by this caps the thread count.
 const BYTES_PER_THREAD: usize = 64 << 20;
 /// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
 const BUFFER_BYTES_MIN: usize = 8 << 20;
@@ -39,7 +39,8 @@ impl Memory {
     pub fn waiting_write_bytes(self) -> usize {
         self.part(16, limits::WAITING_WRITES_BYTES_MAX)
     }
-    /// Returns the size of each of a client thread's two buffers.
+    /// Returns the size limit of each of a client thread's two buffers: one for partially received
+    /// requests, and one for unsent responses.
     pub fn client_buffer_bytes(self, threads: usize) -> usize {
         self.part(threads.max(1).saturating_mul(16), limits::CLIENT_BUFFER_BYTES_MAX)
     }

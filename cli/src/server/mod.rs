@@ -81,7 +81,8 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
     }
     if config.memory_lock {
         use rustix::mm::{MlockAllFlags, mlockall};
-        // Without ONFAULT, the address space that the allocator reserves would all become resident.
+        // ONFAULT locks a page only once it is used. Without it, all of the address space that the
+        // allocator reserves would become resident.
         mlockall(MlockAllFlags::CURRENT | MlockAllFlags::FUTURE | MlockAllFlags::ONFAULT).map_err(
             |error| {
                 format!(
@@ -241,8 +242,8 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
-    // Ignore the result: the outcome is logged elsewhere, and the defragmentation is abandoned only
-    // if the member is stopping.
+    // Ignore the result. The defragmentation logs its own outcome, and is abandoned only if the
+    // member is stopping.
     let _ = handle.defragment().await;
 }
 

@@ -309,8 +309,8 @@ impl Connector for Cluster {
         Box::pin(async move {
             let mut connection = self.connection.clone();
             connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
-            // The streaming channel has no timeout, not even for Authenticate, so limit the whole
-            // connection attempt.
+            // Requests on a streaming channel have no timeout, and that includes the Authenticate
+            // request. So put a time limit on the whole connection attempt.
             let limit = connection.command_timeout * 2 + connection.dial_timeout;
             if !self.waits && !connection.dial_timeout.is_zero() {
                 connection.command_timeout = Duration::ZERO;

@@ -158,8 +158,8 @@ fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, St
         ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
             || name == "IDENTITY_ENDPOINT"
     };
-    // Disable the HTTP client's timeout, which covers the whole body. `Store` applies an idle
-    // timeout instead.
+    // Effectively disable the HTTP client's timeout, because it would limit the time for a whole
+    // download. `Store` times out only when no data arrives.
     let defaults = [("timeout".to_string(), "30days".to_string())];
     defaults.into_iter().chain(variables.filter(|(name, _)| is_meant(name))).collect()
 }
@@ -226,7 +226,8 @@ async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
         let Some(chunk) = chunks.next() else { break };
         part.push(chunk?);
         bytes += part[part.len() - 1].len();
-        // Yield, because chunks are compressed on the thread that also serves the watch streams.
+        // Let other tasks run. Producing a chunk compresses it on this thread, which also serves
+        // the watch streams.
         tokio::task::yield_now().await;
     }
     Ok((part.into_iter().collect(), bytes < PART_BYTES))
@@ -377,8 +378,9 @@ impl Scratch {
         let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
         DirBuilder::new().mode(0o700).create(&path)?;
         let lock = File::open(&path)?;
-        // If the file system does not support locks, no other process can lock this directory
-        // either, so none will remove it.
+        // The lock keeps other processes from removing this directory as abandoned. Failing to lock
+        // is harmless on a file system without locks, because a process removes only directories
+        // that it can lock.
         let _ = lock.try_lock();
         Ok(Scratch { path, _lock: lock })
     }

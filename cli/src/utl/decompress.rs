@@ -53,8 +53,8 @@ impl UnpackedFile {
         Ok(readable)
     }
 
-    /// Returns the WAL source to use. An unpacked copy has no WAL of its own, so no WAL is looked
-    /// for next to it.
+    /// Returns where to read the store's WAL from. This is `requested`, except that a temporary
+    /// unpacked copy has no WAL next to it, so `WalSource::Beside` becomes `WalSource::Ignore`.
     pub fn wal(&self, requested: WalSource) -> WalSource {
         match (requested, &self.packed) {
             (WalSource::Beside, Some(_)) => WalSource::Ignore,

@@ -96,7 +96,8 @@ impl Restore {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
-        // Unlike the server, etcdutl does not adapt the default `--initial-cluster` to `--name`.
+        // Use `--initial-cluster` literally, as etcdutl does. The server's parser would adapt the
+        // flag's default value to `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
         // Never overwrite an existing store, whichever member it belongs to.
@@ -156,7 +157,8 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<(RestoreReport, String), String> {
         let name = self.file.to_string_lossy();
-        // The uncompressed backup is about as large as the data directory, so it goes to the same file system.
+        // Put the scratch directory next to the data directory. The uncompressed backup is about as
+        // large as the data directory, so that file system is the most likely to have space.
         let parent = wanted.data_dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         let place = self.state.place.open(&name, Purpose::Read(parent.or(Some(Path::new(".")))))?;
         let selection = self.state.selection(self.allow_incomplete);

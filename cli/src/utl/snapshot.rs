@@ -206,8 +206,8 @@ pub fn hash(
         Source::Store(store) => {
             hashed(store.view(GroupId::ROOT).expect("every store has the default keyspace"))?
         }
-        // Load the snapshot into a temporary store, because excluding compacted versions from the
-        // hash needs the keys in order.
+        // Load the snapshot into a temporary store, which sorts the keys. The hash must skip
+        // compacted versions, and finding those needs the keys in order.
         Source::Snapshot(mut snapshot) => {
             let scratch = with_suffix(file, "hashing");
             let _ = disk.unlink(&scratch);

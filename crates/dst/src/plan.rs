@@ -40,12 +40,12 @@ impl Default for Shape {
     }
 }
 
-/// One injection of a fault. An act that does not apply, such as a crash of a member that is down,
-/// is ignored.
+/// One injection of a fault. It is ignored if it does not apply, such as a crash of a member that
+/// is already down.
 #[derive(Clone, Copy, Debug)]
 pub struct Act {
     pub fault: Fault,
-    /// The affected member, modulo the number of members.
+    /// Selects the affected member. The value is taken modulo the number of members.
     pub member: usize,
     /// How long the fault lasts.
     pub for_us: u64,
@@ -56,7 +56,7 @@ crate::fields_of!(Act: fault member for_us);
 crate::plan! {
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The seed, from which all random streams are derived.
+    /// The run's seed, from which all of its randomness is derived.
     pub name: Seed,
     pub members: usize,
     pub groups: u64,
@@ -112,8 +112,8 @@ impl Plan {
         }
     }
 
-    /// Builds a plan from the `plan` lines of a tape, and validates the tape because the user may
-    /// have edited it.
+    /// Builds a run's parameters from the `plan` lines of a recorded run. Also validates the
+    /// recording, because the user may have edited it.
     pub fn of_tape(tape: &Tape, shape: &Shape) -> Result<Plan, String> {
         let plan = Plan::of(&tape.seed()?, shape).with_fields_of(tape)?;
         for (field, value, range) in [
@@ -142,8 +142,8 @@ impl Plan {
         self.tick_us * u64::from(ELECTION_TICKS)
     }
 
-    /// Draws all fault injections of the run, each as its time, the seed for its details, and the
-    /// act itself.
+    /// Draws all fault injections of the run, each as (time in microseconds, random seed for its
+    /// details, fault).
     pub fn acts(&self) -> Vec<(u64, u64, Act)> {
         let rng = &mut self.name.stream("acts");
         let is_act = |fault: &Fault| self.is_on(*fault) && !fault.is_continuous();
@@ -164,7 +164,7 @@ impl Plan {
     }
 
     /// Sets the engine's limits low enough that a short run trims logs, sends snapshots, and
-    /// quiesces and evicts groups. Returns the bounds of the apply worker.
+    /// quiesces and evicts groups. Returns the timing and batch sizes for the apply worker.
     pub fn set_limits<M: Machine>(&self, boot: &mut BootConfig<M>) -> StateBounds {
         let rng = &mut self.name.stream("limits");
         let segment_bytes = pick(rng, &[8 << 10, 32 << 10]);
@@ -203,7 +203,7 @@ impl Plan {
     }
 }
 
-/// Enables a random subset of `allowed`, with at least one fault if there is any.
+/// Chooses a random subset of `allowed` to enable. The subset is empty only if `allowed` is.
 fn draw_faults(seed: &Seed, allowed: &[Fault]) -> BTreeMap<Fault, bool> {
     let rng = &mut seed.stream("swarm");
     let one_in = pick(rng, &[2, 4, 8]);

@@ -88,11 +88,11 @@ pub struct Failure {
     pub message: String,
     /// The shrunk run, with one decision per line, for [`Simulation::replay`](crate::Simulation::replay).
     pub tape: String,
-    /// The number of faults and requests in the failing run before shrinking.
+    /// The number of injected faults and client requests in the failing run before it was shrunk.
     pub original_decisions: usize,
-    /// The number of faults and requests on `tape`.
+    /// The number of injected faults and client requests in the shrunk run, `tape`.
     pub decisions: usize,
-    /// The last key events before the violation, as text.
+    /// The last important events before the violation, such as commits and role changes, as text.
     pub last_events: String,
     /// An interactive timeline of the run, as one self-contained HTML page.
     pub timeline: String,

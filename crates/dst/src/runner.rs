@@ -35,7 +35,7 @@ pub fn run_seeds<M: Machine>(spec: &Spec<M>, seeds: Range<u64>) -> Result<Summar
     Ok(summary)
 }
 
-/// Parses and runs a tape.
+/// Parses the text of a recorded run, and replays it.
 pub fn replay<M: Machine>(spec: &Spec<M>, tape: &str) -> Result<Summary, Box<Failure>> {
     match Tape::parse(tape).and_then(|tape| run_tape(spec, &tape, true)) {
         Ok(outcome) => verdict(&outcome),
@@ -74,8 +74,8 @@ fn shrink<M: Machine>(spec: &Spec<M>, original: Outcome) -> Box<Failure> {
     let mut shrinker =
         Shrinker::new(original.tape.clone(), original.end_us, &play, simpler, deadline);
     shrinker.run(|_| {});
-    // A nondeterministic state machine may pass on a tape that has just failed. So try the shrunk
-    // tape up to three times for a traced failure, and then the original.
+    // Rerun the failure with tracing on. A nondeterministic state machine may pass a run that has
+    // just failed, so try the shrunk run up to three times, and then the original run.
     let tapes = [&shrinker.best; 3].into_iter().chain([&original.tape]);
     let traced = tapes.filter_map(|tape| run_tape(spec, tape, true).ok()).find(is_alike);
     let shown = traced.as_ref().unwrap_or(&original);
@@ -116,8 +116,8 @@ fn timeline(outcome: &Outcome) -> String {
     html::page(&caption, &outcome.renderings.timeline)
 }
 
-/// Runs the seeds or the tape that the `QUORATE_*` environment variables select, or else the
-/// simulation's own seeds. The error is the report for the user.
+/// Runs the seeds or the recorded run that the `QUORATE_*` environment variables select, or else
+/// the simulation's own seeds. The error is the report for the user.
 pub fn run_from_environment<M: Machine>(spec: &Spec<M>) -> Result<Summary, String> {
     let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty());
     let trace = variable("QUORATE_TRACE");
@@ -157,8 +157,8 @@ fn write_trace(path: &str, outcome: &Outcome) -> Result<(), String> {
     std::fs::write(path, content).map_err(|error| format!("QUORATE_TRACE: {path}: {error}"))
 }
 
-/// Writes the failure's tape and timeline to files, and returns its report with the commands that
-/// replay it.
+/// Writes the failure's recorded run and HTML timeline to files. Returns the failure's report, with
+/// the commands that replay it.
 fn report(failure: &Failure) -> String {
     // The test harness names each thread after its test.
     let test = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);

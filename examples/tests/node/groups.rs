@@ -36,7 +36,7 @@ async fn a_placed_group_is_served_by_its_hosts_and_named_by_the_others() {
     }
     assert_eq!(elsewhere, RequestError::NotHosted { group: "placed".into(), hosts });
 
-    // Removing a host moves its replica to the remaining member.
+    // Removing a member that has a replica moves the replica to the one member that has none.
     let _ = settle(async || off[0].remove_member(on[0].id()).await).await;
     let moved = eventually("the replica has moved", async || off[0].group("placed").await.ok());
     assert_eq!(get(&moved.await, "key").await.unwrap(), "value");
@@ -59,7 +59,8 @@ async fn an_evicted_group_is_loaded_and_a_deleted_one_is_gone() {
     create("b").await.unwrap();
     assert_eq!(node.groups().await.unwrap(), ["a", "b"]);
 
-    // Every kind of request loads an evicted group, and a handle does not prevent eviction.
+    // Check that every kind of request reloads an evicted group, and that holding a `Group` handle
+    // does not prevent eviction.
     let old = group(&node, "a").await;
     let is_evicted = async || (!is_loaded(&config.data_dir, old.id())).then_some(());
     eventually("the group is evicted", is_evicted).await;

@@ -63,7 +63,7 @@ fn the_guide_shows_both_tests_in_at_most_30_lines_each() {
     let [imports, bank, sharded_kv] = blocks[..] else { panic!("{} blocks", blocks.len()) };
     assert!(blocks.iter().all(|block| include_str!("simulation.rs").contains(block)));
     for test in [bank, sharded_kv] {
-        // One more line imports the state machine.
+        // Each test must fit in 30 lines, including one more line to import the state machine.
         assert!(imports.lines().count() + test.lines().count() < 30, "{test}");
     }
 }

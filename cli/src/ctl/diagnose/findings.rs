@@ -14,8 +14,8 @@ const FSYNC_P99_MAX: f64 = 0.05;
 /// Prefix of the Status error of a member whose own disk is full. A full disk raises no alarm while
 /// the other members form a quorum.
 const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
-/// Prefix of the metric series for a peer that the member rejects because the two started from
-/// different data.
+/// Prefix of the metric series that names a peer with which the member refuses to connect, because
+/// the two were bootstrapped from different data.
 const MISMATCH: &str = "quorate_peer_initial_state_mismatch{Remote=\"";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -46,8 +46,8 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     // leader.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // Skip members that their peers reject for having started from different data. They would look
-    // disconnected, which is the wrong diagnosis.
+    // Skip the members that their peers reject because they were bootstrapped from different data.
+    // `reachability` would wrongly report them as disconnected.
     let others = survey.endpoints.iter().filter(|report| !is_refused(report));
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
@@ -67,8 +67,8 @@ fn mismatched_peers(report: &EndpointReport) -> impl Iterator<Item = u64> {
     })
 }
 
-/// Returns whether the member's peers reject it: it has no leader, and some peer has a different
-/// initial state.
+/// Returns whether the member's peers reject it. This is assumed if it has no leader, and was
+/// bootstrapped from different data than one of its peers.
 fn is_refused(report: &EndpointReport) -> bool {
     report.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(report).next().is_some()
 }
@@ -95,8 +95,8 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
             peers.join(", ")
         ));
     }
-    // A member that its peers reject has not published its client URLs, so the survey often cannot
-    // reach it. Find such members in their peers' metrics instead.
+    // A rejected member cannot publish its client URLs, so this command often cannot reach it. Find
+    // such members in their peers' metrics instead.
     for id in led.into_iter().flat_map(mismatched_peers).collect::<BTreeSet<u64>>() {
         let own_series = format!("\netcd_server_id{{server_id=\"{id:x}\"}}");
         if !refused.iter().any(|report| report.metrics.contains(&own_series)) {
@@ -129,7 +129,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
     };
     let why = match &report.status {
         Ok(status) => {
-            // Reads also time out on a member that has stopped replicating for lack of space.
+            // A failed read suggests that the member is disconnected, unless its disk is full. A
+            // member with a full disk stops replicating, so its reads time out too.
             let cannot_read =
                 !status.is_learner && report.read.is_none() && full_disk(report).is_none();
             return (has_leader && (status.leader == 0 || cannot_read)).then(cut_off);

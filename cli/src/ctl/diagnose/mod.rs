@@ -134,7 +134,8 @@ async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusRespo
 /// would report every keyspace as lost.
 async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
     let rank = |report: &&EndpointReport| {
-        // An older release has neither the Status RPC nor these metrics.
+        // Prefer a member that exports keyspace health metrics. One without them runs an older
+        // release, which also lacks the `Keyspaces.Status` RPC.
         let reports_health = report.metrics.contains("\nquorate_keyspaces{");
         let has_leader = report.read.is_some() || report.sum("etcd_server_has_leader") > 0.0;
         let peers = report.sum("etcd_network_active_peers") as u64;
@@ -151,8 +152,8 @@ async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
             return Unhealthy::from_status(status.get_ref());
         }
     }
-    // Fall back to the metrics, because the RPC needs the root role and a member that has caught
-    // up.
+    // The Status RPC fails without the root role, or if the member has not caught up. Fall back to
+    // the metrics, which need neither.
     if observer.metrics.is_empty() {
         return Unhealthy::default();
     }

@@ -123,7 +123,8 @@ fn labelled(page: &str) -> impl Iterator<Item = (&str, State)> {
 #[derive(Default)]
 pub struct Unhealthy(BTreeMap<(State, Cause), Group>);
 
-/// Which replicas are missing. This is unknown if the health was read from `/metrics`.
+/// Why a keyspace is unhealthy: how many of its replicas are reachable, and which members are not.
+/// The cause is unknown if the health was read from `/metrics`.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum Cause {
     Unknown,

@@ -164,8 +164,9 @@ pub struct History {
 /// A revision count that is never reached, and so keeps all history.
 const ALL_REVISIONS: u64 = i64::MAX as u64;
 
-/// Parses `--history`. A bare number other than 0 is rejected: it means hours in
-/// `--auto-compaction-retention`, and a user who assumed that here could lose history.
+/// Parses `--history`. A number without a unit is rejected, except for 0. In
+/// `--auto-compaction-retention` such a number means hours, so giving it another meaning here could
+/// make a user lose history.
 fn history(text: &str) -> Result<History, String> {
     let by_count = |revisions| History { ms: 0, revisions };
     let by_time = |nanos: u64| History { ms: nanos.div_ceil(1_000_000), revisions: 0 };
@@ -174,8 +175,8 @@ fn history(text: &str) -> Result<History, String> {
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::common::go_duration::nanos(text).map(by_time),
     };
-    // Reject `0s` and `0revisions`. They look like "keep nothing", but 0 means following the
-    // server's `--auto-compaction-retention`, which may keep everything.
+    // Reject `0s` and `0revisions`, which look like "keep nothing". A value of 0 really means "use
+    // the server's `--auto-compaction-retention`", and that may keep everything.
     let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     parsed.ok_or_else(|| {
         "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
@@ -284,7 +285,8 @@ impl Keyspace {
                 };
                 let reply = client.delete(request).await?.into_inner();
                 if !reply.was_there {
-                    // A misspelled name is more likely than a repeated delete, so report an error.
+                    // Deleting a missing keyspace is an error, because a misspelled name is more
+                    // likely than a repeated delete.
                     return Err(tonic::Status::from(ApiError::KeyspaceNotFound).into());
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
@@ -324,8 +326,8 @@ fn awaits_deletion(name: &str) -> Failure {
     ))
 }
 
-/// Replaces a server error that lists several possible causes with the cause that applies, if that
-/// can be determined. `failure` comes from creating or placing keyspace `name` with `replicas`.
+/// Makes the error from creating or placing keyspace `name` with `replicas` replicas more specific.
+/// Some server errors list several possible causes; this names the actual cause if it can be found.
 async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Failure {
     let is = |error: ApiError| failure.text.contains(tonic::Status::from(error).message());
     let (is_taken, is_bad_count) = (is(ApiError::KeyspaceExists), is(ApiError::BadCopies));
@@ -350,9 +352,11 @@ fn is_outage(failure: &Failure) -> bool {
     failure.code == BAD_CONNECTION && !failure.text.contains("authentication failed")
 }
 
-/// Lists the unhealthy keyspaces from `/metrics`, which stays available when RPCs fail: password
-/// authentication needs a quorum, and a member that restarted after a crash serves no RPCs until it
-/// has caught up. The list is partial, so the command still fails.
+/// Lists the unhealthy keyspaces from `/metrics` after the RPC has failed with `failure`. The list
+/// is partial, so the command still fails.
+///
+/// `/metrics` is available in two cases in which RPCs are not. Password authentication needs a
+/// quorum, and a member that restarted after a crash serves no RPCs until it has caught up.
 async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> CommandResult {
     let mut keyspaces = health::from_any_metrics(ctl).await?;
     keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));

@@ -63,7 +63,7 @@ struct Cluster {
 impl PlacementCommand {
     pub async fn run(&self, ctl: &Ctl, client: KeyspacesClient<ClientChannel>) -> CommandResult {
         let mut cluster = Cluster { client, member_list: pb::SitesResponse::default() };
-        // Skip this refresh for `keyspace placement`, which must work without a quorum.
+        // Fetch the member list, except for `keyspace placement`, which must work without a quorum.
         if !matches!(self, PlacementCommand::Placement { .. }) {
             cluster.update_members(0, None, None).await?;
         }

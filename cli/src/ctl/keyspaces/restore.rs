@@ -209,7 +209,9 @@ impl NewKeyspace {
         }
     }
 
-    /// Creates the keyspace and loads the snapshot's `group` into it. The flags override `settings`.
+    /// Creates the keyspace, and loads the data of `group` from `snapshot` into it. `settings` has
+    /// the source keyspace's quota, limits and replica count. Command-line flags override the quota
+    /// and the replica count.
     async fn create_from(
         &self,
         ctl: &Ctl,
@@ -218,16 +220,16 @@ impl NewKeyspace {
         settings: Settings,
     ) -> CommandResult {
         let mut pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
-        // List every input that determines the chunks, so that rerunning a killed command resumes
-        // its load.
+        // These inputs determine the data to load. If a killed command is rerun with the same
+        // inputs, the server resumes its load.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
         self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_chunk(), settings).await
     }
 
     /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
-    /// determines the chunks. Its hash is the load ID, by which the server recognizes a rerun of
-    /// the same restore.
+    /// determines the chunks. A hash of `load_inputs` is sent as the load ID, by which the server
+    /// recognizes a rerun of the same restore.
     async fn create(
         &self,
         ctl: &Ctl,
@@ -255,8 +257,8 @@ impl NewKeyspace {
             Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
         };
         if created.phase() != pb::KeyspacePhase::Loading {
-            // An earlier command has completed this restore. Clients may have modified the keyspace
-            // since then, so reporting success would wrongly suggest that it matches the backup.
+            // An earlier run of this command has completed the restore. Report an error, because
+            // clients may have modified the keyspace since, so it may no longer match the backup.
             return Err(format!(
                 "keyspace {} was already restored from this source by an earlier command, so this \
                  command changed nothing",
@@ -299,9 +301,9 @@ async fn load(
         let until = Instant::now() + CHUNK_RETRY_TIMEOUT;
         keyspace = loop {
             let attempt = async {
-                // Apply the settings just before the last chunk, which opens the keyspace to
-                // clients, and no earlier: the source may have been at its quota, and its rate
-                // limits would slow down the load.
+                // Apply the quota and limits just before the last chunk, which opens the keyspace
+                // to clients. Any earlier, they would hinder the load: the source keyspace may have
+                // been at its quota, and rate limits would slow the load down.
                 if piece.end.is_some() {
                     settings.apply(ctl, &request.name).await?;
                 }

@@ -52,7 +52,8 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
             ("trusted-ca-file", "peer-trusted-ca-file"),
         ],
     ),
-    // etcd defines no keys for revocation lists, but accepts the names of its Go struct fields.
+    // etcd has no documented keys for certificate revocation lists. These two work in etcd because
+    // they are the names of its Go struct fields.
     ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
     ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     (

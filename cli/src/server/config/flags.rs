@@ -70,7 +70,7 @@ impl RawFlags {
         match (flag.name, self.given(flag.name)) {
             // `--feature-gates` accumulates when it is repeated.
             ("feature-gates", Some(earlier)) => text = format!("{earlier},{text}"),
-            // An empty list of URLs changes nothing.
+            // An empty value for these flags keeps the earlier value or the default.
             ("advertise-client-urls" | "initial-advertise-peer-urls", _) if text.is_empty() => {
                 text = self.value(flag.name).to_string();
             }
@@ -306,8 +306,9 @@ fn add_env(typed: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsStr
         // An empty variable counts as unset, as in etcd.
         match find(name).filter(|flag| by_flag.contains(flag.name)) {
             _ if value.is_empty() => {}
-            // Either the flag or the variable uses the `experimental-` name. etcd treats the two
-            // names as different flags, so this is not a conflict.
+            // The same setting is on the command line, but only one of the two uses its
+            // `experimental-` name. etcd treats the two names as different flags, so warn instead
+            // of reporting a conflict.
             Some(flag) => {
                 typed.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
             }

@@ -526,8 +526,8 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
             (ms > 0).then_some(Retention::Time { ms })
         }
         "revision" => {
-            // The count is always decimal. etcd also accepts a duration here, and uses its
-            // nanoseconds as the count.
+            // Parse the revision count as a decimal number. etcd also accepts a duration here, and
+            // takes its length in nanoseconds as the count, so do the same with a warning.
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(

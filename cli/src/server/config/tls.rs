@@ -10,8 +10,8 @@ pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
         ..common_tls_options(flags, "")
     };
-    // Invalid TLS versions are reported even if TLS is not in use. The two version flags also apply
-    // to peer connections, so checking them here is enough.
+    // Validate the TLS version flags even if TLS is not in use. Client and peer connections share
+    // these two flags, so `peer_tls_options` need not check them again.
     if let Err(why) = suites::versions(&options) {
         flags.add_error(format!("--tls-min-version, --tls-max-version: {why}"));
     }

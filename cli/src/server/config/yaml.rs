@@ -12,7 +12,8 @@ use std::rc::Rc;
 /// Maximum file size. For comparison, etcd's sample file is 4 kB, including its comments.
 pub const FILE_BYTES_MAX: usize = 1 << 20;
 const DEPTH_MAX: usize = 100;
-/// `NODES_MAX` and `TEXT_BYTES_MAX` limit the document's size with every alias expanded.
+/// Maximum number of nodes in a document with every alias expanded. `TEXT_BYTES_MAX` limits the
+/// expanded document's text in the same way.
 const NODES_MAX: usize = 50_000;
 const TEXT_BYTES_MAX: usize = 4 << 20;
 /// Maximum file size for the YAML 1.2 fallback. That parser can use about 200 bytes of memory per
@@ -68,7 +69,8 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 
 enum Error {
     Syntax(String),
-    /// The syntax is valid but the content is not, so the other parser need not be tried.
+    /// The syntax is valid but the content is not, so retrying with the YAML 1.2 parser would not
+    /// help.
     Content(String),
 }
 
@@ -246,8 +248,9 @@ impl Builder {
         let bytes = children.iter().map(|child| child.bytes).sum();
         let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
         if children.iter().any(|child| matches!(&*child.node, Node::Plain(key) if key == "<<")) {
-            // A merge key (`<<`) copies entries instead of sharing them, so nested merges cost more
-            // than their size. Count the copies towards the limits.
+            // A merge key (`<<`) copies the entries of another map, whereas an alias shares them.
+            // Count the copies towards the size limits, because nested merges copy the same entries
+            // repeatedly.
             self.count(nodes, bytes, 0)?;
         }
         let children: Vec<Rc<Node>> = children.into_iter().map(|child| child.node).collect();

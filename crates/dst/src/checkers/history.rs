@@ -1,7 +1,8 @@
 //! The calls that clients made, and the search for their linearization in the user's model.
 //!
-//! The search uses two facts from the committed log, which keep it small. A command that was never
-//! committed had no effect. An unanswered command had its effect, if any, by its last commit.
+//! Two facts from the committed log keep the search small. A command that was never committed had
+//! no effect, so it is left out. A command that got no reply can have taken effect no later than
+//! its last commit, so that commit counts as its end.
 
 use crate::Machine;
 use crate::kit::linearizability::{Operation, SearchResult, search};
@@ -27,14 +28,16 @@ pub struct Call<M: Machine> {
     pub group: GroupId,
     pub request: Request<M>,
     pub began: u64,
-    /// When the client got its response, and the response.
+    /// The logical time at which the client got its response, and the response.
     pub end: Option<(u64, Value)>,
-    /// The time and log index of the command's latest commit.
+    /// The logical time and log index of the command's latest commit. A retried command can be
+    /// committed several times.
     pub committed: Option<(u64, LogIndex)>,
-    /// The index at which the command changed the state or gave the client its reply.
+    /// The log index at which the command changed the state. If it changed nothing, the index at
+    /// which its reply was produced.
     pub took_effect: Option<LogIndex>,
-    /// The log index and call number of the group's newest acknowledged command when this call
-    /// began. A read must see at least that command.
+    /// The newest command in the group that had been acknowledged when this call began, as (log
+    /// index, call number). A read must reflect at least that command.
     pub floor: Option<(LogIndex, usize)>,
 }
 
@@ -77,8 +80,9 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
         (self.call.began, Some(self.ended))
     }
 
-    /// An unanswered command has two possible outcomes: it was applied, or the state machine
-    /// ignored it because it had already applied a later command of the same client.
+    /// Returns 1 for an answered call, and 2 for an unanswered command. Such a command was either
+    /// applied, or ignored because the state machine had already applied a later command of the
+    /// same client.
     fn ways(&self) -> usize {
         if self.call.end.is_some() { 1 } else { 2 }
     }

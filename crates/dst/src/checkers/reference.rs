@@ -1,10 +1,10 @@
 //! Runs one group's committed commands on state machines outside the cluster, to learn what every
 //! replica must reply and contain.
 //!
-//! The *reference* machine is never saved. Its *twin* is saved and reopened after every command.
-//! When the twin or a replica differs from the reference, the commands are replayed on new machines
-//! that are never saved. If those differ too, `apply` is not deterministic. Otherwise the only
-//! remaining cause is state that was lost by saving and reopening.
+//! The *reference* machine is never saved. A second machine, the *twin*, is saved and reopened
+//! after every command. When the twin or a replica differs from the reference, the commands are
+//! replayed on new machines that are never saved. If those differ from the reference too, `apply`
+//! is not deterministic. If they agree with it, saving and reopening must have lost some state.
 
 use crate::Machine;
 use crate::kit::invariants::{Checked, Violation, ensure};
@@ -18,10 +18,10 @@ use quorate_storage::btree::{Store, Tree};
 use std::rc::Rc;
 
 /// Number of replays that must agree before `apply` counts as deterministic. Many are needed,
-/// because a hash map with two keys iterates in the same order in half of all replays.
+/// because even a replay that depends on the order of a two-key hash map agrees half of the time.
 const DIAGNOSIS_REPLAYS: usize = 24;
 
-/// A committed command, with the reference machine's reply and its state afterward.
+/// A committed command, with the reply and the resulting state that every replica must have.
 struct Step<M: Machine> {
     at: ApplyContext,
     command: Rc<M::Command>,
@@ -29,7 +29,8 @@ struct Step<M: Machine> {
     state: Value,
 }
 
-/// The expected behavior of one group.
+/// The expected replies and states of one group. They come from applying the group's committed
+/// commands to state machines outside the cluster.
 pub struct Reference<'a, M: Machine> {
     spec: &'a Spec<M>,
     group: GroupId,
@@ -117,8 +118,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         Ok((before, state))
     }
 
-    /// Flushes the twin state machine and reopens it from its trees, as a restart or a Raft
-    /// snapshot does to a replica.
+    /// Flushes the state machine `self.twin`, and reopens it from its B-trees. A restart or a Raft
+    /// snapshot does the same to a replica.
     fn reopen_twin(&mut self) -> Checked {
         self.twin.flush().map_err(|error| failed("flush", &error))?;
         let take = |tree: &mut Tree| {
@@ -171,8 +172,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         )))
     }
 
-    /// Checks that the reopened twin answers `query` as the reference machine does. The answer may
-    /// depend on state that the simulation's `state` function leaves out.
+    /// Checks that the state machine that is reopened after every command answers `query` like the
+    /// one that is never reopened. Comparing their states is not enough, because the answer may
+    /// depend on data that the simulation's `state` function leaves out.
     pub fn check_query(&self, query: &Value) -> Checked {
         let (expected, found) = (self.answer(&self.machine, query), self.answer(&self.twin, query));
         if expected == found {
@@ -190,9 +192,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         (reads.answer)(&machine.view(), query)
     }
 
-    /// Checks whether a read's `answer` is stale. Returns `None` if the state at log index `floor`,
-    /// or any later state, gives that answer to `query`. Otherwise returns the answer expected at
-    /// `floor`.
+    /// Checks whether a read's `answer` to `query` is stale. `floor` is the log index of the newest
+    /// write that the read must reflect. Returns `None` if the state at `floor` or any later state
+    /// gives that answer, and otherwise the answer at `floor`.
     pub fn contradiction(
         &self,
         query: &Value,
@@ -220,7 +222,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         open_machine(self.group, &self.store).map_err(|error| failed("open", &error))
     }
 
-    /// Applies all commands to a new machine, and checks that it behaves as the reference did.
+    /// Applies all committed commands to a new state machine, and checks that it gives the same
+    /// replies and states as the first time.
     pub fn replay(&self) -> Checked {
         let mut machine = self.new_machine()?;
         let initial = (self.spec.state)(&machine.view());
@@ -253,7 +256,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         Ok(())
     }
 
-    /// Finds the cause of a difference from the reference machine, which `symptom` describes.
+    /// Decides whether an unexpected reply or state, which `symptom` describes, comes from a
+    /// nondeterministic `apply` or from an incomplete snapshot.
     fn diagnose(&self, symptom: String) -> Violation {
         (0..DIAGNOSIS_REPLAYS).find_map(|_| self.replay().err()).unwrap_or_else(|| Violation {
             rule: "incomplete-snapshot",

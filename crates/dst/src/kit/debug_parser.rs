@@ -107,7 +107,7 @@ pub fn parts(text: &str) -> Option<(&str, Vec<(&str, &str)>)> {
     Some((name, fields.collect::<Option<_>>()?))
 }
 
-/// Parses the field `name` from the output of `parts`.
+/// Parses the value of the field `name`. `fields` is the list that the function `parts` returns.
 pub fn field<T: Field>(fields: &[(&str, &str)], name: &str) -> Option<T> {
     let (_, text) = fields.iter().find(|f| f.0 == name)?;
     T::read(text)

@@ -4,8 +4,8 @@ use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::types::{GroupId, LogIndex};
 use quorate_storage::btree::Store;
 
-/// Returns whether the store's newest checkpoint and the one before it both include the entry at
-/// `index`. A restart could use either.
+/// Returns whether the store's two newest checkpoints both include the entry at `index`. Both
+/// matter, because a restart could recover from either.
 pub fn is_checkpointed(store: &Store, group: GroupId, index: LogIndex) -> bool {
     [store.group_metas(), store.older_group_metas()].iter().all(|metas| {
         let meta = metas.get(&group).map(|bytes| GroupMeta::decode(bytes, store.path()));

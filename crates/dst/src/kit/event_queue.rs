@@ -1,4 +1,5 @@
-//! The event queue. Its order is deterministic: by time, then by rank, then by insertion.
+//! The simulator's event queue. Its order is deterministic: by time, then by priority (`rank`),
+//! then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -6,8 +7,9 @@ use std::collections::BinaryHeap;
 /// The pending events of a run.
 pub struct EventQueue<E> {
     planned: u64,
-    /// Each event's time, rank and sequence number packed into one key, with its position in
-    /// `events`. Events are too large to move within the heap.
+    /// A heap of (sort key, position in `events`). The key packs an event's time, priority and
+    /// sequence number. The events are stored outside the heap, because they are too large to move
+    /// cheaply.
     order: BinaryHeap<Reverse<(u128, usize)>>,
     events: Vec<Option<E>>,
     free: Vec<usize>,
@@ -20,7 +22,8 @@ impl<E> Default for EventQueue<E> {
 }
 
 impl<E> EventQueue<E> {
-    /// Schedules an event. `rank` is 0 or 1, and rank 0 comes first among events of the same time.
+    /// Schedules an event. `rank` is its priority, 0 or 1. Among events at the same time, those
+    /// with rank 0 come first.
     pub fn push(&mut self, at_us: u64, rank: u8, event: E) {
         self.planned += 1;
         let turn = u64::from(rank) << 63 | self.planned;

@@ -72,7 +72,7 @@ pub use faults;
 pub struct Count {
     /// How often the fault was injected.
     pub fired: u64,
-    /// How often it had an observable effect.
+    /// How often the fault had an observable effect, such as a lost message or write.
     pub mattered: u64,
 }
 

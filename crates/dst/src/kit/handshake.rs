@@ -25,7 +25,7 @@ impl Endpoint {
         Endpoint { identity, book: PeerBook::new(), supported }
     }
 
-    /// Updates the peer book from the membership in `root`.
+    /// Updates the known peers from `root`, the cluster state that this member has applied.
     pub fn follow_root(&mut self, root: &ClusterState) {
         self.book.set_cluster_version(root.version);
         for (id, member) in &root.members {
@@ -40,8 +40,8 @@ impl Endpoint {
         }
     }
 
-    /// Adds the unknown members in `root`, a peer's view of the cluster, to the peer book, as
-    /// `transport::roster` does.
+    /// Adds the members in `root`, a peer's copy of the cluster state, that are neither known nor
+    /// removed. `transport::roster` does the same in production.
     pub fn heard_of(&mut self, root: &ClusterState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
@@ -50,8 +50,8 @@ impl Endpoint {
         }
     }
 
-    /// Returns the handshake's second hello for `to`. It carries this endpoint's proof of identity,
-    /// computed over the nonce `drawn` that `to` chose.
+    /// Returns the second `Hello` message that this endpoint sends to `to` in a handshake. It
+    /// carries this endpoint's proof of identity, computed over `drawn`, the nonce that `to` chose.
     fn proven_hello(&self, to: &Endpoint, nonce: u64, drawn: u64) -> Hello {
         let hello = self.identity.hello(to.identity.node, StreamKind::Messages, nonce);
         let hello = Hello { protocol_version: self.supported.0, ..hello };
@@ -62,8 +62,8 @@ impl Endpoint {
 
 /// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
 pub fn shake_hands(a: &mut Endpoint, b: &mut Endpoint) -> (Option<Refusal>, Option<Refusal>) {
-    // Each member pins the other's directory mark (a hash that identifies its data directory) as
-    // found at the expected address, whether or not it then accepts that peer.
+    // Each member remembers which data directory answered at the other's address, so that later
+    // connections must present the same one. It does so even if it then refuses the peer.
     a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
     b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
     let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);

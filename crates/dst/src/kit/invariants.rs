@@ -57,9 +57,9 @@ pub mod control {
 
     static VIOLATED: Mutex<BTreeSet<&'static str>> = Mutex::new(BTreeSet::new());
 
-    /// Tests one checker. `feed(false)` must pass, and `feed(true)`, which corrupts the
-    /// observation, must violate `rule` first. With `rule` disabled, `feed(true)` must not report
-    /// it.
+    /// Tests the checker of the invariant `rule`. `feed(false)` gives the checker a valid
+    /// observation, and must pass. `feed(true)` gives it a corrupted one, and must report `rule`,
+    /// unless `rule` is disabled.
     pub fn control(rule: &'static str, feed: impl Fn(bool) -> Checked) {
         if let Err(other) = feed(false) {
             panic!("[{rule}] a valid observation was rejected: {other:?}");

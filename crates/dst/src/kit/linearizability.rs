@@ -5,7 +5,7 @@
 use quorate_storage::types::map::Set;
 use std::hash::Hash;
 
-/// One call of a history, together with its meaning in a sequential model.
+/// One client call in a history, and how it behaves in a sequential model of the system.
 pub trait Operation {
     /// The state of the model.
     type State: Clone + Eq + Hash;
@@ -15,8 +15,9 @@ pub trait Operation {
     fn interval(&self) -> (u64, Option<u64>);
     /// Returns the number of alternative outcomes that the search must try for this call.
     fn ways(&self) -> usize;
-    /// Returns the state after running the call on `state` with outcome number `way`, or `None` if
-    /// that contradicts what the client saw.
+    /// Runs the call on `state` and returns the new state, or `None` if the result contradicts what
+    /// the client saw. `way` selects one of the call's possible outcomes, and is less than
+    /// `ways()`.
     fn run(&self, way: usize, state: &Self::State) -> Option<Self::State>;
     /// Describes the call as a candidate for the next step in `state`, for a failure report.
     fn describe(&self, state: &Self::State) -> String;
@@ -29,12 +30,11 @@ pub enum SearchResult {
     Order,
     /// The search reached its step limit.
     Undecided,
-    /// No order exists. `longest` is the length of the longest valid prefix, and `stuck` describes
-    /// the answered calls that could not follow it.
+    /// No linearization exists.
     None {
-        /// The length of the longest valid prefix.
+        /// The number of calls in the longest valid partial order that the search found.
         longest: usize,
-        /// The calls that could not follow that prefix.
+        /// A description of the answered calls that could not come next in that partial order.
         stuck: String,
     },
 }
@@ -152,7 +152,7 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
             }
             continue;
         }
-        // This is the end of a call that could not be linearized, so backtrack.
+        // The search has reached the end event of a call that it has not linearized, so backtrack.
         if stack.len() >= longest {
             longest = stack.len();
             stuck = candidates(ops, &list, at, &state);
@@ -170,8 +170,8 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
     SearchResult::Order
 }
 
-/// Describes, for a failure report, the answered calls that begin before the list entry `end`. A
-/// valid order would have had to continue with one of them.
+/// Describes, for a failure report, the answered calls that begin before the event at position
+/// `end` of `list`. One of them would have had to come next in the linearization.
 fn candidates<O: Operation>(ops: &[O], list: &List, end: usize, state: &O::State) -> String {
     let mut names = Vec::new();
     let mut at = list.entries[HEAD].next;

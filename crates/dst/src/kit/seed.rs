@@ -1,33 +1,38 @@
-//! The seed of a run: a number, optionally with reseeded random streams and a crash point.
+//! The seed of a run: a number, optionally with variations of its randomness and an extra crash.
 //!
-//! Each purpose, such as `nemesis` or `noise`, has its own random stream, derived from the number.
-//! `123` is seed 123. `123/nemesis:7` is the same seed, except that every stream whose purpose
-//! begins with `nemesis` uses its seventh variant. This gives a replayable variation of an
-//! interesting run. `123@1.4711.0.4.23.Random` is seed 123 with a crash between two given effects,
-//! and a mode that decides which unsynced writes survive.
+//! Each use of randomness has a name (its *purpose*) and its own generator (its *stream*), which is
+//! derived from the number. For example, the stream `nemesis` chooses faults, and `noise` chooses
+//! latencies. A seed is written in one of these forms:
+//!
+//! - `123` is seed 123.
+//! - `123/nemesis:7` is seed 123, except that every stream whose purpose begins with `nemesis` is
+//!   reseeded with variant 7. This gives a replayable variation of an interesting run.
+//! - `123@1.4711.0.4.23.Random` is seed 123 with a *crash point*. The numbers place a crash between
+//!   two effects of a member, and the last word decides which unsynced writes survive.
 
 use super::debug_parser::Field;
 use quorate_raft::types::prng::Prng;
 use std::fmt;
 use std::str::FromStr;
 
-/// Mixes `key` (from `Seed::key`) with a position, such as a time or a round, into a new seed.
-/// Decisions that are seeded this way are independent, so adding or removing one changes no other.
+/// Derives a new seed from `key` (see `Seed::key`) and a position, such as a time or a sequence
+/// number. Each decision can thus have its own seed, so adding or removing one changes no other.
 pub fn at(key: u64, place: u64) -> u64 {
     let mixed =
         (key ^ place.wrapping_mul(0x9e37_79b9_7f4a_7c15)).wrapping_mul(0xd6e8_feb8_6659_fd93);
     mixed ^ (mixed >> 32)
 }
 
-/// A seed. `P` is the simulator's type for a crash point, which by default stays unparsed.
+/// The seed that determines a run. `P` is the simulator's type for the position of an extra crash,
+/// which by default stays unparsed text.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seed<P = String> {
-    /// The number from which all streams are derived.
+    /// The number from which all of the run's random generators are derived.
     pub number: u64,
-    /// The reseeded random streams. Each pair is a prefix that selects streams by their purpose,
-    /// and the variant number that they use.
+    /// The random generators that are reseeded, as (name prefix, variant). Each generator whose
+    /// name begins with the prefix mixes the variant into its seed.
     pub reseeded: Vec<(String, u64)>,
-    /// An additional crash to inject.
+    /// The position of an extra crash to inject, if any.
     pub point: Option<P>,
 }
 
@@ -38,7 +43,7 @@ impl<P> Default for Seed<P> {
 }
 
 impl<P> Seed<P> {
-    /// Creates a seed without reseeded streams or a crash point.
+    /// Creates a seed that is only a number, with no reseeded generators and no extra crash.
     pub fn new(number: u64) -> Seed<P> {
         Seed { number, reseeded: Vec::new(), point: None }
     }
@@ -47,7 +52,7 @@ impl<P> Seed<P> {
         self.reseeded.is_empty() && self.point.is_none()
     }
 
-    /// Returns the number that seeds the stream for `purpose`.
+    /// Returns the seed of the random generator named `purpose`.
     pub fn word(&self, purpose: &str) -> u64 {
         self.reseeded.iter().filter(|(part, _)| purpose.starts_with(part.as_str())).fold(
             self.number,
@@ -58,12 +63,13 @@ impl<P> Seed<P> {
             },
         )
     }
-    /// Returns the independent random stream for `purpose`.
+    /// Returns the random generator named `purpose`, which is independent of those with other
+    /// names.
     pub fn stream(&self, purpose: &str) -> Prng {
         Prng::stream(self.word(purpose), purpose)
     }
-    /// Returns a random number specific to `purpose`, from which `at` derives a seed for each time
-    /// or position.
+    /// Returns a random number that is specific to the name `purpose`. Pass it to the function `at`
+    /// to derive a seed for each time or position.
     pub fn key(&self, purpose: &str) -> u64 {
         self.stream(purpose).next_u64()
     }

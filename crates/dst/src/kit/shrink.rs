@@ -1,13 +1,18 @@
 //! The shrinker, which removes decisions from a failing tape (a run's recorded decisions) as long
 //! as the run still fails in the same way.
 //!
-//! It uses delta debugging, from coarse to fine. It tries to drop everything after the failure,
-//! then whole kinds of decisions, clients and links. It then tries a smaller cluster; dropping
-//! halves, quarters and single decisions; shorter times; dropping parts while reseeding the noise
-//! (the random delays that a tape does not record); and dropping pairs of decisions.
+//! It uses delta debugging, and tries these steps from coarse to fine:
 //!
-//! Candidates run on all cores. The first failing candidate in order is accepted, so the result
-//! does not depend on the number of cores.
+//! 1. Drop everything after the failure.
+//! 2. Drop whole kinds of decisions, whole clients and whole links.
+//! 3. Make the cluster smaller.
+//! 4. Drop halves, quarters and so on of the decisions, down to single ones.
+//! 5. Shorten faults and delays.
+//! 6. Drop parts of the tape while reseeding the random delays, which a tape does not record.
+//! 7. Drop pairs of decisions.
+//!
+//! Candidate tapes run on all cores. The first failing candidate in list order is accepted, so the
+//! result does not depend on the number of cores.
 
 #![allow(clippy::disallowed_methods, reason = "candidates run on threads, against a real deadline")]
 
@@ -19,32 +24,32 @@ use std::time::Instant;
 /// Number of candidate tapes that `drop_pairs` builds at a time.
 const PAIRS_AT_ONCE: usize = 16;
 
-/// Number of noise seeds (seeds for the random delays) that `drop_under_other_noise` tries for each
-/// part that it drops. The parts are halves, quarters and so on, down to `1 / PARTS_MAX` of the
-/// tape.
+/// Number of different seeds for the random delays that `drop_under_other_noise` tries after it
+/// drops one part of a recorded run. A part is a half, a quarter and so on, down to `1 / PARTS_MAX`
+/// of the run.
 const NOISES_PER_PART: u64 = 12;
 const PARTS_MAX: usize = 16;
 
-/// Runs a tape. Returns the virtual time of its failure, if it fails in the same way as the
-/// original.
+/// A function that replays a recorded run. It returns the virtual time of the failure, in
+/// microseconds, if the run fails in the same way as the original.
 pub type Play<'a> = &'a (dyn Fn(&Tape) -> Option<u64> + Sync);
 
-/// Returns simpler values for a field of the plan, like [`simpler`].
+/// A function that returns simpler values to try for one of a run's parameters, like [`simpler`].
 pub type Simplify = fn(field: &str, value: &str, end_us: u64) -> Vec<String>;
 
-/// The search for a smaller tape.
+/// The search for a smaller recorded run (`Tape`) that fails in the same way as a given one.
 pub struct Shrinker<'a> {
     play: Play<'a>,
     simplify: Simplify,
-    /// The smallest failing tape so far.
+    /// The smallest failing run found so far.
     pub best: Tape,
-    /// Virtual time at which the `best` tape fails.
+    /// Virtual time at which the run in `best` fails.
     pub end_us: u64,
     deadline: Instant,
     workers: usize,
-    /// Number of tapes that were run.
+    /// Number of candidate runs so far.
     pub runs: u64,
-    /// Number of noise seeds that `drop_under_other_noise` has used so far.
+    /// Number of seeds for the random delays that `drop_under_other_noise` has tried so far.
     noises: u64,
 }
 
@@ -65,8 +70,8 @@ impl<'a> Shrinker<'a> {
         Instant::now() > self.deadline
     }
 
-    /// Runs the candidates, and makes the first that fails in the same way the new `best`. Returns
-    /// its index.
+    /// Runs the candidates. The first one that fails like the original run becomes `self.best`, and
+    /// its index in `candidates` is returned.
     fn take(&mut self, candidates: Vec<Tape>) -> Option<usize> {
         for (batch, tapes) in candidates.chunks(self.workers).enumerate() {
             if self.is_past_deadline() {
@@ -89,7 +94,8 @@ impl<'a> Shrinker<'a> {
         None
     }
 
-    /// Shrinks until no candidate fails or the deadline passes. Calls `progress` after each round.
+    /// Shrinks the run until no smaller candidate fails or the deadline passes. Calls `progress`
+    /// after each pass over the shrinking steps.
     pub fn run(&mut self, mut progress: impl FnMut(&Shrinker<'_>)) {
         self.drop_after_failure();
         loop {
@@ -112,10 +118,11 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Tries to drop a part of the tape while reseeding the noise stream, which decides the delays
-    /// and orderings that the tape does not record. This helps with a chain of elections: each step
-    /// depends on the previous one, so none can be dropped alone, but with different noise a
-    /// shorter chain often fails too.
+    /// Tries to drop a part of the run's decisions while reseeding the random delays, which are not
+    /// recorded. Returns whether the run got smaller.
+    ///
+    /// This helps when a failure needs a chain of elections. Each election depends on the previous
+    /// one, so none can be dropped alone. With different delays, a shorter chain often fails too.
     fn drop_under_other_noise(&mut self) -> bool {
         let events = self.best.events();
         let mut parts = 2;
@@ -163,8 +170,8 @@ impl<'a> Shrinker<'a> {
         any
     }
 
-    /// Returns the best tape without the events in `gone`. Events are the decisions other than plan
-    /// fields, and `gone` numbers them in time order.
+    /// Returns `self.best` without some of its events (faults and calls). `gone` has the positions
+    /// of the events to drop, counted in time order.
     fn without_events(&self, gone: &[usize]) -> Tape {
         let events = self.best.0.iter().enumerate().filter(|(_, d)| time_of(d).is_some());
         let mut in_time: Vec<(Option<u64>, usize)> =
@@ -179,7 +186,7 @@ impl<'a> Shrinker<'a> {
         Tape(self.best.0.iter().filter(|d| !gone(d)).cloned().collect())
     }
 
-    /// Returns the best tape with the decision at index `at` replaced.
+    /// Returns a copy of `self.best` with `decision` at index `at`.
     fn with(&self, at: usize, decision: Decision) -> Tape {
         let mut tape = self.best.clone();
         tape.0[at] = decision;
@@ -195,8 +202,8 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Tries to drop whole categories, such as all lost messages, one client's calls, or all faults
-    /// of one kind.
+    /// Tries to drop whole categories of decisions, such as all message losses, all calls of one
+    /// client, or all faults of one kind.
     fn drop_kinds(&mut self) {
         let mut kinds: Vec<String> = self.best.0.iter().flat_map(kinds_of).collect();
         kinds.sort();
@@ -209,8 +216,8 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Tries a simpler plan: fewer members, groups, clients and faults, shorter latencies, and an
-    /// earlier end.
+    /// Tries simpler parameters for the run: fewer members, groups, clients and faults, shorter
+    /// latencies, and an earlier end.
     fn smaller_plan(&mut self) {
         let end_us = self.end_us;
         let fields: Vec<(usize, String, String)> = self
@@ -233,14 +240,14 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Delta debugging over the decisions of one kind.
+    /// Tries to drop ever smaller chunks of the decisions that `kind` selects (delta debugging).
     fn drop_chunks(&mut self, kind: fn(&Decision) -> bool) {
         let count = |tape: &Tape| tape.0.iter().filter(|d| kind(d)).count();
         let mut size = count(&self.best);
         while size > 0 {
             let mut from = 0;
             while from < count(&self.best) && !self.is_past_deadline() {
-                // Try one adjacent chunk per core.
+                // Build one candidate per core. Each drops one of the next consecutive chunks.
                 let starts: Vec<usize> = (0..self.workers)
                     .map(|w| from + w * size)
                     .filter(|start| *start < count(&self.best))
@@ -257,8 +264,8 @@ impl<'a> Shrinker<'a> {
                 });
                 let tapes = tapes.collect();
                 match self.take(tapes) {
-                    // The chunks before the dropped one are needed to fail, and those after it are
-                    // still untried, so continue from its position.
+                    // Continue where the dropped chunk was. The failure needs the chunks before it,
+                    // and the chunks after it are still untried.
                     Some(hit) => from = starts[hit],
                     None => from += size * self.workers,
                 }
@@ -282,7 +289,7 @@ impl<'a> Shrinker<'a> {
     }
 }
 
-/// Returns the tape with the noise stream reseeded to variant `number`.
+/// Returns `tape` with a different seed for its random delays. `number` selects that seed.
 fn with_noise(tape: &Tape, number: u64) -> Tape {
     let renamed = |decision: &Decision| match decision {
         Decision::Plan { field, value } if field == "name" => {
@@ -305,8 +312,8 @@ fn time_of(d: &Decision) -> Option<u64> {
     }
 }
 
-/// Returns the categories that a decision belongs to. The numeric prefixes make broader categories
-/// sort first.
+/// Returns the names of the categories that a decision belongs to. Each name begins with a digit,
+/// so that broader categories sort first.
 fn kinds_of(d: &Decision) -> Vec<String> {
     match d {
         Decision::Plan { .. } => Vec::new(),
@@ -332,7 +339,8 @@ fn kinds_of(d: &Decision) -> Vec<String> {
     }
 }
 
-/// Returns simpler values for a field of the plan, simplest first.
+/// Returns simpler values to try for the run parameter `field`, simplest first. `end_us` is the
+/// time at which the run fails.
 pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
     let texts = |list: &[u64]| {
         let now: u64 = value.parse().unwrap_or(0);
@@ -343,8 +351,8 @@ pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
         "groups" => texts(&[1, 2]),
         "clients" => texts(&[1, 2, 3]),
         "turn_us" | "sync_us" | "apply_us" | "write_us" => texts(&[1]),
-        // Try to end fault injection early, in case the failure is in the final checks. The last
-        // candidate cuts only the time after the failure.
+        // Try to end fault injection earlier, which helps if the failure is in the checks at the
+        // end of the run. The last candidate ends it just after the time of the failure.
         "chaos_us" => texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)]),
         "faults" => {
             let on = value.match_indices(": true");

@@ -1,14 +1,15 @@
-//! Tapes: all decisions of a run, one per line, which can be read, edited, shrunk and replayed.
+//! A tape is the text record of a run's decisions, one per line. It can be read, edited, shrunk and
+//! replayed.
 //!
-//! A tape lists the decisions that a seed would draw: the fields of the plan (the run's
-//! parameters), the *acts* (fault injections) of the nemesis, the clients' calls, and the faults of
-//! single messages. Each decision has its own time, location and seed for its details, so removing
-//! one changes no other. A missing act or call does not happen, and a message without a line
+//! The decisions are the fields of the *plan* (the run's parameters), the *acts* (fault
+//! injections), the clients' calls, and the faults of single messages. Each decision carries its
+//! own time and location, and a random seed (`word`) for its details, so removing one changes no
+//! other. An act or call that is not on the tape does not happen. A message that is not on the tape
 //! arrives after its normal delay.
 //!
-//! Everything else, such as normal delays and disk latencies, is *noise*. Noise is derived from the
-//! seed, time and location, so it stays the same wherever nothing else has changed. A complete tape
-//! reproduces its run bit for bit.
+//! All other randomness, such as normal delays and disk latencies, is called *noise* and is not
+//! recorded. It is derived from the run's seed, the time and the location, so an edit changes the
+//! noise only of the events that it moves. A complete tape reproduces its run bit for bit.
 //!
 //! ```text
 //! plan members 3
@@ -30,9 +31,10 @@ pub enum Fate {
     Drop,
     /// The message arrives twice.
     Duplicate,
-    /// A copy arrives this many microseconds later.
+    /// A duplicate of the message arrives this many microseconds after the message was sent.
     Replay(u64),
-    /// A copy arrives this many microseconds after its receiver next becomes leader.
+    /// A duplicate of the message arrives this many microseconds after its receiver next becomes
+    /// leader.
     Turn(u64),
     /// The message is delayed by this many more microseconds.
     Late(u64),
@@ -50,28 +52,29 @@ impl fmt::Display for Fate {
     }
 }
 
-/// A directed link.
+/// A directed link, as the numbers of the sending and the receiving member.
 pub type Link = (usize, usize);
-/// A message's send time, and its sequence number among the messages sent on its link at that time.
+/// A message's send time in microseconds, and its sequence number among the messages sent on its
+/// link at that time.
 pub type SendTime = (u64, u32);
 
-/// One line of a tape.
+/// One recorded decision of a run. It is one line in the text of a `Tape`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Decision {
-    /// Sets one field of the plan, which holds the run's parameters.
+    /// Sets one of the run's parameters, which are the fields of its `Plan`.
     Plan {
-        /// The field's name.
+        /// The name of the parameter.
         field: String,
-        /// The value's `Debug` text.
+        /// The parameter's value, as `Debug` text.
         value: String,
     },
-    /// The nemesis injects a fault.
+    /// The simulator injects a fault, such as a crash or a partition.
     Act {
         /// When the fault is injected.
         at_us: u64,
-        /// The seed from which its details are drawn.
+        /// The random seed for the fault's details, such as which links are cut.
         word: u64,
-        /// The act's `Debug` text.
+        /// The fault to inject, as `Debug` text.
         text: String,
     },
     /// A client begins a call.
@@ -80,14 +83,14 @@ pub enum Decision {
     Message {
         /// When the message is sent.
         at: SendTime,
-        /// The link on which it is sent.
+        /// The link on which the message is sent.
         link: Link,
-        /// What happens to it.
+        /// The fault that affects the message.
         fate: Fate,
     },
 }
 
-/// The decision that a client begins a call.
+/// A client's call as it is recorded: when it begins, where it goes and how it is generated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CallDecision {
     /// When the call begins.
@@ -100,24 +103,25 @@ pub struct CallDecision {
     pub group: u64,
     /// The call's sequence number within its client.
     pub nth: u64,
-    /// The seed from which the call's content is drawn.
+    /// The random seed from which the call's command or query is generated.
     pub word: u64,
     /// The call as text, for human readers only.
     pub said: String,
 }
 
-/// The decisions of one run.
+/// The recorded decisions of one run, from which the run can be replayed: its parameters, fault
+/// injections, client calls and message faults.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tape(pub Vec<Decision>);
 
 impl Tape {
-    /// Returns the number of fault injections, calls and message faults. Plan fields do not count,
-    /// so this measures how much a person must follow to understand the run.
+    /// Returns the number of fault injections, calls and message faults, which is a measure of how
+    /// hard the run is to follow. The run's parameters are not counted.
     pub fn events(&self) -> usize {
         self.0.iter().filter(|d| !matches!(d, Decision::Plan { .. })).count()
     }
 
-    /// Returns the names and values of the plan's fields.
+    /// Returns the name and value of each of the run's parameters (the `plan` lines).
     pub fn plan_fields(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         self.0.iter().filter_map(|d| match d {
             Decision::Plan { field, value } => Some((field.as_str(), value.as_str())),
@@ -125,13 +129,14 @@ impl Tape {
         })
     }
 
-    /// Returns the seed from which the tape was recorded, which is the plan's field `name`.
+    /// Returns the seed of the recorded run, from the line `plan name SEED`.
     pub fn seed<P: FromStr>(&self) -> Result<Seed<P>, String> {
         let name = self.plan_fields().find(|(field, _)| *field == "name");
         name.ok_or("the tape has no line `plan name SEED`")?.1.parse()
     }
 
-    /// Parses a tape's text. Empty lines and lines that begin with `#` are skipped.
+    /// Parses a recorded run, one decision per line. Skips empty lines and lines that begin with
+    /// `#`.
     pub fn parse(text: &str) -> Result<Tape, String> {
         text.lines()
             .map(|line| line.trim_end())
@@ -220,10 +225,11 @@ fn named<'w>(words: &mut impl Iterator<Item = &'w str>, name: &str) -> Option<u6
     words.next()?.parse().ok()
 }
 
-/// A tape prepared for replay, with one queue for the nemesis and one for each client and link.
+/// A recorded run, split into queues for replay: one of fault injections, one of calls for each
+/// client, and one of message faults for each link. `A` is the type of a fault injection.
 #[derive(Clone, Debug)]
 pub struct Script<A> {
-    /// Each fault injection, as its time, the seed for its details, and the act itself.
+    /// The fault injections, each as (time in microseconds, random seed for its details, fault).
     pub acts: VecDeque<(u64, u64, A)>,
     /// The calls of each client.
     pub calls: BTreeMap<usize, VecDeque<CallDecision>>,
@@ -257,18 +263,19 @@ impl<A: Field> Script<A> {
     }
 }
 
-/// The source of message faults: drawn and optionally recorded, or replayed from a tape.
+/// The source of the faults that affect single messages: random draws, or a recorded run.
 #[derive(Debug)]
 pub enum Fates {
-    /// Faults are drawn from the seed. If this is `Some`, they are also recorded in it for a tape.
+    /// Faults are drawn at random from the run's seed. If the list is `Some`, each drawn fault is
+    /// recorded in it.
     Drawn(Option<Vec<Decision>>),
-    /// Faults come from a tape.
+    /// Faults are replayed from a recorded run, which has one queue of them for each link.
     Scripted(BTreeMap<Link, VecDeque<(SendTime, Fate)>>),
 }
 
 impl Fates {
-    /// Replays the faults of `script` if there is one. Otherwise draws them, and records them if
-    /// `keep` is set.
+    /// Creates a source that replays the message faults of `script`. Without a script, it draws
+    /// faults at random, and records them if `keep` is set.
     pub fn new<A>(script: Option<&Script<A>>, keep: bool) -> Fates {
         match script {
             Some(script) => Fates::Scripted(script.fates.clone()),
@@ -276,8 +283,9 @@ impl Fates {
         }
     }
 
-    /// Takes the tape's faults for the message sent at `at`, or returns `None` without a tape. Each
-    /// fault applies to the first message at or after its own time.
+    /// Removes and returns the recorded faults for the message sent at `at`, or returns `None` if
+    /// no run is being replayed. A recorded fault applies to the first message that is sent on its
+    /// link at or after the fault's time.
     pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<Fate>> {
         let Fates::Scripted(links) = self else { return None };
         let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
@@ -288,7 +296,7 @@ impl Fates {
         Some(now)
     }
 
-    /// Records a drawn fault, if the run is being recorded.
+    /// Records a randomly drawn message fault, if the run is being recorded.
     pub fn keep(&mut self, link: Link, at: SendTime, fate: Fate) {
         if let Fates::Drawn(Some(kept)) = self {
             kept.push(Decision::Message { at, link, fate });
@@ -296,7 +304,8 @@ impl Fates {
     }
 }
 
-/// Defines a plan struct with access to its fields by name, so that a tape can set each field.
+/// Defines the struct `Plan`, which holds a run's parameters, and the methods that write its fields
+/// to a `Tape` and read them back by name.
 #[doc(hidden)]
 #[macro_export]
 macro_rules! plan {
@@ -304,7 +313,7 @@ macro_rules! plan {
         $(#[$meta])*
         pub struct Plan { $($(#[$about])* pub $field: $type,)* }
         impl Plan {
-            /// Returns every field as a decision for a tape.
+            /// Returns the `plan` lines of a `Tape`, one for each field.
             pub fn decisions(&self) -> Vec<$crate::kit::tape::Decision> {
                 vec![$($crate::kit::tape::Decision::Plan {
                     field: stringify!($field).to_owned(),

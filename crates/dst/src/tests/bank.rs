@@ -15,7 +15,8 @@ pub enum Bug {
     None,
     ReadsClock,
     MapOrder,
-    /// Not a bug: only the saved bytes depend on the order of a hash map.
+    /// Saves a hash map in iteration order. This is not a bug: the saved bytes vary, but the state
+    /// that they restore does not.
     UnorderedSave,
     OmitsFees,
     OmitsSessions,
@@ -41,7 +42,7 @@ type Balances = BTreeMap<u64, i64>;
 pub struct Books {
     balances: Balances,
     fees: u64,
-    /// Written only by the planted bugs.
+    /// A field that only the deliberate bugs write to, in order to make replicas differ.
     remark: u128,
 }
 

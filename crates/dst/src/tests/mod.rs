@@ -10,7 +10,8 @@ use crate::{Failure, Fault};
 use bank::{Bug, simulation};
 use std::time::Duration;
 
-/// Runs the default seeds with a planted bug, and asserts what the failure says.
+/// Runs the default seeds with `bug` in the state machine. Asserts that they violate `invariant`,
+/// and that the failure's message contains all `phrases`.
 #[track_caller]
 fn assert_found(bug: Bug, invariant: &str, phrases: &[&str]) -> Box<Failure> {
     let failure = simulation(bug).check().expect_err("the bug is found");
@@ -31,7 +32,8 @@ fn a_correct_machine_passes() {
     assert!(summary.checkpoints > 0 && summary.snapshots > 0 && summary.evictions > 0);
 }
 
-/// Run it with `QUORATE_SEEDS=0..5000 cargo test -p quorate-dst -- --ignored --nocapture`.
+/// Checks that a correct state machine passes many seeds, and that every fault is injected. Run it
+/// with `QUORATE_SEEDS=0..5000 cargo test -p quorate-dst -- --ignored --nocapture`.
 #[test]
 #[ignore = "takes minutes"]
 fn many_seeds_pass_and_inject_every_fault() {

@@ -1,7 +1,7 @@
-//! The simulated clients: they begin calls, send and retry attempts, and receive responses.
+//! The simulated clients: they begin calls, send and retry them, and receive responses.
 //!
-//! A *call* is one request of the workload. Each time that it is sent is an *attempt*, which has
-//! its own token.
+//! A *call* is one request of the workload. Each transmission of a call is an *attempt*. An attempt
+//! has a unique ID, its *token*, which the engine returns with its answer.
 
 use super::{Event, Input, Phase, World};
 use crate::checkers::history::{Call, Request};
@@ -23,7 +23,7 @@ use std::rc::Rc;
 /// With `Fault::LostReply`, one response in this many is lost.
 const LOST_REPLY_ONE_IN: u64 = 8;
 
-/// A successful response, with the log index at which it was produced.
+/// The response to a call: its value and the log index at which it was produced, or an error.
 pub type Response = Result<(Value, LogIndex), Error>;
 
 pub enum ClientEvent {
@@ -44,12 +44,14 @@ pub enum ClientEvent {
     },
 }
 
-/// One transmission of a call.
+/// One transmission of a client's call. Each retry is a new attempt.
 pub struct Attempt {
     pub call: usize,
-    /// Seeds the attempt's random decisions: whether its response is lost, and where a retry goes.
+    /// The random seed that decides whether this attempt's response is lost, and to which member a
+    /// retry goes.
     word: u64,
-    /// The error that the attempt failed with, if that error guarantees that it has no effect.
+    /// The error with which the attempt failed, if that error guarantees that the attempt will
+    /// never take effect.
     pub refusal: Option<Error>,
 }
 
@@ -57,21 +59,22 @@ pub struct Attempt {
 struct ClientState {
     /// The sequence number of the latest call.
     sequence: u64,
-    /// The token of the open call's latest attempt.
+    /// The ID of the latest attempt of the client's current call, or `None` between calls.
     token: Option<u64>,
     is_waiting: bool,
     is_scheduled: bool,
 }
 
-/// All clients and their history.
+/// The state of all clients, and the history of their calls.
 pub struct Clients<M: Machine> {
     states: Vec<ClientState>,
     key: u64,
-    /// The remaining calls of each client, if a tape is replayed.
+    /// The recorded calls that each client has yet to make, if a run is being replayed.
     script: Option<BTreeMap<usize, VecDeque<CallDecision>>>,
     pub calls: Vec<Call<M>>,
     pub attempts: BTreeMap<u64, Attempt>,
-    /// The group of each pending read of the final checks, by the read's token.
+    /// The pending reads that check the replicas at the end of the run, as a map from request ID to
+    /// group.
     pub final_reads: BTreeMap<u64, GroupId>,
     /// The log index and call number of each group's newest acknowledged command.
     pub acknowledged: BTreeMap<GroupId, (LogIndex, usize)>,
@@ -114,13 +117,14 @@ impl<M: Machine> Clients<M> {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// Schedules the next call of each client that has none.
+    /// Schedules the next call of each client that has no call in progress or scheduled.
     pub(super) fn wake_clients(&mut self) {
         (0..self.plan.clients).for_each(|c| self.schedule_call(c));
     }
 
-    /// Draws client `c`'s next call, or takes it from the tape. A call that would begin after the
-    /// fault phase is dropped, and the client waits for the next phase.
+    /// Schedules client `c`'s next call, which is random or comes from the run being replayed.
+    /// While faults are being injected, a call that would begin after they end is not scheduled.
+    /// The client then stays idle until `wake_clients`.
     fn schedule_call(&mut self, c: usize) {
         let state = &self.clients.states[c];
         if state.is_scheduled || state.token.is_some() {
@@ -130,7 +134,8 @@ impl<M: Machine> World<'_, M> {
         let rng = &mut Prng::new(seed::at(seed::at(self.clients.key, c as u64), nth));
         let mut groups = self.groups();
         groups.retain(|group| !self.clients.served.contains(group));
-        // Leave half of the groups idle each second, so that they quiesce and are evicted.
+        // Send to only half of the non-root groups in each second, so that the others quiesce and
+        // are evicted.
         let second = self.now_us / crate::kit::SECOND;
         if self.phase == Phase::Faults {
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + second).is_multiple_of(2));
@@ -207,8 +212,8 @@ impl<M: Machine> World<'_, M> {
         self.send_attempt(self.clients.calls.len() - 1, to, word);
     }
 
-    /// Sends call `number` to member `m`, or to a member that hosts the call's group if `m` does
-    /// not.
+    /// Sends the call at index `number` of `calls` to member `m`. If `m` has no replica of the
+    /// call's group, sends it to a member that has one.
     fn send_attempt(&mut self, number: usize, m: usize, word: u64) {
         let token = self.clients.unused_token();
         let call = &self.clients.calls[number];
@@ -227,7 +232,8 @@ impl<M: Machine> World<'_, M> {
         (state.token, state.is_waiting) = (Some(token), true);
         let delay_us = self.client_delay_us();
         self.input_after(delay_us, m, Input::Request(token));
-        // A member that is down refuses the connection, which is modeled as a timeout of one tick.
+        // A member that is down or wiped refuses the connection. Model that as a timeout after one
+        // tick.
         let timeout_us = match self.phase {
             _ if self.members[m].live.is_none() || self.members[m].is_wiped => self.plan.tick_us,
             Phase::Faults => self.plan.timeout_us,
@@ -256,7 +262,7 @@ impl<M: Machine> World<'_, M> {
         }
     }
 
-    /// Sends a response to its client.
+    /// Sends `response` to the client that made the request with ID `token`.
     pub(super) fn respond(&mut self, token: u64, response: Response) {
         self.trace.call_leaves(self.now_us, token);
         let word = seed::at(self.clients.attempts[&token].word, 2);

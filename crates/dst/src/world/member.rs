@@ -35,20 +35,23 @@ pub struct Member<M: Machine> {
     pub bootstrap: Bootstrap,
     pub disk: MemDisk,
     pub incarnation: Incarnation,
-    /// The number of the latest process, or 0 before the first start.
+    /// The ID of the member's latest process, or 0 before its first start. Each start gets a new
+    /// ID.
     pub process: u64,
     pub live: Option<Live<M>>,
-    /// Whether the member never starts again, because it was removed or refused.
+    /// Whether the member has stopped permanently, because it was removed or its peers refused it.
     pub is_gone: bool,
     pub is_wiped: bool,
-    /// The member of another cluster that has this member's address while it is down.
+    /// Set while this member is down and a member of another cluster is listening at its address.
     pub foreign: Option<Endpoint>,
     pub slow_until_us: u64,
-    /// Copies of messages that arrive when the member next becomes leader, with their delays.
+    /// Duplicate messages that are held back until this member next becomes leader. Each has the
+    /// delay in microseconds after which it then arrives.
     pub held: Vec<(u64, Frame)>,
 }
 
-/// A crash or disk fault that will strike at a later effect or disk operation.
+/// A pending crash or disk fault. It takes effect at one of the member's next effects or disk
+/// operations.
 #[derive(Clone, Copy)]
 pub struct Armed {
     pub fault: Fault,
@@ -65,7 +68,8 @@ pub struct Live<M: Machine> {
     /// Whether each worker has a step scheduled.
     pub is_busy: [bool; 3],
     is_iteration_end_due: bool,
-    /// The deferred events, while the process is paused.
+    /// `Some` while the process is paused. Holds the events that the process will handle when it
+    /// resumes.
     pub parked: Option<Vec<Event<M>>>,
     pub armed: Option<Armed>,
 }
@@ -105,8 +109,8 @@ impl<M: Machine> Member<M> {
         self.live.is_some() && self.process == process
     }
 
-    /// Returns a handshake endpoint with this member's ID and incarnation that claims to belong to
-    /// `cluster`.
+    /// Returns a handshake endpoint that has this member's ID and data directory ID (incarnation),
+    /// and claims to belong to `cluster`.
     pub fn endpoint(&self, cluster: ClusterId) -> Endpoint {
         let identity = LocalIdentity {
             cluster,
@@ -170,7 +174,7 @@ impl<M: Machine> World<'_, M> {
             armed: None,
         });
         if !member.is_wiped {
-            // Read the logs from a fork of the disk, which holds only synced data. The member must
+            // Check against a copy of the disk that holds only synced data, because the member must
             // not start from anything that is not durable.
             let durable = Wal::open(Arc::new(member.disk.fork()), &wal_path, wal_options);
             let (_, logs) = durable.map_err(|error| failed(error.into()))?;
@@ -222,7 +226,8 @@ impl<M: Machine> World<'_, M> {
         if self.members[m].disk.is_off() || self.noise.chance(1, 2) {
             self.crash(m, armed.down_us);
         } else {
-            // The page cache survives, with whatever the failed write or sync left in it.
+            // Kill only the process. The page cache survives, with whatever the failed write or
+            // sync left in it.
             self.stop(m);
             self.after(armed.down_us, Event::Start { m });
         }
@@ -239,7 +244,7 @@ impl<M: Machine> World<'_, M> {
         applier.evict(now_ms, |_| true);
         let evicted = loaded - applier.groups().count();
         self.summary.evictions += evicted as u64;
-        // The transport dials its peers whether or not there is a message for them.
+        // Dial every peer, even without a message to send, as the real transport does.
         for other in self.running().into_iter().filter(|other| *other != m) {
             if self.members[m].live.is_some() {
                 self.connect(m, other)?;

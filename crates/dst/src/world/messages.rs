@@ -14,20 +14,20 @@ use quorate_engine::types::Incarnation;
 use quorate_engine::{GroupId, NodeId};
 use std::rc::Rc;
 
-/// Maximum number of `turn-replay` message copies that are held for one member until it becomes
-/// leader.
+/// Maximum number of duplicate messages that the `turn-replay` fault holds back for one member
+/// until that member becomes leader.
 const HELD_MAX: usize = 64;
 
-/// One copy of a message in flight.
+/// A message in flight: the original, or a duplicate that a fault created.
 pub struct Frame {
     from: usize,
     pub to: usize,
     incarnation: Incarnation,
-    /// The receiver's process when the frame was sent.
+    /// The ID of the receiver's process when the frame was sent. A restart changes the ID.
     process: u64,
     stream: u64,
-    /// Whether this is a `late-replay` or `turn-replay` copy, which arrives even after its
-    /// connection has closed.
+    /// Whether this is a duplicate from the `late-replay` or `turn-replay` fault. Such a duplicate
+    /// arrives even after its connection has closed.
     is_late: bool,
     trace_id: u64,
     message: Rc<NodeMessage>,
@@ -90,8 +90,8 @@ impl<M: Machine> World<'_, M> {
         self.trace.record_fate(trace_id, self.now_us, fate);
     }
 
-    /// Delivers the `turn-replay` message copies for `group` that were held for member `m`, which
-    /// has just become the group's leader.
+    /// Schedules the arrival of the duplicate messages of `group` that the `turn-replay` fault held
+    /// back for member `m`. Called when `m` has become the group's leader.
     pub(super) fn release_held(&mut self, m: usize, group: GroupId) {
         let is_about = |(_, frame): &mut (u64, Frame)| match &*frame.message {
             NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
@@ -109,7 +109,7 @@ impl<M: Machine> World<'_, M> {
         let fate = match self.net.arrives(from, to, frame.stream) {
             _ if member.live.is_none() => Fate::Down,
             Err(fault) if !is_late || !self.net.open(from, to) => Fate::Lost(fault.name()),
-            // Drop replayed copies once the faults have ended, because an old message could make a
+            // Drop late duplicates once the faults have ended, because an old message could make a
             // former leader look alive.
             _ if is_late && self.phase != Phase::Faults => Fate::Reset,
             _ if (!is_late || member.is_wiped) && frame.process != member.process => Fate::Reset,

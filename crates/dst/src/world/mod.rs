@@ -44,12 +44,13 @@ enum Input<M: Machine> {
     Action(Box<Action<M>>),
     EndIteration,
     Work(Worker),
-    /// A client's request, by its token.
+    /// A client's request arrives. The number is the request's unique ID (its token).
     Request(u64),
 }
 
 enum Event<M: Machine> {
-    /// An input for member `m`, which is dropped unless `process` still runs.
+    /// An input for member `m`. It is dropped if the member has stopped or restarted since, so that
+    /// the process with ID `process` no longer runs.
     Input {
         m: usize,
         process: u64,
@@ -75,7 +76,8 @@ enum Phase {
     Faults,
     /// The faults have ended, and every group must serve a command.
     Service,
-    /// Clients begin no more calls.
+    /// The last phase, in which all data is read back after a power failure. Clients begin no more
+    /// calls.
     ReadBack,
 }
 
@@ -87,11 +89,12 @@ struct World<'a, M: Machine> {
     now_us: u64,
     queue: EventQueue<Event<M>>,
     /// The generator of random latencies. It is reseeded from the virtual time at each event, so
-    /// that removing one decision from a tape changes little else in the run.
+    /// that removing one fault or call from a recorded run changes little else in that run.
     noise: Prng,
     noise_key: u64,
     members: Vec<Member<M>>,
-    /// Number of processes started so far.
+    /// Number of member processes started so far. Each start takes the next number as its process
+    /// ID.
     processes: u64,
     net: Net<Fault>,
     clients: Clients<M>,
@@ -99,9 +102,10 @@ struct World<'a, M: Machine> {
     safety: Safety,
     references: BTreeMap<GroupId, Reference<'a, M>>,
     reference_store: Store,
-    /// The replicas, as member and group, that were read back after the final power failure.
+    /// The replicas, as (member, group), that have been read and checked since the power failure at
+    /// the end of the run.
     read_back: BTreeSet<(usize, GroupId)>,
-    /// The fault injections and calls so far, recorded for the run's tape.
+    /// The fault injections and client calls so far, recorded so that the run can be replayed.
     decisions: Vec<Decision>,
     trace: Trace,
     summary: Summary,
@@ -127,7 +131,8 @@ pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Runs a plan to its end. Decisions come from `tape` if there is one, and otherwise from the seed.
+/// Performs one run with the parameters in `plan`. The faults and client calls are replayed from
+/// `tape` if it is given, and otherwise drawn from the seed.
 pub fn run<M: Machine>(
     spec: &Spec<M>,
     plan: Plan,

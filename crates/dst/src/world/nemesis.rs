@@ -103,7 +103,8 @@ impl<M: Machine> World<'_, M> {
         self.after(act.for_us, Event::HealLinks);
     }
 
-    /// Prepares a fault that strikes at one of the member's next effects or disk operations.
+    /// Sets up a crash or disk fault that takes effect at one of the member's next effects or disk
+    /// operations.
     fn arm(&mut self, m: usize, act: Act, rng: &mut Prng) {
         if self.live(m).armed.is_some() {
             return;

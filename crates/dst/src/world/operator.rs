@@ -1,7 +1,9 @@
-//! Changes the membership, the groups and their leaders under load, and wipes disks.
+//! The simulated operator, which changes the membership, the groups and their leaders under load,
+//! and wipes disks.
 //!
-//! No change may cost a group its quorum permanently, because that would be the operator's error.
-//! A run therefore either wipes one disk, or changes the membership and placement.
+//! The operator must never cost a group its quorum permanently, because that failure would not be
+//! the engine's fault. A wipe combined with a reconfiguration could do so. A run therefore either
+//! wipes one disk, or changes the membership and placement, but not both.
 
 use super::member::{Member, peer_urls};
 use super::{Event, World};
@@ -24,8 +26,8 @@ use std::sync::Arc;
 
 /// Maximum number of members that a run asks to add. The network has links for all of them.
 const ADDITIONS_MAX: usize = 4;
-/// Maximum number of groups that a run creates with `Fault::CreateGroup`, and also with
-/// `Fault::MoveGroup`.
+/// Maximum number of groups that each of `Fault::CreateGroup` and `Fault::MoveGroup` creates in one
+/// run.
 const CREATED_MAX: u64 = 2;
 
 /// The simulated operator: what it knows about the cluster, and which changes it has requested.
@@ -35,11 +37,12 @@ pub struct Operator {
     /// index.
     pub root: Arc<ClusterState>,
     index: LogIndex,
-    /// For each member, an index in the root group's log at which the member's incarnation (the ID
-    /// of its data directory) had been recorded.
+    /// For each member, a log index of the root group by which the cluster had recorded the ID of
+    /// the member's data directory (its incarnation).
     bound_at: BTreeMap<NodeId, LogIndex>,
     additions: usize,
-    /// The members whose removal was requested. A request may commit long after its timeout.
+    /// The members whose removal was ever requested. They stay in the set, because a request may
+    /// commit long after it has timed out.
     removals: BTreeSet<NodeId>,
     has_reconfigured: bool,
     has_wiped: bool,
@@ -87,8 +90,9 @@ impl<M: Machine> World<'_, M> {
         true
     }
 
-    /// Replaces a member's disk with an empty one, but only if a quorum keeps its disks and every
-    /// other member will remember the old data directory, even after a restart.
+    /// Replaces a member's disk with an empty one, and returns whether it did. This requires that a
+    /// quorum keeps its disks, and that every member has checkpointed the ID of the old data
+    /// directory. The others then refuse the wiped member even after they restart.
     fn wipe(&mut self, m: usize, rng: &mut Prng) -> bool {
         let Operator { has_reconfigured, has_wiped, bound_at, .. } = &self.operator;
         let Some(&bound_at) = bound_at.get(&self.members[m].node) else { return false };
@@ -167,8 +171,8 @@ impl Operator {
         Some(MembershipChange::Remove { id })
     }
 
-    /// Returns a command that creates a group with replicas on only some members, or pins such a
-    /// group to other members.
+    /// Returns a random placement command. It either creates a group with replicas on only some
+    /// members, or moves such a group's replicas to other members.
     fn placement(&self, rng: &mut Prng) -> PlaceCommand {
         let voters = self.staying_voters();
         let pins: Members = (0..3).map(|_| pick(rng, &voters)).collect();

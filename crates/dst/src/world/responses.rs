@@ -1,4 +1,5 @@
-//! Checks commits and responses against the reference machines and the clients' history.
+//! Checks commits and responses against each group's expected results (`Reference`) and against the
+//! history of the clients' calls.
 
 use super::World;
 use crate::Machine;
@@ -17,7 +18,8 @@ fn is_outcome_unknown(error: &Error) -> bool {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// Runs a newly committed entry on the reference machine, if it is a client's command.
+    /// If a newly committed entry is a client's command, computes its expected result. Also checks
+    /// that the command was not refused, and that a retry does not take effect twice.
     pub(super) fn on_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
         let proposal = (entry.kind == EntryKind::Command)
             .then(|| decode_serde_proposal::<M::Command>(&entry.data));
@@ -62,7 +64,8 @@ impl<M: Machine> World<'_, M> {
         if let Some(group) = self.clients.final_reads.remove(&token) {
             return if answer.is_ok() { self.read_back(m, group) } else { Ok(()) };
         }
-        // An unknown token belongs to an administrative operation, whose answer is ignored.
+        // A request ID that no client used belongs to an administrative operation, whose answer is
+        // ignored.
         let Some(attempt) = self.clients.attempts.get_mut(&token) else { return Ok(()) };
         match answer {
             Ok(AnswerOf::Applied { response, index, .. }) => {

@@ -80,8 +80,8 @@ impl<M: Machine> World<'_, M> {
                 Err(error) => self.storage_error(m, &error)?,
             },
         }
-        // An injected power failure may have hit a disk operation whose error the engine tolerates.
-        // The member must crash in that case too.
+        // The injected power failure may have hit a disk operation whose error the engine ignores.
+        // No error is reported then, so crash the member here.
         if self.members[m].disk.is_off() {
             let down_us = self.live(m).armed.map_or(MS, |armed| armed.down_us);
             self.crash(m, down_us);
@@ -140,11 +140,12 @@ impl<M: Machine> World<'_, M> {
         self.perform(m, effects)
     }
 
-    /// Checks the committed entries that a member is about to apply, and runs the new ones on the
-    /// reference machine.
+    /// Checks the committed entries that a member is about to apply. The entries that no member has
+    /// applied before also go to the group's `Reference`, which computes the expected results.
     pub(super) fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         ensure!(!self.members[m].is_wiped, "wiped-applies", "member {m} was wiped and applies");
-        // A replica that is being dropped has no term, so use the maximum as an upper bound.
+        // `on_apply` needs an upper bound on the term in which the entries were committed. A
+        // replica that is being dropped has no current term, so use the maximum.
         let soft = self.live(m).engine.core.soft(job.group);
         let term = soft.map_or(Term(u64::MAX), |soft| soft.term);
         for entry in self.safety.on_apply(self.members[m].node, job.group, term, &job.entries)? {
@@ -154,11 +155,11 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Checks a replica that has applied a batch. `before` was its applied index.
+    /// Checks a replica that has applied a batch. `before` is its applied index before the batch.
     fn on_applied(&mut self, m: usize, batch: &AppliedBatch<M>, before: LogIndex) -> Checked {
         let node = self.members[m].node;
-        // The applier skips configuration changes that it applied earlier, so their results are not
-        // new decisions to accept or reject.
+        // Ignore the configuration changes that the replica had applied before this batch. The
+        // applier skips them, so their results do not show whether they were accepted.
         for (index, change) in batch.confs.iter().filter(|(index, _)| *index > before) {
             self.safety.confs.on_verdict(node, batch.group, *index, change.as_ref())?;
         }
@@ -168,7 +169,8 @@ impl<M: Machine> World<'_, M> {
         self.check_replica(m, batch.group)
     }
 
-    /// Checks that a replica's state is that of the reference machine at the same index.
+    /// Checks that a replica has the expected state for its applied index, and the same state hash
+    /// as the other replicas.
     pub(super) fn check_replica(&mut self, m: usize, group: GroupId) -> Checked {
         let member = &self.members[m];
         let applier = &member.live.as_ref().expect("the member is running").engine.state.applier;

@@ -1,31 +1,32 @@
-//! Connection state: which processes have completed a handshake, which streams are half-open, and
-//! which members have stopped reading.
+//! The state of the simulated connections: which processes have completed a handshake, which
+//! connections are half-open, and which members have stopped reading from their sockets.
 
 use super::{Net, SLOTS_MAX};
 use crate::kit::SECOND;
 use crate::kit::faults::LinkFault;
 use std::collections::BTreeMap;
 
-/// The transport closes a stream after this long without hearing from the peer.
+/// The transport closes a connection after this long without hearing from the peer.
 pub const SILENCE_US: u64 = 5 * SECOND;
 
 #[derive(Default)]
 pub struct Sessions {
-    /// For each link (sender, receiver), the numbers of the two processes that completed a
-    /// handshake on it. Cutting the link does not close the connection, because neither side
-    /// notices the cut.
+    /// For each link (sender, receiver), the IDs of the two processes that completed a handshake on
+    /// it. A member gets a new process ID at each start. Cutting the link does not close the
+    /// connection, because neither side notices the cut.
     handshakes: BTreeMap<(usize, usize), (u64, u64)>,
     dialled_us: BTreeMap<(usize, usize), u64>,
-    /// Members whose machine died silently, and until when their peers consider the connection
-    /// open.
+    /// Members whose machine died without closing its connections, each with the time until which
+    /// its peers consider those connections open.
     vanished: BTreeMap<usize, u64>,
-    /// Members that have stopped reading from their sockets, each with the number of the affected
+    /// Members that have stopped reading from their sockets, each with the ID of the affected
     /// process and the time when it resumes reading.
     deaf: BTreeMap<usize, (u64, u64)>,
 }
 
 impl<F: LinkFault> Net<F> {
-    /// Returns whether these two processes have an open connection.
+    /// Returns whether members `from` and `to` have an open connection. `processes` has the IDs of
+    /// their current processes, so a connection from before a restart does not count.
     pub fn connected(&self, from: usize, to: usize, processes: (u64, u64)) -> bool {
         self.sessions.handshakes.get(&(from, to)) == Some(&processes)
     }
@@ -34,13 +35,13 @@ impl<F: LinkFault> Net<F> {
         self.sessions.handshakes.remove(&(a, b));
         self.sessions.handshakes.remove(&(b, a));
     }
-    /// Records that these two processes have completed a handshake.
+    /// Records a completed handshake between members `from` and `to`. `processes` has the IDs of
+    /// their current processes.
     pub fn connect(&mut self, from: usize, to: usize, processes: (u64, u64)) {
         for (a, b, pair) in [(from, to, processes), (to, from, (processes.1, processes.0))] {
             if self.sessions.handshakes.insert((a, b), pair) != Some(pair) {
-                // A new connection has an empty queue and does not wait for the old connection's
-                // messages. Otherwise it could be delayed for 25 s behind a former peer (seed
-                // 1000068).
+                // A new connection starts with an empty queue. Otherwise its messages could wait
+                // for many seconds behind those that were held back on the old connection.
                 let link = self.link(a, b);
                 if link.clogged.take().is_some() {
                     link.busy_until_us = 0;
@@ -48,8 +49,8 @@ impl<F: LinkFault> Net<F> {
             }
         }
     }
-    /// Prevents `a` and `b` from redialing each other until after `at_us`, when the broken
-    /// connection is noticed. A member thus sees the disconnect before the reconnect.
+    /// Prevents `a` and `b` from redialing each other until after `at_us`, the time at which their
+    /// broken connection is noticed. A member thus sees the disconnect before the reconnect.
     pub fn notices_break(&mut self, a: usize, b: usize, at_us: u64) {
         for pair in [(a, b), (b, a)] {
             let last = self.sessions.dialled_us.entry(pair).or_insert(0);
@@ -67,14 +68,15 @@ impl<F: LinkFault> Net<F> {
         may
     }
 
-    /// Resets the stream from `from` to `to`, losing its messages in flight. Returns whether it was
-    /// open.
+    /// Resets the connection from `from` to `to`, which loses its messages in flight. Returns
+    /// whether the connection was open.
     pub fn reset(&mut self, from: usize, to: usize, why: F) -> bool {
         self.link(from, to).reset(why);
         self.sessions.handshakes.remove(&(from, to)).is_some()
     }
 
-    /// Records that a member's machine died without its peers noticing, until `until_us`.
+    /// Records that a member's machine has died, and that its peers will not notice until
+    /// `until_us`.
     pub fn vanish(&mut self, member: usize, until_us: u64) {
         self.sessions.vanished.insert(member, until_us);
     }
@@ -82,7 +84,8 @@ impl<F: LinkFault> Net<F> {
     pub fn vanished(&self, now_us: u64, member: usize) -> bool {
         self.sessions.vanished.get(&member).is_some_and(|until| now_us < *until)
     }
-    /// Whether `from` writes into a stream whose other end is dead.
+    /// Returns whether process `sender` of member `from` still has a connection to member `to`,
+    /// whose machine has died unnoticed.
     pub fn half_open(&self, now_us: u64, from: usize, to: usize, sender: u64) -> bool {
         let handshakes = self.sessions.handshakes.get(&(from, to));
         self.vanished(now_us, to) && handshakes.is_some_and(|(process, _)| *process == sender)

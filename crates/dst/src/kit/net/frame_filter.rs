@@ -1,10 +1,10 @@
-//! Partial loss of a frame on an open link: the messages of one group, those of one class, and
-//! those that overflow the outbox.
+//! Drops some of a frame's messages on an open link: those of one group, those of one class, and
+//! those that overflow the sender's outbox.
 //!
-//! A frame carries messages of several groups and classes, and each fault drops only those that it
-//! targets. The outbox works like the product's: urgent messages are limited by count and the
-//! others also by bytes, and on overflow the message is dropped and the core is notified. The
-//! limits are small, so that runs reach them.
+//! A frame carries messages of several groups and classes, and each fault drops only the messages
+//! that it targets. The outbox works like the real transport's. Urgent messages are limited by
+//! count, and the others also by bytes. On overflow the message is dropped and the core is
+//! notified. The simulated limits are small, so that runs reach them.
 
 use super::ExtensionGroup;
 use crate::kit::debug_parser::listed;
@@ -49,7 +49,7 @@ pub struct Waiting {
     pub bytes: usize,
 }
 
-/// The limits of an outbox.
+/// The limits of an outbox, which is a sender's queue of messages for one peer.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxBounds {
     pub messages: usize,
@@ -122,8 +122,8 @@ pub fn sift(
                 group: group_of(&other, extension_group),
                 class: class_of(&other),
                 urgent: false,
-                // In production, non-Raft messages such as snapshot chunks have their own queue.
-                // Here a fixed cost is enough to subject them to a limit too.
+                // In production, non-Raft messages such as snapshot chunks have their own bounded
+                // queue. Here they share the outbox, and each counts as 1,000 bytes.
                 cost: 1_000,
             };
             keep(&part).then_some(other)

@@ -1,12 +1,13 @@
 //! The network between members: directed links, each with its own state, delays and faults.
 //!
-//! An open link delivers each message after a random delay, and in order unless the plan enables
-//! reordering. A link that is cut when a message is due loses it. A clogged link holds messages
-//! back, up to the limits of the sender's outbox, and a reset loses the messages in flight.
+//! An open link delivers each message after a random delay, and in order unless the run enables
+//! reordering. A message is lost if its link is cut when it is due to arrive. A clogged link holds
+//! messages back, up to the limits of the sender's outbox. Resetting a link loses the messages in
+//! flight.
 //!
-//! Sessions model connections. Two processes perform a handshake before any delivery, and repeat it
-//! after either process restarts or the link is reset. The product decides whether to accept a
-//! peer, and this module only records the result.
+//! Two processes must perform a handshake before any message is delivered between them. They repeat
+//! it after either process restarts or the link is reset. The engine's own code decides whether to
+//! accept a peer, and this module only records the result.
 
 mod connections;
 mod frame_filter;
@@ -29,19 +30,20 @@ use quorate_raft::types::prng::Prng;
 pub const SLOTS_MAX: usize = 12;
 /// Maximum delay that the `heavy-tail` fault gives a message.
 const HEAVY_US_MAX: u64 = 2 * SECOND;
-/// Maximum delay of a `turn-replay` copy, counted from when its receiver becomes leader.
+/// Maximum time between a member becoming leader and the arrival of a duplicate message that the
+/// `turn-replay` fault has held back for that moment.
 const TURN_US_MAX: u64 = 400 * MS;
 
 /// Delays of one link, in microseconds.
 #[derive(Clone, Copy, Debug)]
 pub struct Delay {
-    /// The delay that every message has.
+    /// The minimum delay of every message.
     pub min_us: u64,
-    /// The mean of the random delay on top of that.
+    /// The mean of the random delay that is added to `min_us`.
     pub mean_us: u64,
     /// One message in this many is delayed by up to `tail_us` more. 0 means never.
     pub tail_one_in: u64,
-    /// The longest extra delay.
+    /// The maximum extra delay of the messages that `tail_one_in` selects.
     pub tail_us: u64,
 }
 
@@ -50,7 +52,8 @@ crate::fields_of!(Delay: min_us mean_us tail_one_in tail_us);
 /// A function that returns the group, if any, that an encoded `NodeMessage::Extension` concerns.
 pub type ExtensionGroup = fn(&Bytes) -> Option<GroupId>;
 
-/// A blockage of a link. Messages wait until `until_us`, as long as the outbox has space.
+/// A temporary blockage of a link. Messages wait in the sender's outbox until `until_us`, and are
+/// dropped if the outbox is full.
 #[derive(Clone, Copy, Debug)]
 struct Clog<F> {
     until_us: u64,
@@ -131,23 +134,24 @@ pub struct Net<F> {
     classes_key: u64,
     fates: Fates,
     extension_group: ExtensionGroup,
-    /// A message class and `n`, where one in `n` messages of the class is dropped.
+    /// The class of messages that the `drop-class` fault affects, and `n`: it drops one in `n` of
+    /// them.
     drop_class: Option<(Class, u64)>,
     outbox: OutboxBounds,
     /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
     calm: bool,
 }
 
-/// One copy of a message in flight.
+/// A message in flight: the original, or a duplicate that a fault created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight<F> {
-    /// The arrival time. A `turn-replay` copy is held until its receiver becomes leader, and is
-    /// then delayed by this time minus the send time.
+    /// The arrival time. A duplicate from the `turn-replay` fault is an exception: it is held until
+    /// its receiver becomes leader, and then arrives after `arrives_us` minus its send time.
     pub arrives_us: u64,
-    /// The fault that created this copy, or `None` for the original. A `late-replay` or
-    /// `turn-replay` copy is delivered even after its connection has closed.
+    /// The fault that created this duplicate, or `None` for the original message. A duplicate from
+    /// `late-replay` or `turn-replay` is delivered even after its connection has closed.
     pub copy: Option<F>,
-    /// The connection that carries the message, which `Net::arrives` checks.
+    /// The number of the connection that carries the message. Pass it to `Net::arrives`.
     pub stream: u64,
 }
 
@@ -232,7 +236,8 @@ impl<F: LinkFault> Net<F> {
     pub fn slow(&mut self, from: usize, to: usize) {
         self.link(from, to).slow = true;
     }
-    /// Restores every link. The plan's random loss and reordering continue.
+    /// Repairs every link that is cut, slow or clogged. Random message loss and reordering
+    /// continue, if the run enables them.
     pub fn heal(&mut self) {
         for at in 0..self.links.len() {
             let link = &mut self.links[at];
@@ -281,11 +286,12 @@ impl<F: LinkFault> Net<F> {
     /// Draws a message's normal delay. On a slow link, every message is slow.
     fn usual_us(&self, noise: &mut Prng, slow: bool) -> u64 {
         let delay = self.delay;
-        // The product of two uniform draws is a cheap skewed distribution with mean `mean_us`.
+        // The product of two uniform random numbers gives a skewed distribution cheaply. Its mean
+        // is `mean_us`.
         let skewed = noise.below(2 * delay.mean_us + 1) * (1 + noise.below(3)) / 2;
         let base = delay.min_us + skewed;
-        // The slow-link factor does not apply to the heavy-tail delay, because such long delays
-        // would block an ordered link long after the network heals.
+        // Compute the heavy-tail delay without the factor of 20 for a slow link. Both together
+        // would block an ordered link until long after the network heals.
         let heavy = if self.heavy_tail && !self.calm {
             // Half of the messages keep their delay, a quarter take twice as long, an eighth four
             // times, and so on.
@@ -296,8 +302,8 @@ impl<F: LinkFault> Net<F> {
         if slow { base * 20 + 50 * MS } else { base }.max(heavy)
     }
 
-    /// Returns the faults that affect one message. They come from the tape being replayed, or else
-    /// from a generator seeded with the message's link and send time.
+    /// Returns the faults that affect one message. In a replay they come from the recorded run.
+    /// Otherwise they are drawn from a generator seeded with the message's link and send time.
     fn fates_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
         if self.calm {
             return Vec::new();
@@ -317,8 +323,8 @@ impl<F: LinkFault> Net<F> {
         fates.extend(roll(self.duplicate_one_in).map(|_| Fate::Duplicate));
         let replay = roll(self.replay_one_in);
         fates.extend(replay.map(|draw| Fate::Replay(10 * MS + draw % (8 * SECOND))));
-        // The slow-link factor does not apply to this extra delay, because such long delays would
-        // block an ordered link long after the network heals.
+        // This extra delay is not multiplied on a slow link. If it were, it would block an ordered
+        // link until long after the network heals.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
         let turn = roll(self.turn_one_in);
@@ -329,7 +335,7 @@ impl<F: LinkFault> Net<F> {
         fates
     }
 
-    /// Takes the message faults that were recorded for the tape, in order.
+    /// Removes and returns the message faults that this run has recorded, in order.
     pub fn take_fates(&mut self) -> Vec<Decision> {
         match &mut self.fates {
             Fates::Drawn(Some(kept)) => std::mem::take(kept),
@@ -337,9 +343,10 @@ impl<F: LinkFault> Net<F> {
         }
     }
 
-    /// Filters a frame before it is sent. Drops the messages of a partitioned group, those of a
-    /// dropped class, and those that overflow the outbox of a clogged link. Returns the rest, and
-    /// whether the outbox was full.
+    /// Applies the faults that drop only some of a frame's messages, before the frame is sent. A
+    /// message is dropped if the link is cut for its group, if `drop-class` selects it, or if it
+    /// overflows the outbox of a clogged link. Returns the remaining messages, and whether the
+    /// outbox overflowed.
     pub fn sift(
         &mut self,
         now_us: u64,
@@ -385,7 +392,8 @@ impl<F: LinkFault> Net<F> {
         (kept, full)
     }
 
-    /// Sends a message, and returns the copies that are now in flight.
+    /// Sends a message, and returns what is now in flight: the message itself unless it was lost,
+    /// and any duplicates that faults created.
     pub fn send(
         &mut self,
         now_us: u64,
@@ -445,8 +453,8 @@ impl<F: LinkFault> Net<F> {
         out
     }
 
-    /// Returns flags for the links among the first `members` members: bit 0 is set if any is cut,
-    /// and bit 2 if any is slow.
+    /// Returns a bitmask that summarizes the links among the first `members` members. Bit 0 is set
+    /// if any link is cut, and bit 2 if any is slow.
     pub fn fault_bits(&self, members: usize) -> u64 {
         let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
         links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
@@ -465,9 +473,9 @@ impl<F: LinkFault> Net<F> {
     }
 }
 
-/// Returns whether the message may be duplicated. A proposal or membership request may not, because
-/// the copy would be a second command, and in production neither the connection nor the sender
-/// repeats one. All other messages must be idempotent.
+/// Returns whether the simulator may duplicate the message. A duplicate of a proposal or membership
+/// request would be a second command, and production never sends one twice, so these are excluded.
+/// All other messages must be idempotent.
 fn is_repeatable(message: &NodeMessage) -> bool {
     match message {
         NodeMessage::Raft(messages) => {

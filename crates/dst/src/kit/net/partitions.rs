@@ -1,5 +1,5 @@
-//! The shapes of network partitions. Each returns whether the link from member `a` to member `b`
-//! is cut, in a cluster of `n` members.
+//! The shapes of network partitions, in a cluster of `n` members. Each function returns a predicate
+//! that tells whether the link from member `a` to member `b` is cut.
 
 /// Separates the members whose bits are set in `side` from the others.
 pub fn sides(side: u64) -> impl Fn(usize, usize) -> bool {
@@ -13,8 +13,9 @@ pub fn bridge(n: usize, middle: usize, mirrored: bool) -> impl Fn(usize, usize) 
     move |a, b| a != middle && b != middle && (half(a) != half(b)) && (mirrored || a < b || n > 3)
 }
 
-/// Leaves each member connected only to its neighbors, so that each sees a different majority.
-/// With three members all would be neighbors, so each then receives only from its predecessor.
+/// Arranges the members in a ring, and leaves each connected only to its two neighbors, so that
+/// each sees a different majority. In a ring of three that would cut no link, so there each member
+/// receives only from its predecessor.
 pub fn ring(n: usize) -> impl Fn(usize, usize) -> bool {
     move |a, b| {
         let ahead = (b + n - a) % n;

@@ -1,10 +1,10 @@
 //! The committed log: the entries that some member has applied. No member may apply a different
 //! entry at one of these indexes.
 //!
-//! An entry's own term says little about when it was committed. An entry of term 7 may be committed
-//! by the leader of term 10. The leader of term 9, which lacks the entry, may overwrite it, at
-//! least on its own disk, until it hears of term 10. Each entry therefore also records an upper
-//! bound on the term that committed it: the term of the member that first applied it.
+//! An entry's own term says little about when it was committed. For example, the leader of term 10
+//! may commit an entry of term 7. The leader of term 9 may lack that entry, and may write another
+//! at its index until it hears of term 10. So each entry also records an upper bound on the term in
+//! which it was committed: the current term of the first member that applied it.
 
 use super::{Checked, Violation, entry_hash};
 use crate::kit::invariants::ensure;
@@ -26,8 +26,8 @@ pub struct CommittedLog {
 }
 
 impl CommittedLog {
-    /// Returns the log of a new group. It ends at `BOOT_INDEX`, the implicit initial entry that no
-    /// member applies.
+    /// Returns the committed log of a new group. It ends at `BOOT_INDEX`, the index of an implicit
+    /// initial entry that no member applies.
     pub fn born() -> CommittedLog {
         let born = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
         CommittedLog { entries: vec![born; BOOT_INDEX.0 as usize] }
@@ -47,8 +47,9 @@ impl CommittedLog {
         LogIndex(self.entries.partition_point(|entry| entry.by < term) as u64)
     }
 
-    /// Checks that a member may append `entries`. A committed entry may be overwritten only by an
-    /// entry from a term before the one that committed it.
+    /// Checks that a member may append `entries`. An entry may conflict with a committed entry only
+    /// if it comes from a stale leader, whose term is below the term in which that entry was
+    /// committed.
     pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
             let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
@@ -114,7 +115,9 @@ pub fn self_check() {
     let (node, group) = (NodeId(1), GroupId(1));
     let mut log = CommittedLog::born();
     let first = BOOT_INDEX.0 + 1;
-    // Term 5 commits an entry of term 2, but the first member to apply it is already in term 7.
+    // The leader of term 5 commits an entry of term 2 and one of its own. A member in term 7
+    // applies the first, and a member in term 5 the second. That shows that both were committed by
+    // term 5.
     for (index, term, by) in [(first, 2, 7), (first + 1, 5, 5)] {
         log.on_apply(node, group, &entry(index, term), Term(by)).expect("the first to apply it");
     }

@@ -1,8 +1,8 @@
 //! Derives each group's configuration from its committed log.
 //!
-//! The effect of a change and the definition of a quorum are reimplemented here, because the
-//! product's own implementation is under test. The members decide whether a committed change is
-//! accepted or rejected, and all of them must decide alike.
+//! This module has its own implementation of configuration changes and quorums, because the
+//! engine's is under test. It leaves to the members whether a committed change is accepted or
+//! rejected, and checks only that they all decide alike.
 
 use super::{Checked, ensure};
 use quorate_engine::multiraft::output::BOOT_INDEX;
@@ -84,7 +84,8 @@ impl Confs {
         self.groups.contains_key(&group)
     }
 
-    /// Resets the group's history: it has `voters` from `index` on, regardless of any log.
+    /// Starts a new configuration history for the group, with `voters` as its configuration at
+    /// `index`. Any earlier history is discarded.
     pub fn begin(&mut self, group: GroupId, index: LogIndex, voters: Vec<NodeId>) {
         let made = vec![(index, ConfState::of_voters(voters))];
         self.groups.insert(group, Track { made, ..Track::default() });
@@ -122,9 +123,10 @@ impl Confs {
         Some(&made[at.checked_sub(1)?].1)
     }
 
-    /// Returns the configurations under which the entry at `index` may have been committed. These
-    /// are the last two before that index: the leader may not have applied the latest change yet,
-    /// but it cannot propose another change until it has.
+    /// Returns the configurations whose quorum may have committed the entry at `index`: the last
+    /// two before that index. The leader may not have applied the latest change yet, so it may
+    /// still use the configuration before it. It cannot be further behind, because it proposes a
+    /// change only after applying the previous one.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
         let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
         let behind = made.partition_point(|(at, _)| *at < index);
@@ -150,8 +152,8 @@ impl Confs {
         }
     }
 
-    /// Records that some member has applied `index`, which makes pending changes at earlier indexes
-    /// obsolete.
+    /// Records that some member has applied the entry at `index`. Configuration changes at earlier
+    /// indexes can no longer commit, so they stop being pending.
     pub fn on_commit(&mut self, group: GroupId, index: LogIndex) {
         if let Some(track) = self.groups.get_mut(&group)
             && track.pending.first_key_value().is_some_and(|(first, _)| *first < index)

@@ -98,9 +98,9 @@ pub struct Safety {
     seen: Map<(NodeId, GroupId), Seen>,
     /// The logs that each member has synced.
     durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
-    /// Destroyed groups, which are exempt from the quorum checks. Members that know of the
-    /// destruction have dropped their logs, while the others may still count the votes and entries
-    /// in those logs.
+    /// The groups that were destroyed. They are exempt from the quorum checks: a member that knows
+    /// of the destruction drops its log, while a member that does not know yet may still count that
+    /// member's vote and entries toward a quorum.
     destroyed: BTreeSet<GroupId>,
     /// The records that each member has written since its last sync.
     unsynced: BTreeMap<NodeId, Vec<Record>>,
@@ -135,7 +135,8 @@ impl Safety {
         self.committed.get(&group).map_or(LogIndex::ZERO, CommittedLog::last)
     }
 
-    /// Returns the terms of a member's synced log of a group, for the timeline.
+    /// Returns the entry terms in the log of `group` that member `node` has synced, for the HTML
+    /// timeline.
     pub fn log_on_disk(&self, node: NodeId, group: GroupId) -> LogTerms {
         self.durable.get(&node).and_then(|m| m.get(&group)).map_or_else(LogTerms::default, |log| {
             LogTerms::of(log.start.0, log.terms.iter().map(|(i, t)| (*i, *t)))
@@ -230,8 +231,9 @@ impl Safety {
             if known.is_none() {
                 self.leaders.insert((group, raft_state.term), node);
                 self.elections += 1;
-                // The leader was elected either in its current configuration, or in the previous
-                // one if it has learned of a change since.
+                // Accept a quorum of the leader's current configuration or of the previous one,
+                // because the leader may have learned of a configuration change since it was
+                // elected.
                 let durable = &self.durable;
                 let voted = |id: NodeId| {
                     let log = durable.get(&id).and_then(|m| m.get(&group));
@@ -311,8 +313,8 @@ impl Safety {
         let mut fresh = Vec::new();
         let own = self.durable.get(&node).and_then(|m| m.get(&group));
         for entry in entries {
-            // A checkpoint may include the entry from now on, and must never be ahead of the
-            // member's own WAL.
+            // Once the entry is applied, a checkpoint may include it. A checkpoint must never be
+            // ahead of the member's WAL, so the entry must be synced on this member.
             ensure!(
                 own.is_some_and(|l| l.holds(entry.index, entry.term)),
                 "applied-is-durable-here",
@@ -387,8 +389,9 @@ impl Safety {
         }
     }
 
-    /// Records that a member's disk was wiped. Its synced logs stay on record, because they counted
-    /// toward commits. No peer accepts the member again.
+    /// Records that a member's disk was wiped, after which no peer accepts the member. The checker
+    /// still remembers the logs that the member had synced, because earlier commits counted on
+    /// them.
     pub fn on_wiped(&mut self, node: NodeId) {
         self.unsynced.remove(&node);
     }
@@ -422,11 +425,12 @@ impl Safety {
                 has.hard.term,
                 has.hard.vote
             );
-            // Unsynced writes may have survived, including a suffix that replaces synced entries.
+            // `intended` is the log with all unsynced writes applied. Those writes may have
+            // survived, and may have replaced synced entries.
             let intended = intended.get(group);
-            // A fetched Raft snapshot can be durable before its WAL record is. If the old log has a
-            // different term at the snapshot's index, the log's later entries were never committed
-            // and may be gone.
+            // The member may restart from a fetched Raft snapshot that its WAL does not record yet.
+            // If the old log has a different term at the snapshot's index, the entries after that
+            // index were never committed, so they may be gone.
             let parted = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
@@ -473,10 +477,9 @@ impl Safety {
             }
             // Index 0 acknowledges nothing: it only tells a stale leader of a newer term.
             MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
-                // A member may handle many messages before one WAL write. A newer leader may
-                // therefore have replaced the acknowledged entries before they ever reached the
-                // disk. That is safe: the old leader cannot tell it from a case in which the
-                // entries were synced and the reply was delayed.
+                // The acknowledged entries may never reach the disk: a member handles many messages
+                // per WAL write, so a newer leader can replace the entries first. This is safe. To
+                // the old leader, it looks as if the entries were synced and the reply was delayed.
                 let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),

@@ -11,15 +11,15 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The configuration changes in the logs of all members.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Every change that has ever been in any member's log.
+    /// The index and term of every configuration change that has ever been in any member's log.
     known: BTreeMap<GroupId, BTreeSet<(LogIndex, Term)>>,
     logs: BTreeMap<(NodeId, GroupId), BTreeMap<LogIndex, Term>>,
 }
 
 impl Changes {
-    /// Records appended entries, and checks that a leader proposes no change while another is
-    /// pending. `leads` tells whether the member is the leader of a term, and `applied` is its
-    /// applied index.
+    /// Records appended entries, and checks that a leader proposes no configuration change while
+    /// another is pending. `applied` is the member's applied index, and `leads` returns whether the
+    /// member is the leader of a given term.
     pub fn on_append(
         &mut self,
         node: NodeId,
@@ -47,8 +47,8 @@ impl Changes {
         Ok(())
     }
 
-    /// Returns whether any member for which `counts` is true has a configuration change after index
-    /// `applied` in its log.
+    /// Returns whether the log of some member has a configuration change after index `applied`.
+    /// Only the members that `counts` selects are considered.
     pub fn is_open(
         &self,
         group: GroupId,

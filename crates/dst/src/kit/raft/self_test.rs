@@ -38,8 +38,9 @@ fn hold(safety: &mut Safety, node: NodeId, term: u64, vote: NodeId, entries: Vec
     safety.on_synced(node);
 }
 
-/// Returns a checker for three members, of which those in `have` have synced `entry`. All have
-/// synced term 90, so any leader of an earlier term passes `election-quorum`.
+/// Returns a checker for three members, of which those in `have` have synced `entry`. All three
+/// have synced term 90. The `election-quorum` check counts a later term as a vote, so it accepts
+/// any leader of an earlier term.
 fn three(have: &[NodeId], entry: &Entry) -> Safety {
     let mut safety = Safety::new(1, &ALL);
     for node in ALL {
@@ -147,7 +148,7 @@ fn statuses() {
     control("monotone-term", |corrupt| {
         let mut safety = Safety::new(1, &ALL);
         safety.on_status(1, A, G, &raft_state(3, false, 0, 0))?;
-        // A restarted member may have lost a term that it had not synced.
+        // The term may fall only across a restart (process 2), which can lose an unsynced term.
         safety.on_status(if corrupt { 1 } else { 2 }, A, G, &raft_state(2, false, 0, 0))
     });
     control("monotone-commit", |corrupt| {

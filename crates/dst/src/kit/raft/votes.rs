@@ -17,10 +17,12 @@ pub type LogEnd = (Term, LogIndex);
 /// The group, voter, candidate and term of a vote, and whether it is a pre-vote.
 type Ballot = (GroupId, NodeId, NodeId, Term, bool);
 
-/// The vote requests that a voter received for one ballot.
+/// A summary of the vote requests that one voter received from one candidate for one group and
+/// term.
 #[derive(Clone, Copy, Debug)]
 struct Asked {
-    /// Whether any request came from a log at least as up to date as the voter's.
+    /// Whether the candidate's log was at least as up to date as the voter's in any of the
+    /// requests.
     fair: bool,
     announced: LogEnd,
     own: LogEnd,
@@ -33,9 +35,10 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// Records the vote requests in a frame for `voter`. `log_end` returns the end of the voter's
-    /// log before the frame. That end counts as unknown for a request that follows another message
-    /// of the same group, which may have changed the log.
+    /// Records the vote requests among `messages`, a frame that `voter` has received. `log_end`
+    /// returns the voter's last term and index before it handles the frame. If a request follows
+    /// another message of the same group, the voter's log counts as unknown, because that message
+    /// may have changed it.
     pub fn on_frame(
         &mut self,
         voter: NodeId,
@@ -52,8 +55,8 @@ impl Votes {
         }
     }
 
-    /// Records a vote request to a voter whose log ends at `own`, which is `None` if not known
-    /// exactly.
+    /// Records a vote request. `own` is the voter's last term and index, or `None` if they are
+    /// unknown.
     pub fn on_vote_request(&mut self, own: Option<LogEnd>, message: &Message) {
         let (announced, pre) = match &message.body {
             MessageBody::Vote { last_index, last_term, .. } => ((*last_term, *last_index), false),

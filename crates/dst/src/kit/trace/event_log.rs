@@ -1,5 +1,6 @@
 //! The event log of a run. The newest events are in a ring buffer. Of the older events only the
-//! *landmarks* are kept: notes, client marks, and changes of role, term, leader or configuration.
+//! *landmarks* are kept: lines of text from `Trace::note` and `Trace::client`, and changes of role,
+//! term, leader or configuration.
 //!
 //! Events are stored as values and formatted at the end, because most are never read. Memory use is
 //! bounded for any run.
@@ -12,8 +13,8 @@ use std::rc::Rc;
 
 /// Capacity of the ring buffer of recent events.
 const EVENTS_MAX: usize = 50_000;
-/// Maximum number of landmark events (see `EventKind::is_landmark`) that are kept after they leave
-/// the ring buffer.
+/// Maximum number of important events, such as role changes, that are kept after they leave the
+/// ring buffer. `EventKind::is_landmark` selects them.
 const LANDMARKS_MAX: usize = 20_000;
 const BARS_MAX: usize = 5_000;
 
@@ -28,11 +29,13 @@ pub enum Fate {
     Unconnected,
     /// The fault with this name dropped the frame.
     Lost(&'static str),
-    /// The link dropped messages of this group or class, or the sender's outbox was full.
+    /// A fault dropped the messages of this group or of this message class, or the sender's outbox
+    /// was full.
     Sifted,
     /// The receiver was down.
     Down,
-    /// The receiver restarted after the frame was sent.
+    /// The receiver restarted after the frame was sent. Also used for a late duplicate that is
+    /// discarded because the faults have ended.
     Reset,
 }
 
@@ -83,8 +86,8 @@ pub struct CallResult {
     pub ok: bool,
     /// The log index of a write, or zero for other results.
     pub index: LogIndex,
-    /// The version of the state that the call saw. The viewer links a read to the commit with
-    /// the same version.
+    /// The version of the state that the call saw. The HTML timeline links a read to the commit
+    /// that produced this version.
     pub revision: i64,
     /// The response in full.
     pub debug: String,
@@ -169,7 +172,7 @@ pub struct ActiveFault {
     pub name: &'static str,
     /// The affected member, or the sender of the affected link.
     pub from: usize,
-    /// Equal to `from` for a fault that affects a member instead of a link.
+    /// The receiver of the affected link. Equal to `from` if the fault affects a member.
     pub to: usize,
 }
 
@@ -224,7 +227,7 @@ pub struct FinalReplica {
 pub struct LogTerms {
     /// The index before the first entry.
     pub start: LogIndex,
-    /// The first index and the term of each run of entries with one term.
+    /// Each run of consecutive entries with the same term, as its first index and that term.
     pub runs: Vec<(LogIndex, Term)>,
     /// The index of the last entry.
     pub last: LogIndex,
@@ -251,7 +254,7 @@ pub struct FinalState {
     pub nodes: Vec<NodeId>,
     /// Number of client rows in the timeline. The watchers' rows come last.
     pub clients: usize,
-    /// Number of watchers among the client rows.
+    /// How many of the timeline's client rows belong to clients that watch keys.
     pub watchers: usize,
     /// The highest group ID.
     pub groups: u64,
@@ -301,7 +304,7 @@ impl EventLog {
 
     pub fn begin_work(&mut self, now_us: u64, m: usize, work: &'static str) {
         let queue = self.working.entry((m, work)).or_default();
-        // The jobs of a crashed process never end, so limit the length of the queue.
+        // The jobs of a crashed process are never removed from this queue, so limit its length.
         if queue.len() == 64 {
             queue.pop_front();
         }

@@ -27,7 +27,7 @@ pub struct Caption<'a> {
     pub seed: &'a str,
     /// The violation that ended the run, if any.
     pub violation: Option<&'a Violation>,
-    /// A one-line summary of the run's plan.
+    /// A one-line summary of the run's parameters, such as its members and enabled faults.
     pub plan: &'a str,
     /// The command that replays the run.
     pub replay: &'a str,

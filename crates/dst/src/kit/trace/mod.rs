@@ -60,8 +60,8 @@ impl Trace {
         self.event_log.is_some()
     }
 
-    /// Adds a line to the event log. A line that begins with a member's number is attributed to
-    /// that member.
+    /// Adds a line of text to the event log. If it begins with a member's number, the timeline
+    /// shows it in that member's row.
     pub fn note(&mut self, now_us: u64, line: impl FnOnce() -> String) {
         if let Some(event_log) = &mut self.event_log {
             event_log.push(now_us, EventKind::Note(line()));
@@ -75,8 +75,8 @@ impl Trace {
         }
     }
 
-    /// Records a sent frame. Returns the event number to pass to `record_fate`, or 0 if the event
-    /// log is off.
+    /// Records that a frame was sent. Returns the number of this event, to pass to `record_fate`
+    /// later, or 0 if the event log is off.
     pub fn sent(
         &mut self,
         now_us: u64,
@@ -91,7 +91,8 @@ impl Trace {
             .push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::Flying })
     }
 
-    /// Records whether the frame with event number `number` arrived or was lost.
+    /// Records whether a frame arrived or was lost. `number` is the event number that `sent`
+    /// returned.
     pub fn record_fate(&mut self, number: u64, now_us: u64, end: Fate) {
         if let Some(event_log) = &mut self.event_log
             && let Some(EventKind::Message { until_us, fate, .. }) = event_log.find(number)
@@ -219,8 +220,8 @@ impl Trace {
 /// The key events and the timeline data of an event log. The full text is returned separately.
 #[derive(Debug, Default)]
 pub struct Renderings {
-    /// The text lines of the key events: notes, commits, and changes of role, term, leader or
-    /// configuration.
+    /// The text lines of the most important events: lines added with `Trace::note`, commits, and
+    /// changes of role, term, leader or configuration.
     pub key_lines: Vec<String>,
     /// The timeline's JSON data, for `html::page`.
     pub timeline: String,

@@ -48,8 +48,8 @@ pub fn role_word(role: Role) -> &'static str {
     }
 }
 
-/// Parses a note. By convention a note begins with a member's number, optionally followed by `group
-/// N: `.
+/// Parses a line of text that was added with `Trace::note`. By convention it begins with a member's
+/// number, which may be followed by a group: `2 group 1: ...`.
 fn note(at_us: u64, text: &str) -> Line {
     let digits = text.len() - text.trim_start_matches(|c: char| c.is_ascii_digit()).len();
     let (who, rest) = text.split_at(digits);

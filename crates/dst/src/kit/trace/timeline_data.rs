@@ -55,8 +55,8 @@ impl Encoder {
         }
     }
 
-    /// Interns a value's `Debug` text and returns its index, or -1 if the budget for such texts is
-    /// used up.
+    /// Adds a value's `Debug` text to the string table, and returns its index. Returns -1 once the
+    /// total size of such texts has reached its limit.
     fn debug(&mut self, make: impl FnOnce() -> String) -> i64 {
         if self.debug_left == 0 {
             return -1;
