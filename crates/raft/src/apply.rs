@@ -17,8 +17,8 @@ use crate::{Bounds, Effect, Effects, ReadFor};
 pub struct Apply {
     applied: LogIndex,
     handed_out: LogIndex,
-    /// The batches that were emitted but are not yet applied: those after `applied`, up to
-    /// `handed_out`.
+    /// The batches of entries that were passed to the state machine and are not applied yet. They
+    /// cover the indexes after `applied`, up to `handed_out`.
     out: Window,
     reading: bool,
 }
@@ -55,9 +55,9 @@ impl Apply {
         fx.push(Effect::Apply(entries));
     }
 
-    /// Emits entries that were read back from the WAL. Committed entries never change, so the
-    /// result is useless only if the read failed or a snapshot has superseded it. The next `pump`
-    /// then reads again.
+    /// Passes entries that were read back from the WAL to the state machine. Committed entries
+    /// never change, so the result of the read is valid unless the read failed or a snapshot was
+    /// installed meanwhile. In those cases the next `pump` reads again.
     pub fn entries_read(
         &mut self,
         from: LogIndex,

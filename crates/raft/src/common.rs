@@ -65,8 +65,9 @@ impl Common {
             log.last_term(),
             boot.hard.term
         );
-        // The commit index on disk is only a hint, so clamp it: applied entries are certainly
-        // committed, and the commit index cannot go past the end of the log.
+        // The commit index on disk may be out of step with the state machine and the log, so clamp
+        // it: applied entries are certainly committed, and the commit index cannot go past the end
+        // of the log.
         let commit = boot.hard.commit.max(boot.applied).min(boot.last);
         let hard = HardState { commit, ..boot.hard };
         let mut common = Common {

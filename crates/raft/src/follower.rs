@@ -28,8 +28,8 @@ impl Follower {
             return false;
         }
         let Some(why) = common.campaign_obstacle() else { return true };
-        // A replica that may not campaign still forgets the silent leader, so that it stops
-        // forwarding requests there.
+        // The election timeout has passed, but this replica may not campaign. It still forgets the
+        // silent leader, so that it stops forwarding requests there.
         if common.is_voter(common.id()) {
             fx.push(Effect::Note(Note::NoCampaign { why }));
         }
@@ -83,8 +83,9 @@ pub fn on_append(
     }
     let (prev, prev_term) = slice.prev();
     if prev < common.commit() {
-        // The append is stale, or the leader does not know our progress. The leader has every
-        // committed entry, so we can acknowledge up to our commit index.
+        // The append starts before our commit index: it is stale, or the leader does not know our
+        // progress. The leader has every committed entry, so our log matches its log up to our
+        // commit index. Acknowledge that index.
         return accept(common, leader, common.commit(), fx);
     }
     if !common.log.matches(prev, prev_term) {
@@ -142,8 +143,8 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
     let index = meta.index;
     let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
     if common.installing.is_some() {
-        // The offer is repeated or comes from a new leader. We reply when the current installation
-        // ends.
+        // This offer is a repeat or comes from a new leader. Ignore it, because we reply to the
+        // leader when the current installation ends.
         return fx.push(ignored("another is being installed"));
     }
     if index <= common.commit() {

@@ -50,7 +50,7 @@ pub struct Leader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Empty {
     Never,
-    /// Only if the message gives the follower a newer commit index.
+    /// Send a message only if it gives the follower a newer commit index.
     ForCommit,
     Always,
 }
@@ -86,9 +86,9 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, Empty::Never, fx);
-        // Postpone the next heartbeat if this append is the only one in flight to each follower,
-        // because it then serves as a heartbeat. An append that follows earlier ones might be stuck
-        // in a queue.
+        // An append also serves as a heartbeat, so postpone the next one. Do this only if no
+        // earlier append is in flight to any follower, because the new append might be stuck in a
+        // queue behind it.
         if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
             self.heartbeat_elapsed = 0;
         }
@@ -212,9 +212,9 @@ impl Leader {
             for peer in self.peers.values_mut() {
                 peer.active = false;
             }
-            // All peers were just marked inactive, and an inactive peer is not chosen for a
-            // leadership transfer. Send a heartbeat now, so that their replies mark them active
-            // again.
+            // All peers were just marked inactive, and the host avoids inactive peers when it picks
+            // the target of a leadership transfer. Send a heartbeat now, so that their replies mark
+            // them active again.
             self.heartbeat_elapsed = common.config.heartbeat_ticks;
         }
         if self.heartbeat_elapsed >= common.config.heartbeat_ticks || !self.is_streaming(common) {
@@ -235,9 +235,9 @@ impl Leader {
     /// round.
     fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
         self.heartbeat_elapsed = 0;
-        // Start a new read-index round for the queued reads, instead of waiting for the round in
-        // flight, whose heartbeats may have been lost. Replies to the new round confirm both
-        // rounds.
+        // Queued reads normally wait until the current round of heartbeats is answered. Those
+        // heartbeats may have been lost, so start a new read-index round now. Replies to the new
+        // round confirm both rounds.
         if self.reads.has_waiting() && self.has_committed_in_term(common) {
             self.reads.begin_round(common.commit());
         }
@@ -410,8 +410,8 @@ impl Leader {
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
         let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),
-            // A snapshot pinned for an unreachable follower is released only by a tick, so the
-            // leader must keep ticking until then.
+            // A snapshot that the host has pinned for an unreachable follower is released only by a
+            // tick, so the leader must keep ticking until then.
             false => peer.state() != PeerState::Snapshot,
         };
         self.reads.is_empty()
@@ -423,8 +423,8 @@ impl Leader {
     }
 
     /// Returns what an idle leader must keep when its replica is evicted from memory: the index of
-    /// its term's first entry and the context of its newest read round. Returns `None` if some
-    /// peer's progress has state that eviction would lose.
+    /// its term's first entry, and the number of its newest round of read-index heartbeats. Returns
+    /// `None` if some peer's progress has state that eviction would lose.
     pub fn evicted_state(&self) -> Option<(LogIndex, u64)> {
         let is_plain =
             |peer: &Progress| !peer.is_suspect && !peer.has_lost_log && peer.reading.is_none();

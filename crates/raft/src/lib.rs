@@ -224,9 +224,9 @@ pub struct Config {
     /// Ticks without contact from a leader before a follower campaigns. The actual timeout is drawn
     /// from `election_ticks..2 * election_ticks` at every reset of the timer.
     pub election_ticks: u32,
-    /// Maximum number of ticks between messages from the leader while all followers have been sent
-    /// all entries. While any follower has unsent entries, or a read is pending, the leader sends a
-    /// heartbeat on every tick instead.
+    /// Maximum number of ticks between two messages from an idle leader to a follower. While any
+    /// follower has unsent entries, or a read is pending, the leader sends a heartbeat on every
+    /// tick instead.
     pub heartbeat_ticks: u32,
     /// Run a pre-vote round before incrementing the term (thesis 9.6).
     pub pre_vote: bool,

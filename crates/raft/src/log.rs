@@ -394,8 +394,9 @@ impl Log {
         self.cache_bytes = 0;
         self.conf_changes.clear();
         self.unseen = LogIndex::ZERO;
-        // Push an empty write as a barrier, so that reports of earlier writes do not count for
-        // later entries with the same index and term.
+        // WAL writes from before the snapshot may still be reported as durable. Queue an empty
+        // write after them as a barrier, so that those reports do not count for later entries with
+        // the same index and term.
         self.writes.push_back(Write { from: index.next(), last: index, term });
     }
 

@@ -28,9 +28,9 @@ pub enum Note {
     },
     /// This replica won an election.
     Elected {
-        /// The term that it leads.
+        /// The term that this replica leads.
         term: Term,
-        /// Its last log index at the time of the election.
+        /// The new leader's last log index at the time of the election.
         last: LogIndex,
     },
     /// The leader is transferring leadership to this replica, which campaigns immediately.

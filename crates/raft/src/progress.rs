@@ -19,8 +19,8 @@ use std::collections::VecDeque;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Mode {
-    /// The leader searches for the last matching entry. `paused` is set after each append, until a
-    /// reply arrives.
+    /// The leader searches for the last matching entry, one append at a time. `paused` is set from
+    /// when an append is sent until a reply arrives.
     Probe {
         paused: bool,
     },
@@ -167,9 +167,10 @@ impl Progress {
         }
     }
 
-    /// Returns true if the follower is in `Replicate` mode and has every entry up to `last`. This
-    /// does not check that it knows the commit index, because it may have learned that from a
-    /// heartbeat, which `sent_commit` does not track.
+    /// Returns true if the follower is in `Replicate` mode and has every entry up to `last`.
+    ///
+    /// Whether the follower knows the commit index is not checked. It may have learned the index
+    /// from a heartbeat, and `sent_commit` does not track heartbeats.
     pub fn is_caught_up(&self, last: LogIndex) -> bool {
         self.mode == Mode::Replicate && self.matched == last
     }
@@ -190,8 +191,9 @@ impl Progress {
     }
 }
 
-/// Tracks batches of entries in flight: to a follower, to a quorum's disks, or to the state
-/// machine.
+/// Counts batches of entries that await an acknowledgement, for flow control. It is used for
+/// appends sent to a follower, for a leader's uncommitted entries, and for entries passed to the
+/// state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Window {
     /// The last index and the size in bytes of each batch, oldest first.
@@ -241,10 +243,12 @@ mod tests {
         assert!(!p.refuse(at(9), at(3)), "an older probe's refusal");
         assert!(p.refuse(at(10), at(3)));
         assert_eq!(p.next, at(4));
-        // A hint past the rejected index never moves the probe forward.
+        // Even if the follower's hint is past the rejected index, the next probe does not move
+        // forward.
         assert!(p.refuse(at(3), at(90)));
         assert_eq!(p.next, at(3));
-        // A hint before the match index never moves the probe below that index.
+        // Even if the follower's hint is below the match index, the next probe starts after the
+        // match index.
         p.accept(at(1));
         assert!(p.refuse(at(2), at(0)));
         assert_eq!(p.next, at(2));

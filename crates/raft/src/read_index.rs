@@ -37,9 +37,9 @@ struct Round {
 /// The pending reads of a leader in one term.
 #[derive(Debug, Default)]
 pub struct ReadQueue {
-    /// Reads that arrived after the newest round began.
+    /// Reads that arrived after the newest round of heartbeats began, and wait for the next round.
     waiting: Vec<Read>,
-    /// The unconfirmed rounds, in ascending order of context and index.
+    /// The rounds of heartbeats that a quorum has not answered yet, oldest first.
     rounds: VecDeque<Round>,
     newest: u64,
     /// Total number of reads in `waiting` and `rounds`.
@@ -47,8 +47,8 @@ pub struct ReadQueue {
 }
 
 impl ReadQueue {
-    /// Returns an empty queue whose contexts continue after `newest`, so that a late reply to an
-    /// old round cannot confirm a new one.
+    /// Returns an empty queue whose rounds of heartbeats are numbered after `newest`, so that a
+    /// late reply to an old round cannot confirm a new one.
     pub fn after(newest: u64) -> ReadQueue {
         ReadQueue { newest, ..ReadQueue::default() }
     }
@@ -65,11 +65,12 @@ impl ReadQueue {
     pub fn has_waiting(&self) -> bool {
         !self.waiting.is_empty()
     }
-    /// Returns the context of the newest round, or 0 before the first.
+    /// Returns the number (context) of the newest round of heartbeats, or 0 before the first.
     pub fn newest(&self) -> u64 {
         self.newest
     }
-    /// Returns the context to put in a heartbeat, which is 0 if no round is in flight.
+    /// Returns the context to put in a heartbeat: the number of the newest round of heartbeats, or
+    /// 0 if a quorum has answered every round.
     pub fn heartbeat_context(&self) -> u64 {
         if self.is_round_in_flight() { self.newest } else { 0 }
     }
@@ -79,7 +80,8 @@ impl ReadQueue {
         self.len += 1;
     }
 
-    /// Starts a round for all queued reads, with the leader's commit index as their read index.
+    /// Starts a round of heartbeats to confirm all queued reads, with the leader's commit index as
+    /// their read index.
     pub fn begin_round(&mut self, commit: LogIndex) {
         assert!(!self.waiting.is_empty(), "a round without reads");
         assert!(self.rounds.back().is_none_or(|r| r.index <= commit), "commit never decreases");
@@ -88,7 +90,8 @@ impl ReadQueue {
         self.rounds.push_back(Round { context: self.newest, index: commit, reads });
     }
 
-    /// Answers the reads of every round up to `context`, which a quorum has acknowledged.
+    /// Answers the reads of every heartbeat round up to number `context`, which a quorum has
+    /// acknowledged.
     pub fn confirm(&mut self, context: u64, mut answer: impl FnMut(Read, LogIndex)) {
         while let Some(round) = self.rounds.front()
             && round.context <= context

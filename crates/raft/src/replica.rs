@@ -50,9 +50,10 @@ pub struct EvictedReplica {
     voters: Arc<[NodeId]>,
     leader: NodeId,
     election_timeout: u32,
-    /// Seed for the election timeouts that follow `election_timeout`.
+    /// Seed for the election timeouts that are drawn after the replica is loaded again.
     seed: u32,
-    /// For a leader, the index of its term's first entry and the context of its newest read round.
+    /// For a leader, the index of its term's first entry and the number of its newest round of
+    /// read-index heartbeats.
     leader_state: (LogIndex, u64),
 }
 
@@ -244,8 +245,8 @@ impl Replica {
         if term > self.common.term() {
             match validate::ahead(self.common.term(), term) {
                 Ahead::Step => {}
-                // Accept a large jump in the term only once `leap_wait` has run out. A message that
-                // is dropped until then is accepted when the peer retries.
+                // A large jump in the term is accepted at most once per election timeout, which
+                // `leap_wait` counts down. Until then the message is dropped, and the peer retries.
                 Ahead::Leap if self.common.leap_wait == 0 => {}
                 _ => return fx.push(Effect::Note(Note::TermLeap { from, term })),
             }
@@ -283,9 +284,11 @@ impl Replica {
                 candidate::send_commit(common, from, *last_index, fx);
             }
             // Tell the stale candidate our term, so that it next campaigns in a higher one (paper,
-            // figure 2). If we do not yet know that it is a voter, our own vote requests never
-            // reach it, and without this reply its term could trail ours indefinitely. The reply is
-            // not a vote rejection, because the candidate may still request our vote in our term.
+            // figure 2). It may have no other way to learn the term: if our configuration does not
+            // list it as a voter yet, we never send it vote requests.
+            //
+            // Do not reply with a vote rejection. That would carry our term, and the candidate may
+            // still request our vote in that term.
             MessageBody::Vote { last_index, .. } => {
                 common.send(from, term_only_reply(), fx);
                 candidate::send_commit(common, from, *last_index, fx);
@@ -417,9 +420,9 @@ impl Replica {
     // ---- Elections ----
 
     fn become_follower(&mut self, term: Term, leader: NodeId, fx: &mut Effects) {
-        // Only a message from a leader or a granted vote resets the election timer, not a newer
-        // term alone (paper 5.2). Otherwise candidates that cannot win would delay one that can,
-        // with each new term.
+        // A newer term alone does not reset the election timer; only a message from a leader or a
+        // granted vote does (paper 5.2). Otherwise a candidate that cannot win would reset the
+        // timer with each new term, and delay a node that can win.
         let leads = matches!(self.state, State::Leader(_));
         let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
         if term > self.common.term() {
@@ -470,8 +473,8 @@ impl Replica {
 
     fn hurry(&mut self, ticks: u32, fx: &mut Effects) {
         let common = &mut self.common;
-        // A candidate ignores the hint, because it would only restart its election in yet another
-        // term.
+        // A candidate ignores `Input::Hurry`, because campaigning again would only restart its
+        // election in yet another term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
         if !waits || !common.leader.is_none() || !common.config.pre_vote {
         } else if ticks == 0 {
@@ -521,7 +524,8 @@ impl Replica {
     fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool, fx: &mut Effects) {
         let own = self.common.term();
         let State::PreCandidate(candidate) = &mut self.state else { return };
-        // A grant carries the term that we asked about, and a rejection carries our current term.
+        // A granted pre-vote carries the term that we asked about, which is our next term. A
+        // rejection carries our current term. Any other reply is stale.
         if granted != (term == own.next()) {
             return;
         }
@@ -571,15 +575,16 @@ impl Replica {
     }
 
     /// Handles proposals forwarded by a follower. If this node is no longer the leader, it forwards
-    /// them to its own leader. Each such hop needs a newer term, so proposals cannot circulate
-    /// forever.
+    /// them to its own leader. Each hop leads to the leader of a newer term, so proposals cannot
+    /// circulate forever.
     fn on_forwarded_proposal(&mut self, from: NodeId, data: Vec<Bytes>, fx: &mut Effects) {
         let served = match &mut self.state {
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
-                // No local client waits for these proposals, so suppress `ProposalsDropped`. The
-                // exception is a drop for overload, after which the host can propose them again.
+                // No local client waits for forwarded proposals, so do not report
+                // `ProposalsDropped` for them. The exception is `Dropped::TooMany` (overload),
+                // which is reported so that the host can propose them again later.
                 let mut refused = false;
                 for effect in mine.drain() {
                     match effect {
@@ -685,7 +690,7 @@ impl Replica {
 
     fn on_conf_applied(&mut self, index: LogIndex, change: Option<ConfChange>, fx: &mut Effects) {
         if index <= self.common.apply.applied() {
-            // A snapshot has superseded this entry, and brought its own configuration.
+            // An installed snapshot already covers this entry, and has set the configuration.
             return;
         }
         self.common.log.conf_change_decided(index);
@@ -826,8 +831,9 @@ impl Replica {
     /// Returns the compact form of this replica for eviction, or `None` if the replica has state
     /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
     ///
-    /// `voters` caches the voter list of the previously evicted replica, to save memory. This
-    /// replica shares that list if its voters are the same, and otherwise replaces it with its own.
+    /// `voters` is the voter list of the previously evicted replica. If this replica has the same
+    /// voters, the result shares that list to save memory. Otherwise `voters` is replaced with this
+    /// replica's list.
     pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)

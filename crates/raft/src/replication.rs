@@ -16,8 +16,9 @@ impl Leader {
         }
     }
 
-    /// Sends `peer` all the entries that its mode and window allow. If the entries are not in
-    /// memory, requests them from the WAL, or requests a snapshot if they are trimmed.
+    /// Sends `peer` as many entries as its replication mode and in-flight limits allow. If the
+    /// entries are not in memory, requests them from the WAL, or requests a snapshot if they are
+    /// trimmed.
     pub(super) fn replicate(
         peer: &mut Progress,
         id: NodeId,
@@ -144,10 +145,11 @@ impl Leader {
         let advanced = peer.accept(index);
         let streams = match &peer.mode {
             Mode::Replicate => false,
-            // The probe found the matching entry, even if the match index did not advance.
+            // A reply at the match index shows that the logs match there. That ends probing, even
+            // if the match index did not advance.
             Mode::Probe { .. } => peer.matched == index,
-            // Resume streaming once the follower has reached the start of our log, whether or not
-            // it got there through the snapshot.
+            // Resume streaming once the follower needs no trimmed entries, whether or not it caught
+            // up through the snapshot.
             Mode::Snapshot(_) => advanced && peer.matched >= common.log.start().0,
         };
         if streams {
@@ -242,11 +244,11 @@ impl Leader {
         }
     }
 
-    /// Maintains pending snapshots, once per election timeout.
+    /// Repeats or cancels the pending snapshot offers. This is called once per election timeout.
     ///
-    /// The offer is repeated to an active follower, because it or its reply may have been lost. A
-    /// follower that is already installing ignores it. For a silent follower the snapshot is
-    /// released, and the follower is probed when it returns.
+    /// An active follower gets the offer again, because the offer or its reply may have been lost.
+    /// A follower that is already installing ignores the repeat. For a silent follower the snapshot
+    /// is released, and the follower is probed when it returns.
     pub(super) fn maintain_snapshots(&mut self, common: &Common, fx: &mut Effects) {
         for (&id, peer) in &mut self.peers {
             match &peer.mode {

@@ -84,16 +84,17 @@ pub enum Ahead {
     /// An increase that implies many missed elections. It is accepted at most once per election
     /// timeout.
     Leap,
-    /// An increase that elections cannot have produced. It is never accepted.
+    /// A term increase too large for real elections to have produced. It is never accepted.
     Never,
 }
 
 /// Classifies `term` by how far it is ahead of `own`.
 ///
-/// Terms never decrease, so a faulty peer could exhaust them and must be slowed down. With these
-/// limits, 2^62 terms last 34 years against a peer that makes the largest leap in every one-second
-/// election timeout, and longer against one that makes a million small steps per second. A replica
-/// that has not seen a term yet has nothing to compare with, and accepts any term.
+/// Terms never decrease, so a faulty peer that keeps raising the term could use them all up. The
+/// limits here slow it down. Reaching term 2^62 takes 34 years with the largest accepted jump
+/// (2^32) in every one-second election timeout, and longer with a million ordinary increases per
+/// second. A replica that has not seen a term yet has nothing to compare with, and accepts any
+/// term.
 pub fn ahead(own: Term, term: Term) -> Ahead {
     match term.0.saturating_sub(own.0) {
         _ if own == Term::ZERO => Ahead::Step,

@@ -165,8 +165,8 @@ fn configuration_changes_are_remembered() {
 
 #[derive(Clone, Debug)]
 enum Op {
-    /// The maximum number of entries to truncate, the number to append, and whether the new entries
-    /// have a newer term.
+    /// Replaces the end of the log. The fields are the maximum number of entries to truncate, the
+    /// number to append, and whether the new entries have a newer term.
     Replace(u64, u64, bool),
     Persist,
     Trim(u64),

@@ -121,7 +121,8 @@ impl Disk {
     }
 
     fn boot(&mut self, tail_max: usize) -> Boot {
-        // A snapshot was installed, but its `LogStart` record was lost.
+        // The store is ahead of the log if a snapshot was installed but the crash lost its
+        // `LogStart` record. Restart the log after the snapshot.
         if self.term(self.store.index) != Some(self.store.term) {
             self.start = (self.store.index, self.store.term);
             self.log.clear();

@@ -352,7 +352,8 @@ fn histories_are_safe_and_end_well() {
     if let Some(seed) = number("QUORATE_RAFT_SEED") {
         return run_named(seed, 3000, &mut notes);
     }
-    // Seed 4761 covers a leader that never gets to announce its last commit index.
+    // Seed 4761 is included because it produces a leader that never gets to send its last commit
+    // index to the followers.
     for seed in (0..number("QUORATE_RAFT_RUNS").unwrap_or(600)).chain([4761]) {
         run_named(seed, 3000, &mut notes);
     }

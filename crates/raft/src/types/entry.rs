@@ -45,7 +45,8 @@ pub struct HardState {
     pub term: Term,
     /// The candidate that the replica voted for in `term`, or `NodeId::NONE`.
     pub vote: NodeId,
-    /// The commit index. It is only a hint that saves work after a restart, and may lag.
+    /// The commit index as of the last WAL write. After a restart it may be behind the group's real
+    /// commit index.
     pub commit: LogIndex,
 }
 
@@ -71,8 +72,9 @@ impl ConfState {
         voters.dedup();
         ConfState { voters, ..ConfState::default() }
     }
-    /// Returns the voters as a shared slice, reusing `last` if it has the same voters and replacing
-    /// it otherwise. This saves memory when thousands of groups have the same voters.
+    /// Returns the voters as a shared slice. If `last` holds the same voters, the result shares it.
+    /// Otherwise `last` is replaced with the new slice. This saves memory when thousands of groups
+    /// have the same voters.
     pub fn shared_voters(&self, last: &mut Arc<[NodeId]>) -> Arc<[NodeId]> {
         if **last != *self.voters {
             *last = self.voters.as_slice().into();

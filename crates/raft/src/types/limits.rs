@@ -23,5 +23,6 @@ pub const UNCOMMITTED_BYTES_MAX: usize = 64 << 20;
 /// Maximum read-index requests waiting at one replica. Each is usually a batch of client reads.
 pub const READS_PENDING_MAX: usize = 4_096;
 
-/// Maximum bytes of one group's committed entries that are queued for the applier.
+/// Maximum bytes of one group's committed entries that are waiting to be applied by the state
+/// machine.
 pub const APPLY_BYTES_MAX: usize = 8 << 20;

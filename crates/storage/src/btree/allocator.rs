@@ -31,13 +31,13 @@ use std::sync::{Mutex, Weak};
 pub(super) const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
 const CHUNK_MAGIC: u8 = 0xc5;
 const INDEX_MAGIC: u8 = 0xd1;
-/// Minimum length in pages of a hole (a run of free pages) that is reused while at most a quarter
-/// of the file is free. Skipping shorter holes lets checkpoints write long runs. With more free
-/// space every hole is used, so that the file does not grow needlessly.
+/// Minimum length in pages of a hole (a run of free pages) for it to be reused. Skipping shorter
+/// holes lets checkpoints make long sequential writes. The minimum no longer applies once more than
+/// a quarter of the file is free, so that the file does not grow needlessly.
 const HOLE_PAGES_MIN: u64 = 8;
-/// With more than this many free pages (256 MiB), even short holes are reused, whatever the file's
-/// size. Otherwise a large file could grow until a quarter of it is free, and that much data would
-/// have to be moved to shrink it again.
+/// With more than this many free pages (256 MiB), even short runs of free pages are reused. Without
+/// this limit, a large file could grow until a quarter of it is free, and shrinking it again would
+/// mean moving that much data.
 const HOLES_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
@@ -88,12 +88,12 @@ pub(super) struct Space {
     loose: Bits,
     /// Length of the file, in pages.
     pages: u64,
-    /// Number of pages that are neither used nor held.
+    /// Number of pages that can be allocated now, because they are in neither `used` nor `held`.
     free: u64,
     /// The page at which the next search for free pages starts.
     next: u64,
-    /// While the file is being shrunk (`Store::pack`), the page from which on all data must move to
-    /// lower pages.
+    /// While the file is being shrunk (`Store::pack`), its target length in pages. All data beyond
+    /// that must move to lower pages.
     packed: Option<u64>,
     /// Set while the disk is short of space, so that even short runs of free pages are reused
     /// before the file grows.
@@ -109,7 +109,7 @@ pub(super) struct Space {
 
 /// The encoded free-space map of one checkpoint.
 pub(super) struct Sealed {
-    /// The extents to write, each with its first page number.
+    /// The first page number and the encoded bytes of each part of the map that must be written.
     pub images: Vec<(u64, Vec<u8>)>,
     pub index: Option<PageRef>,
     pub chunks: u64,
@@ -205,8 +205,9 @@ impl Space {
             self.pages = start + want;
         }
         self.free -= want;
-        // When disk space is tight, do not move the search position past a large allocation, which
-        // may have skipped short runs of free pages that later nodes fit into.
+        // The next search normally starts after this allocation. When disk space is tight, a large
+        // allocation is an exception: it may have skipped short runs of free pages that later nodes
+        // can still use.
         if !self.tight || want <= 2 {
             self.next = start + want;
         }
@@ -235,9 +236,10 @@ impl Space {
         copy.pages
     }
 
-    /// Returns the number of free pages, and the number of freed pages that are not yet reusable
-    /// but that no view can read. Returns `None` if the free-space map has not been read. `oldest`
-    /// is the oldest epoch with a live view.
+    /// Returns the number of pages that can be allocated now, and the number that the next
+    /// checkpoint will make reusable. Returns `None` if the free-space map has not been read.
+    /// `oldest` is the oldest epoch (checkpoint number) that a view still reads; pages freed after
+    /// it are not counted.
     pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
         let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
         let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
@@ -268,8 +270,9 @@ impl Space {
             }
             page += run + 1;
         }
-        // There may be suitable holes before the search position `next`, but the next checkpoint
-        // will use them. Appending keeps this checkpoint's writes sequential.
+        // No suitable run of free pages was found, so append to the file. Do not wrap around to the
+        // pages before `next`: appending keeps this checkpoint's writes sequential, and the next
+        // checkpoint will use those pages.
         let mut end = self.pages;
         while end > self.next.max(META_PAGES) && self.is_free(end - 1) {
             end -= 1;
@@ -296,7 +299,8 @@ impl Space {
         self.pages
     }
 
-    /// Marks pages as belonging to a bulk loader, so that checkpoints store them as free.
+    /// Marks pages as belonging to a bulk loader. Checkpoints record them as free in the on-disk
+    /// map, so that a crash during the load leaks no pages.
     pub fn set_loose(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is loose but not used");
@@ -304,12 +308,12 @@ impl Space {
         }
     }
 
-    /// Makes a bulk loader's pages part of the checkpoint being written, which then stores them as
-    /// used.
+    /// Makes a bulk loader's pages part of the checkpoint being written, which then records them as
+    /// used in the on-disk map.
     pub fn own(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
-            // Skip loaded pages that the tree has since replaced. Freeing them cleared their
-            // `loose` bit.
+            // A page that the tree has replaced since the load is already freed, and its `loose`
+            // bit is clear. Skip such pages.
             if self.loose.set(page, false) {
                 self.dirty.insert((page / CHUNK_PAGES) as usize);
             }
@@ -325,7 +329,8 @@ impl Space {
         }
     }
 
-    /// Makes pages reusable immediately. No checkpoint or view may ever have referenced them.
+    /// Makes pages reusable immediately. The caller must ensure that no checkpoint and no view of a
+    /// tree has ever referenced them.
     pub fn free_now(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -349,8 +354,9 @@ impl Space {
         }
     }
 
-    /// Makes the pages that were freed by checkpoints up to `checkpoint` reusable, unless a view
-    /// from an earlier epoch may still read them. `oldest` is the oldest epoch with a live view.
+    /// Makes the pages that were freed by checkpoints up to `checkpoint` reusable. `oldest` is the
+    /// oldest epoch (checkpoint number) that a view still reads. Pages freed after it stay held,
+    /// because that view may need them.
     pub fn release(&mut self, checkpoint: u64, oldest: u64) {
         while let Some((freed_by, _)) = self.deferred.front() {
             if *freed_by > checkpoint || *freed_by > oldest {
@@ -367,8 +373,9 @@ impl Space {
         }
     }
 
-    /// Returns the page from which on the file should be emptied, if it is being shrunk or is
-    /// mostly free. The next checkpoint moves the catalogue and the free-space map below that page.
+    /// Returns the first page of the file's tail that should be emptied, or `None` unless the file
+    /// is being shrunk or is mostly free. The next checkpoint moves the catalogue and the
+    /// free-space map below that page.
     pub fn tail_start(&self) -> Option<u64> {
         if let Some(page) = self.packed {
             return (self.source.is_none() && page < self.pages).then_some(page);
@@ -400,8 +407,8 @@ impl Space {
             let chunks = self.chunks.iter().enumerate().filter(|(_, at)| is_there(at));
             self.dirty.extend(chunks.map(|(chunk, _)| chunk));
             if is_there(&self.index) {
-                // Force the index to move by marking a chunk dirty, since rewriting any chunk also
-                // rewrites the index.
+                // The map's index of chunks must move too. It is rewritten whenever a chunk is, so
+                // mark a chunk as dirty.
                 self.dirty.insert(0);
             }
         }
@@ -499,7 +506,8 @@ impl Space {
         }
     }
 
-    /// Returns one past the highest page that a checkpoint would store as used.
+    /// Returns one past the highest used page, ignoring bulk-loaded pages that are in no checkpoint
+    /// yet.
     fn stored_top(&self) -> u64 {
         let word = |index: usize| self.used.word(index) & !self.loose.word(index);
         let last = (0..self.used.0.len()).rfind(|index| word(*index) != 0);
@@ -509,7 +517,8 @@ impl Space {
     fn encode_chunk(&self, chunk: usize, page: u64, checkpoint: u64) -> Vec<u8> {
         let mut image = vec![0; PAGE_BYTES];
         header(&mut image, CHUNK_MAGIC, chunk as u32, page, checkpoint);
-        // A chunk's 4064 bytes of bits are a whole number of words.
+        // A chunk holds 4064 bytes of the bitmap, a multiple of 8, so it starts at a `u64`
+        // boundary.
         let first = chunk * (PAGE_BYTES - HEADER_BYTES) / 8;
         for (i, out) in image[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
             let word = self.used.word(first + i) & !self.loose.word(first + i);
@@ -639,8 +648,8 @@ mod tests {
         assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
     }
 
-    /// The last chunk of the free-space map covers no used pages except the map's own, so moving
-    /// those pages makes the chunk unnecessary.
+    /// The last chunk of the free-space map covers only one used page, which holds the map's own
+    /// index. Rewriting the map moves the index to a lower page, so the last chunk must be dropped.
     #[test]
     fn a_chunk_that_is_given_up_while_it_is_placed_has_no_page() {
         let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };

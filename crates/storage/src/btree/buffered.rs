@@ -19,8 +19,8 @@ use super::tree::{Tree, View};
 use crate::types::StorageError;
 use bytes::Bytes;
 
-/// Number of values that one put merges from a full buffer into the main tree. A put adds only one,
-/// so the buffer shrinks, and two are too few to affect latency.
+/// Number of values that each put merges from a full buffer into the main tree. Two is more than
+/// the one value that a put adds, so the buffer shrinks, and is too little work to affect latency.
 const SWEPT_AT_ONCE: u64 = 2;
 
 /// A tree with an overwrite buffer: a small second tree that collects overwrites and merges them in
@@ -30,8 +30,8 @@ pub struct Buffered {
     tree: Tree,
     buffer: Tree,
     /// Maximum size of the buffer in bytes. The buffer is also limited to a quarter of the main
-    /// tree, because a checkpoint may have to write all of it. A main tree of at most half this
-    /// size is not buffered.
+    /// tree's size, because a checkpoint may have to write the whole buffer. Overwrites are
+    /// buffered only while the main tree is larger than `buffer_bytes / 2`.
     pub buffer_bytes: u64,
     /// The key from which merging buffered values into the main tree continues.
     sweep_key: Vec<u8>,
@@ -95,7 +95,8 @@ impl Buffered {
 
     fn sweep(&mut self) -> Result<(), StorageError> {
         let capacity = self.buffer_bytes.min(self.tree.bytes() / 4);
-        // Even the smallest buffer takes a page, so let it keep a few values.
+        // Even a nearly empty buffer takes a page, which may exceed `capacity`. Let it keep a few
+        // values anyway.
         if self.buffer.bytes() <= capacity || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
             return Ok(());
         }
@@ -119,8 +120,8 @@ impl Buffered {
         Ok(cursor.next()?.map(|(key, _, _)| key.to_vec()))
     }
 
-    /// Checks that every buffered value is live and replaces a live entry of the main tree. Reads
-    /// the whole buffer.
+    /// Checks that every key in the buffer has its `live` flag set, both there and in the main
+    /// tree. Reads the whole buffer.
     pub fn verify(&self) -> Result<(), StorageError> {
         let (mut cursor, mut main_finder) =
             (self.buffer.view().cursor_once(), self.tree.view().finder());

@@ -51,7 +51,8 @@ impl Catalogue {
             self.metas.remove(group);
         }
         self.trees.extend(new.trees);
-        // Unchanged metadata keeps its existing allocation.
+        // Insert only the metadata that has changed, so that the rest keeps its existing
+        // allocation.
         self.metas.extend(
             new.metas.into_iter().filter(|(group, meta)| old.metas.get(group) != Some(meta)),
         );

@@ -135,8 +135,8 @@ impl CheckpointJob {
         let was_busy = store.0.busy.swap(true, Ordering::AcqRel);
         assert!(!was_busy, "two checkpoints at a time");
         let checkpoint = store.checkpoint() + 1;
-        // After a failed checkpoint, do not begin the epoch, because the failed one may have begun
-        // it already. The first step reports the error.
+        // A failed checkpoint had the same number as this one and may have begun its epoch already,
+        // so do not begin it again. This job's first step will report the error.
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
@@ -268,8 +268,9 @@ impl CheckpointJob {
         Ok(Step::More)
     }
 
-    /// Performs the smallest unit of work in `phase`. Returns the next phase, and whether the step
-    /// should end because slow work was done outside `self.writer`.
+    /// Performs the smallest unit of work in `phase`. Returns the next phase, and true if the work
+    /// was slow (such as a read or a sync), so that the step should end. The caller detects writes
+    /// through `self.writer` by itself.
     fn run_phase(
         &mut self,
         store: &StoreInner,
@@ -407,8 +408,8 @@ impl CheckpointJob {
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // `own` skips the pages that the tree has replaced since loading, which are already
-                // freed.
+                // `Space::own` skips the bulk-loaded pages that the tree has replaced since the
+                // load, which are already freed.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
@@ -435,8 +436,8 @@ impl CheckpointJob {
     /// Publishes the new checkpoint, whose meta page is durable.
     fn publish(&mut self, store: &StoreInner, meta: Meta) {
         let mut state = store.state();
-        // Adjust the count of used pages instead of overwriting it, so that it still includes the
-        // trees' growth since this checkpoint began.
+        // `in_use` also counts the trees' growth since this checkpoint began. Add the difference
+        // instead of overwriting it, so that this growth is kept.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
@@ -447,9 +448,9 @@ impl CheckpointJob {
         drop(state);
         let oldest = store.epochs.oldest();
         let mut space = store.space();
-        // Release only pages freed by earlier checkpoints: the previous checkpoint, which is the
-        // fallback, still needs those that this one freed. (Until the job is dropped, its own views
-        // also keep them from being reused.)
+        // Make only the pages freed by earlier checkpoints reusable. The pages that this checkpoint
+        // freed still belong to the previous one, which is the fallback if the new meta page is
+        // lost. (Until this job is dropped, its views also keep those pages from being reused.)
         space.release(self.checkpoint - 1, oldest);
         space.rewind();
     }
@@ -486,7 +487,8 @@ impl Walk {
         walk
     }
 
-    /// Continues the walk until one node is written. Returns true when the whole tree is written.
+    /// Advances through the tree until one dirty node has been written. Returns true when the whole
+    /// tree is written.
     fn advance(
         &mut self,
         store: &StoreInner,
@@ -546,7 +548,8 @@ fn write_node(
 /// version does not.
 #[derive(Debug)]
 struct Diff {
-    /// Old subtrees still to compare, with their levels.
+    /// The root and level of each subtree of the old tree that remains to be compared with the new
+    /// tree.
     old: Vec<(PageRef, u8)>,
     kept: Set<u64>,
     /// Root of the new tree.
@@ -554,8 +557,8 @@ struct Diff {
 }
 
 impl Diff {
-    /// Processes one old node. Returns `None` when finished, and otherwise whether a page may have
-    /// been read.
+    /// Frees one node of the old tree unless the new tree shares it. Returns `None` if no node is
+    /// left, and otherwise whether the call may have read from the disk.
     fn advance(
         &mut self,
         store: &StoreInner,

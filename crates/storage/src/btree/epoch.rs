@@ -1,12 +1,13 @@
 //! Epochs, which track the pages that views (read snapshots of trees) may still read.
 //!
-//! Each checkpoint starts a new epoch when it begins. A view created in epoch `e` references only
-//! pages of checkpoint `e` or later. A page that checkpoint `f` frees can therefore be read only by
-//! views from epochs before `f`.
+//! Epoch `e` lasts from when checkpoint `e` begins until the next checkpoint begins. A view created
+//! in epoch `e` references only pages of checkpoint `e` or later. A page that checkpoint `f` frees
+//! can therefore be read only by views from epochs before `f`.
 
 use std::sync::{Arc, Mutex, Weak};
 
-/// Marks an epoch as in use, so that pages freed by later checkpoints are not reused. Every view
+/// Marks an epoch (the time from the start of one checkpoint to the start of the next) as in use.
+/// While the pin exists, pages freed by later checkpoints are not reused. Every view of a tree
 /// holds the pin of the epoch in which it was created.
 #[derive(Debug)]
 pub(super) struct Pin {
@@ -53,7 +54,7 @@ impl Epochs {
     }
 
     /// Starts the epoch of a new checkpoint. Views created from now on cannot reach the pages that
-    /// it frees.
+    /// this checkpoint frees.
     pub fn begin(&self, checkpoint: u64) {
         let pin = Arc::new(Pin { epoch: checkpoint });
         let mut inner = self.inner();
@@ -68,7 +69,8 @@ impl Epochs {
         inner.durable = Arc::clone(&inner.current);
     }
 
-    /// Returns the oldest epoch that is still pinned.
+    /// Returns the oldest epoch (checkpoint number) whose pages a view or another reader may still
+    /// need.
     pub fn oldest(&self) -> u64 {
         let mut inner = self.inner();
         inner.all.retain(|pin| pin.strong_count() > 0);

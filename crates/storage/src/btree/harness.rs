@@ -91,7 +91,8 @@ fn reseal(file: &mut [u8]) {
     }
 }
 
-/// Corrects the checksums of everything below a reference, and returns the corrected reference.
+/// Recomputes the checksums of the extent at `at` and of everything that it references. Returns
+/// `at` with the new checksum.
 fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> PageRef {
     let pages = (file.len() / PAGE_BYTES) as u64;
     let end = at.page.saturating_add(u64::from(at.pages));
@@ -199,8 +200,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         match store.begin_checkpoint(views, metas.clone()).run() {
             Ok(done) => trees.iter_mut().for_each(|tree| tree.adopt(&done)),
-            // Corruption is acceptable here: the older checkpoint's free-space map, which `verify`
-            // does not read, may be damaged.
+            // A clean store can still fail here with corruption. A checkpoint reads the older
+            // checkpoint's free-space map, which `verify` does not check.
             Err(error) => return damage(&error),
         }
         let report = store.verify().expect("a healthy disk");
@@ -267,5 +268,6 @@ fn walk(view: &View) -> Result<(), StorageError> {
     Ok(())
 }
 
-// The level decreases by one per reference, so `LEVEL_MAX` limits the recursion depth.
+// Each child is one level below its parent, so `LEVEL_MAX` limits how deep the harness recurses
+// into a tree.
 const _: () = assert!(LEVEL_MAX < 64 && ChildRecord::BYTES >= PageRef::BYTES);

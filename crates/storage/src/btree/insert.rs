@@ -30,7 +30,8 @@ struct Put<'a> {
     value: &'a [u8],
     live: bool,
     old: Option<Item>,
-    /// Net growth in pages of the nodes on the path, including those split off.
+    /// Net change in the tree's page count caused by this put, including any nodes created by
+    /// splits.
     grown: i64,
 }
 
@@ -57,8 +58,8 @@ pub(super) fn put(
     let siblings = match op.put_at(&mut node, true) {
         Ok(siblings) => siblings,
         Err(error) => {
-            // Reading a page failed before any entry or count changed, so restore the root. Later
-            // reads fail only if they need that page.
+            // A page read failed before any entry or count changed, so the tree is intact and its
+            // root can be put back. Later reads fail only if they need that page.
             root.child = Some(Child::Mem(node));
             return Err(error);
         }

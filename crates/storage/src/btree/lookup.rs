@@ -17,8 +17,9 @@ pub(super) enum ValueMode {
     Copy,
 }
 
-/// Maximum size of a value that `ValueMode::Copy` copies. Larger values are returned as slices,
-/// because copying the node at the next change is cheaper.
+/// Maximum size in bytes of a value that `ValueMode::Copy` copies. A larger value is returned as a
+/// slice of its node, because copying the node at the next change is cheaper than copying the
+/// value.
 const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {

@@ -27,7 +27,7 @@ const MAGIC: &[u8; 8] = b"quorate\x01";
 /// - Format 4 allows a group to have a history limit and the ID of the restore that loaded it.
 /// - Format 5 allows the root group to have a cluster version.
 pub const FORMAT: u32 = 5;
-/// The format that is written until `Store::raise_format` is called.
+/// The file format version that a store writes until `Store::raise_format` is called.
 pub(super) const BASE_FORMAT: u32 = 4;
 
 /// Returns the format version from the first bytes of a store file, or `None` if they do not belong
@@ -78,7 +78,7 @@ impl Meta {
         }
     }
 
-    /// Returns the number of the page that holds this meta, 0 or 1.
+    /// Returns which of the two meta pages, 0 or 1, describes this checkpoint.
     pub fn page(&self) -> u64 {
         self.checkpoint % META_PAGES
     }

@@ -78,8 +78,8 @@
 //!   opens at `n - 1`, in which the newly written pages are free.
 //! - During (3), or before (4) returns. The meta page holds the old meta, the new one or a mixture.
 //!   The old meta is the previous case. With the new meta the store opens at `n`, because (2) has
-//!   made everything that it references durable. A mixture fails its CRC, so the store opens at `n
-//!   - 1`, whose meta is on the other page.
+//!   made everything that it references durable. A mixture fails its CRC, so the store opens at
+//!   `n - 1`, whose meta is on the other page.
 //! - After (4). The store opens at `n`. Checkpoint `n + 1` may now reuse pages that only `n - 2`
 //!   used. Pages that only `n - 1` used stay reserved until `n + 1` is durable, because `n - 1` is
 //!   the fallback if the meta page of `n` is corrupted. `Store::metas_of` lets the caller keep the

@@ -17,9 +17,9 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// Leaves take two pages, which hold 25 records of 300 bytes or a hundred keys. Inner nodes
-    /// take only one page, about 70 children, because they are rewritten for every dirty leaf below
-    /// them.
+    /// The node sizes used in production. A leaf takes two pages, which hold 25 records of 300
+    /// bytes or a hundred keys. An inner node takes only one page (about 70 children), because it
+    /// is rewritten whenever a leaf below it changes.
     pub const DEFAULT: Shape = Shape { leaf_bytes: 8192, inner_bytes: 4096 };
     #[cfg(any(test, fuzzing))]
     pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320 };

@@ -1,8 +1,9 @@
 //! Merges leaves that removals have left partly empty.
 //!
-//! In a tree that only grows at the end, inserts never refill such leaves, so a tree of old
-//! records would not shrink after a compaction. Only runs of adjacent dirty leaves are merged. A
-//! checkpoint has to write those anyway, so packing reads nothing and reduces what is written.
+//! In a tree that only grows at the end, inserts never refill such leaves. Without merging, the
+//! tree of MVCC records would therefore not shrink after a compaction. Only runs of adjacent dirty
+//! leaves are merged. A checkpoint has to write those anyway, so merging reads nothing and reduces
+//! what is written.
 
 use super::insert::separator;
 use super::node::{Child, Counters, Node, Root, make_mut};

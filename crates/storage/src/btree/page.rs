@@ -13,16 +13,17 @@ use std::cmp::Ordering;
 
 /// Size of a page, the unit of allocation and alignment in the file.
 pub(super) const PAGE_BYTES: usize = 4096;
-/// Size of the header before the first slot. The module documentation in `btree/mod.rs` shows its
-/// layout.
+/// Size of a node's header, which precedes its array of slots (entry offsets). The module
+/// documentation in `btree/mod.rs` shows the layout.
 pub(super) const HEADER_BYTES: usize = 32;
 const SLOT_BYTES: usize = 4;
-/// The top bit of a slot, which is set if the entry is live.
+/// The bit that stores an entry's `live` flag (see `Tree::put`). It is the top bit of the entry's
+/// slot, whose other bits give the entry's offset.
 const LIVE: u32 = 1 << 31;
 /// First byte of every node page.
 const NODE_MAGIC: u8 = 0xb7;
-/// Maximum level of a node. No real tree reaches it: even with a fan-out of two, 24 levels would
-/// hold 16 million entries of 2 MiB each.
+/// Maximum level of a node, where leaves are level 0. No real tree comes close: even with a fan-out
+/// of two, a root at level 24 covers 16 million entries, which is 32 TiB at 2 MiB each.
 pub(super) const LEVEL_MAX: u8 = 40;
 
 /// The location of a node in the file, with the checkpoint that wrote it and the CRC of its whole
@@ -341,7 +342,8 @@ impl Slotted {
     fn rebuild(&mut self, bytes: usize) {
         let mut fresh = vec![0; bytes];
         self.heap = self.pack_into(&mut fresh);
-        // The `Vec` has no spare capacity, so making the `Bytes` mutable again never allocates.
+        // `fresh` has no spare capacity, so a later edit can turn this `Bytes` back into a mutable
+        // buffer without allocating.
         self.buf = Bytes::from(fresh);
         self.dead = 0;
     }
@@ -416,8 +418,9 @@ impl Slotted {
             *self = fresh;
             return true;
         }
-        // The old entry is removed first, so that compaction can reuse its bytes and no stale slot
-        // remains if the buffer is rebuilt. Check the size before changing anything.
+        // Check that the new value fits before changing anything. Then remove the old entry before
+        // inserting the new one, so that its bytes can be reused and a rebuilt buffer has no stale
+        // slot for it.
         if self.used_bytes() - old + size > max {
             return false;
         }

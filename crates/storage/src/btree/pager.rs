@@ -29,7 +29,8 @@ impl Pager {
         self.cache_bytes.saturating_sub(dirty).max(self.cache_bytes / 8)
     }
 
-    /// Evicts clean nodes to make up for the growth of dirty nodes.
+    /// Evicts cached nodes until they fit in the memory that the dirty (unwritten) nodes leave for
+    /// them.
     pub fn enforce_cache_limit(&self) {
         self.cache.shrink(self.clean_limit());
     }

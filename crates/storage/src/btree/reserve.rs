@@ -22,15 +22,15 @@ const PAGE: u64 = PAGE_BYTES as u64;
 const NODE_PAGES: u32 = 2;
 /// A low estimate of the average number of entries in a catalogue node.
 const CATALOGUE_ENTRIES_PER_NODE: u64 = 48;
-/// Maximum number of catalogue nodes that one checkpoint moves out of the file's tail, including
-/// their ancestors.
+/// Maximum number of nodes of the catalogue tree that one checkpoint rewrites in order to shrink
+/// the file. It counts the nodes moved away from the end of the file, and their ancestors.
 const CATALOGUE_NODES_MOVED: u64 = 272;
 /// Number of extra B-tree nodes to reserve space for. Bulk loaders hold one node per level in
 /// memory, and write them when they finish.
 const LOADER_NODES: usize = 32;
 
-/// The lengths in pages of the extents for which disk space is reserved, for the next checkpoint
-/// and for bulk loaders.
+/// The disk space reserved for the next checkpoint and for bulk loaders. Each list holds the
+/// lengths in pages of the extents that will be written.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     pub checkpoint: Vec<u32>,
@@ -110,7 +110,8 @@ impl Store {
         let before = std::mem::replace(&mut reserved.load, extents);
         let missing = self.extend_for(&reserved)?;
         if missing > 0 {
-            // Keep the previous reservation, since other loaders may still need it to finish.
+            // The new reservation failed. Restore the previous one, since other loaders may still
+            // need it to finish.
             reserved.load = before;
         }
         Ok(missing)
@@ -139,8 +140,8 @@ impl Store {
     pub fn reusable(&self) -> Reusable {
         let (oldest, stored_pages) = (self.0.epochs.oldest(), self.0.state().meta.used);
         let space = self.0.space();
-        // Until the free-space map is read, the pages that only the older checkpoint uses count as
-        // free.
+        // If the free-space map has not been read yet, estimate: count every page that the newest
+        // checkpoint does not use as free, even if the older checkpoint uses it.
         let unread = (space.pages().saturating_sub(stored_pages), 0);
         let (free, releasable) = space.reusable(oldest).unwrap_or(unread);
         let beyond = self.pager().file.len().unwrap_or(0).saturating_sub(space.pages() * PAGE);
@@ -183,7 +184,8 @@ impl Store {
         }
         let file = disk.open(path, OpenMode::ReadWrite)?;
         let (newest, older) = read_metas(&*file, file.len()? / PAGE)?;
-        // If a meta page is unreadable, or may not be durable, it is not known which pages are in use.
+        // Truncate only if both meta pages are readable and known to be durable. Otherwise it is
+        // not known which pages are in use.
         let Some(older) = older else { return Ok(()) };
         let bytes = newest.high.max(older.high) * PAGE;
         if !disk.exists(&unsynced_marker_path(path))? && bytes < file.len()? {

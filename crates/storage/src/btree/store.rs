@@ -62,8 +62,8 @@ pub(super) struct StoreInner {
     pub space: Mutex<Space>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
-    /// Pages used by the newest checkpoint, plus the trees' growth since then. Bulk-loaded and
-    /// deleted trees affect this count only when the next checkpoint corrects it.
+    /// Number of pages that the newest checkpoint uses, plus the trees' growth since then.
+    /// Bulk-loading or deleting a tree changes this count only at the next checkpoint.
     pub in_use: AtomicI64,
     /// Set while a checkpoint job is in progress.
     pub busy: AtomicBool,
@@ -76,9 +76,9 @@ pub(super) struct StoreInner {
 #[derive(Debug)]
 pub(super) struct State {
     pub meta: Meta,
-    /// The format of the older meta page, or `BASE_FORMAT` if that page is invalid.
+    /// The file format version in the older meta page, or `BASE_FORMAT` if that page is invalid.
     pub older_format: u32,
-    /// The format for future checkpoints, which may not be durable yet.
+    /// The file format version that future checkpoints write. It may not be on disk yet.
     pub format: u32,
     pub catalogue: Catalogue,
     /// The metadata of the previous checkpoint, for the groups where it differs from the newest
@@ -95,12 +95,12 @@ impl StoreInner {
     pub fn space(&self) -> MutexGuard<'_, Space> {
         self.space.lock().expect("no holder panics")
     }
-    /// Creates a marker file after the sync of the newest meta page has failed.
+    /// Creates an empty marker file which records that syncing the newest meta page has failed.
     ///
-    /// If the store is reopened without a power failure in between, that page is in the page cache
-    /// and marked clean, so it would never reach the disk. The marker makes `open` write it again.
-    /// The marker need not be durable, because after a power failure reads reflect what is really
-    /// on disk.
+    /// After a failed sync the kernel keeps the page in its cache but marks it clean. A restarted
+    /// process would read the page, although it never reaches the disk. When `open` finds the
+    /// marker file, it writes the page again. The marker need not be durable, because after a power
+    /// failure reads reflect what is really on disk.
     pub fn mark_unsynced(&self) {
         mark_unsynced(&self.disk, self.pager.file.path());
     }
@@ -190,11 +190,12 @@ impl Store {
         Ok(store)
     }
 
-    /// Rewrites and syncs the newest meta page, and removes the marker of a failed sync.
+    /// Rewrites and syncs the newest meta page after its sync has failed, and removes the marker
+    /// file that recorded the failure.
     ///
-    /// Everything that the page references was synced before the page was first written. Its
-    /// checkpoint was never reported as durable, so falling back to the previous one after a crash
-    /// is also correct.
+    /// A crash during the rewrite is safe. If the page survives, everything that it references was
+    /// synced before it was first written. If it is lost, the store falls back to the previous
+    /// checkpoint, which is correct because the newest one was never reported as durable.
     fn rewrite_unsynced_meta(&self) -> Result<(), StorageError> {
         let (meta, pager, disk) = (self.0.state().meta.clone(), self.pager(), &self.0.disk);
         pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
@@ -279,19 +280,20 @@ impl Store {
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
     }
-    /// Makes future checkpoints write `format`, unless the store already has a newer one.
+    /// Makes future checkpoints write the file format version `format`, unless the store already
+    /// has a newer one.
     ///
-    /// A binary that does not know one meta page's format falls back to the other page, so it takes
-    /// two checkpoints to lock out older binaries. Make both of them empty
-    /// (`begin_empty_checkpoint`), and an older binary that opens the store between them loses no
-    /// data.
+    /// A binary that does not know one meta page's format falls back to the other meta page, so it
+    /// takes two checkpoints to lock out older binaries. Both should be empty checkpoints
+    /// (`begin_empty_checkpoint`). An older binary that opens the store between the two then loses
+    /// no data.
     pub fn raise_format(&self, format: u32) {
         assert!(format <= FORMAT, "store format {format} does not exist");
         let mut state = self.0.state();
         state.format = state.format.max(format);
     }
-    /// Returns the format that a binary must know to open the store, which is the lower of the two
-    /// meta pages' formats.
+    /// Returns the oldest file format version that a binary must know to open the store. A binary
+    /// needs only one readable meta page, so this is the lower of the two pages' versions.
     pub fn durable_format(&self) -> u32 {
         let state = self.0.state();
         state.meta.format.min(state.older_format)
@@ -369,9 +371,9 @@ impl Store {
     /// `trees` must hold a view of every tree that is to exist. Any tree that is not listed is
     /// deleted, and its handle must not be used afterwards.
     ///
-    /// Take the views immediately before this call, not before the previous checkpoint began. Until
-    /// it is dropped, any view created before this call keeps the pages that this checkpoint frees
-    /// from being reused.
+    /// Create the views immediately before this call; they must not be older than the start of the
+    /// previous checkpoint. The pages that this checkpoint frees are not reused until every view
+    /// created before this call has been dropped.
     pub fn begin_checkpoint(
         &self,
         trees: Vec<(GroupId, TreeKind, View)>,
@@ -395,8 +397,9 @@ impl Store {
         CheckpointJob::new(self.clone(), trees, metas)
     }
 
-    /// Begins a checkpoint that repeats the newest one. It writes only a meta page, so it needs no
-    /// disk space. Afterwards the pages that only the older checkpoint used are free.
+    /// Begins a checkpoint with the same contents as the newest one. It writes only a meta page, so
+    /// it needs no disk space. That page replaces the older checkpoint's, so the pages that only
+    /// the older checkpoint used become free.
     pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
         self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).repeating()
     }
@@ -448,8 +451,8 @@ pub(super) fn unsynced_marker_path(path: &Path) -> PathBuf {
 }
 
 fn mark_unsynced(disk: &Arc<dyn Disk>, path: &Path) {
-    // Ignore errors. The member stops anyway, and if the disk cannot create the marker, the store
-    // cannot be opened for writing either.
+    // Ignore errors. The member stops anyway, and a disk that cannot create this marker file will
+    // not let the store be opened for writing either.
     let _ = disk.open(&unsynced_marker_path(path), OpenMode::CreateNew);
 }
 

@@ -212,7 +212,7 @@ struct ViewInner {
     root: Root,
     /// The root node, kept after the first read because every lookup needs it.
     node: OnceLock<Arc<Node>>,
-    /// Keeps the pages that this root can reach from being reused.
+    /// Keeps the pages that this view can reach from being reused.
     pin: Arc<Pin>,
     loose: Option<Arc<Loose>>,
     /// A view of the tree's overwrite buffer (see `buffered`), which readers check first. A

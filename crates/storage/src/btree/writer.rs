@@ -12,8 +12,8 @@ const RUN_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct RunWriter {
     checkpoint: u64,
-    /// Whether this writer belongs to a bulk loader. Checkpoints store a loader's pages as free
-    /// until one of them includes the loaded tree.
+    /// Whether this writer belongs to a bulk loader. The on-disk free-space map shows a loader's
+    /// pages as free until a checkpoint includes the loaded tree.
     loose: bool,
     /// The page at which the contents of `buf` start.
     start: u64,
@@ -58,7 +58,7 @@ impl RunWriter {
         Ok(PageRef { page, checkpoint: self.checkpoint, crc, pages })
     }
 
-    /// Queues an extent that is already encoded.
+    /// Buffers `image`, which is one or more encoded pages, for writing at `page`.
     pub fn image(
         &mut self,
         store: &StoreInner,
@@ -108,8 +108,9 @@ impl RunWriter {
     }
 }
 
-/// Returns the record of child `i` with its new page reference, or `None` if the child is not in
-/// memory. The child must have been written.
+/// Returns the record that the inner node must store for child `i`, updated with the location where
+/// the child was written. Returns `None` if the child is not in memory. A child in memory must
+/// already have been written.
 pub(super) fn written_record(node: &Node, i: usize) -> Option<ChildRecord> {
     let kid = node.kid(i)?;
     let page = kid.written().expect("children are written before their parent");

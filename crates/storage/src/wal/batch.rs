@@ -40,7 +40,8 @@ pub(super) struct BatchWriter {
     at: u64,
     number: u64,
     seed: u32,
-    /// The encoded batch, except for the data in `gathered`. The head is filled in by `finish`.
+    /// The encoded batch, except for the large entry data in `gathered`. It starts with space for
+    /// the batch's head, which `finish` fills in.
     buffer: Vec<u8>,
     /// Large entry data that is written without copying. Each pair is the position in `buffer` at
     /// which the data belongs, and the data.

@@ -1,13 +1,14 @@
 //! Copying entries forward, so that a slow or idle group does not pin old segments forever.
 //!
 //! Segments are released oldest first, so one small Raft log that is never trimmed would retain all
-//! later segments. When less than a third of the WAL is live, the live entries of the oldest
-//! segment are rewritten at the end of the WAL, one limited chunk with each batch. They are written
-//! as *kept* records, which relocate existing entries and never truncate.
+//! later segments. An entry is *live* while it is part of a Raft log. When less than a third of the
+//! WAL is live, the live entries of the oldest segment are rewritten at the end of the WAL, one
+//! limited chunk with each batch. They are written as *kept* records, which relocate existing
+//! entries and never truncate.
 //!
 //! As a result, the WAL takes at most `SEGMENTS_MIN` segments or three times the size of its live
-//! entries. One pass through the WAL copies at most a third of what it frees, so copying adds at
-//! most 50% to the bytes written.
+//! entries. One pass through the WAL copies at most a third of its bytes and leaves two thirds for
+//! new entries, so copying adds at most 50% to the bytes written.
 
 use super::Wal;
 use super::segment::Segment;
@@ -99,7 +100,8 @@ impl Wal {
                 let slot = self.groups.get(&group).and_then(|log| log.slot(*index));
                 slot.is_some_and(|slot| self.live.sequence(slot) == job.sequence)
             };
-            // Take the first consecutive entries of the range that are still in the segment.
+            // Some entries of the range may have been trimmed or replaced since the job began. Find
+            // the first consecutive ones that are still in the segment being emptied.
             let indexes = (first.0..=last.0).map(LogIndex);
             let mut remaining =
                 indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);

@@ -1,5 +1,5 @@
-//! The in-memory index of where each group's entries are in the WAL. It takes 16 bytes per entry,
-//! and trimming frees them.
+//! The in-memory index of where each group's entries are in the WAL. It takes 16 bytes of memory
+//! per entry, until the entry is trimmed.
 //!
 //! The same code runs when a batch is written and when it is replayed, so invalid changes return an
 //! error instead of asserting. The writer treats such an error as a caller's bug and panics, and
@@ -67,7 +67,8 @@ impl Slot {
     }
 }
 
-/// Counts the live entries of each segment, those that are still part of a Raft log.
+/// For each segment, the number and size of its live entries. An entry is live while it is still
+/// part of a Raft log.
 #[derive(Debug)]
 pub(super) struct Live {
     /// Sequence number of the segment that `counts[0]` describes.
@@ -78,13 +79,14 @@ pub(super) struct Live {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveCount {
     pub entries: u64,
-    /// Maximum bytes needed to rewrite these entries at the end of the WAL. It is an upper bound,
-    /// so that copying them forward always frees more than it writes.
+    /// Upper bound on the bytes needed to rewrite the segment's live entries at the end of the WAL.
+    /// Because it never underestimates, copying entries out of old segments always frees more space
+    /// than it uses.
     pub bytes: u64,
 }
 
 impl Live {
-    /// Returns zero counts for the segments `oldest..=newest`.
+    /// Creates counters for the segments `oldest..=newest`, none of which has live entries yet.
     pub fn new(oldest: u64, newest: u64) -> Live {
         assert!(oldest <= newest, "segments {oldest}..={newest}");
         let count = usize::try_from(newest - oldest + 1).expect("as many as there are files");
@@ -109,8 +111,8 @@ impl Live {
         self.oldest += 1;
     }
 
-    /// Returns the full sequence number of a slot's segment. This is unambiguous because far fewer
-    /// than 2^32 segments exist at a time.
+    /// Returns the sequence number of the segment that `slot` points into. A `Slot` stores only the
+    /// low 32 bits, which is enough because far fewer than 2^32 segments exist at a time.
     pub fn sequence(&self, slot: Slot) -> u64 {
         self.oldest + u64::from(slot.segment.wrapping_sub(self.oldest as u32))
     }
@@ -149,9 +151,10 @@ impl Live {
 
 /// The in-memory index of where one group's Raft log entries are in the WAL.
 ///
-/// `start` is the index and term of the last trimmed entry. `slots[i]` locates entry `base + 1 +
-/// i`, and `start.0 <= base`. `terms` holds the first index of each run of equal terms in `slots`,
-/// starting with `base + 1`. After recovery, `base == start.0` and `kept` is empty.
+/// `start` is the index and term of the last trimmed entry. `slots` holds the locations of the
+/// entries after index `base`, and `terms` holds the first index of each run of equal terms among
+/// those entries. Normally `base == start.0`. During replay `base` may be higher, and the entries
+/// between the two are collected in `kept`.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     pub hard: HardState,
@@ -159,10 +162,11 @@ pub(super) struct GroupIndex {
     base: LogIndex,
     slots: VecDeque<Slot>,
     terms: VecDeque<(LogIndex, Term)>,
-    /// The locations of entries at or before `base`; used only during replay. Replay starts at a
-    /// segment whose header gives the log's bounds, but not the locations of its entries. Any of
-    /// those entries that is still needed was copied forward, so replay finds its copy later and
-    /// records it here.
+    /// During replay, the locations of the entries at or before `base`; empty otherwise.
+    ///
+    /// Replay starts from a segment header, which gives the log's first and last index but no entry
+    /// locations. Those entries were in segments that are gone. Each one that is still needed was
+    /// first copied to the end of the WAL, so replay finds its copy later and records it here.
     kept: BTreeMap<LogIndex, (Term, Slot)>,
 }
 
@@ -343,8 +347,8 @@ impl GroupIndex {
         self.terms.clear();
     }
 
-    /// Finishes replay by moving the entries in `kept` to the front of `slots`. The error is the
-    /// first index after the log's start whose location is unknown.
+    /// Finishes replay by moving the locations of the copied entries from `kept` to the front of
+    /// `slots`. Fails with the index of the first log entry that replay did not find.
     pub fn finish(&mut self) -> Result<(), LogIndex> {
         let mut expected = self.start.0;
         for index in self.kept.keys() {
@@ -367,8 +371,7 @@ impl GroupIndex {
         Ok(())
     }
 
-    /// Updates `terms` after a trim: drops the terms that end before `base + 1`, and makes the
-    /// first remaining term start at that index.
+    /// Makes `terms` start at the first entry that is left after a trim, which is `base + 1`.
     fn trim_terms(&mut self) {
         if self.slots.is_empty() {
             self.terms.clear();

@@ -279,8 +279,9 @@ pub struct Wal {
     live: Live,
     groups: BTreeMap<GroupId, GroupIndex>,
     next_batch: u64,
-    /// Set while a written batch awaits its sync. The value is the oldest segment that is still
-    /// needed once the batch is durable, so the sync releases all earlier ones.
+    /// `Some` while a written batch awaits its sync. The value is the sequence number of the oldest
+    /// segment that will still be needed once the batch is durable. Older segments can be recycled
+    /// after the sync.
     unsynced: Option<u64>,
     spares: Spares,
     copying: Option<CopyJob>,

@@ -10,9 +10,9 @@ use bytes::Bytes;
 /// Maximum bytes read with one call. Entries that are close together are read at once and share the
 /// buffer.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Maximum gap in bytes between two entries that are read with one call. It is enough to skip the
-/// framing between batches, but rarely another group's entries. It is small because the gap's bytes
-/// stay in memory as long as the entries do.
+/// Maximum gap in bytes between two entries that are read with one call. That spans the heads and
+/// commit records between two batches, but rarely another group's entries. The limit is small
+/// because the entries share the read buffer, and so keep the gap's bytes in memory.
 const GAP_BYTES_MAX: u64 = 256;
 
 impl Wal {

@@ -16,7 +16,8 @@ pub(super) const RECORD_HEAD_BYTES: usize = 17;
 pub(super) const RUN_FIXED_BYTES: usize = 20;
 /// Size of the metadata that a record stores for each of its entries: kind, length and checksum.
 pub(super) const RUN_ROW_BYTES: usize = 9;
-/// Size of a record of entries before its per-entry metadata: the record head and the fixed part.
+/// Size of the start of a record that holds log entries: the record head, first index, term and
+/// entry count. The per-entry metadata follows.
 pub(super) const RUN_HEAD_BYTES: usize = RECORD_HEAD_BYTES + RUN_FIXED_BYTES;
 /// Maximum bytes that an entry needs on disk besides its data. It needs that many when it is the
 /// only entry in its record.
@@ -80,9 +81,11 @@ numbered!(Kind {
     10 => Commit,
 });
 
-/// Returns the 17-byte head of a record, and the record's checksum. `covered` is the part of the
-/// payload that the checksum covers. That is all of it, except in a record of entries, where each
-/// entry's data is left out because the record stores a separate checksum for it.
+/// Returns the 17-byte head of a record, and the record's checksum.
+///
+/// `covered` is the part of the payload to checksum. For most records that is the whole payload. A
+/// record that holds log entries leaves out their data, because it stores a separate checksum for
+/// each entry.
 pub(super) fn record_head(
     seed: u32,
     kind: Kind,
@@ -175,8 +178,8 @@ impl<'a> RawRecord<'a> {
     }
 }
 
-/// Returns how many payload bytes of a record of entries the record's checksum covers: everything
-/// before the entries' data.
+/// For a record that holds log entries, returns the length of the payload before the entries' data.
+/// The record's checksum covers only that part.
 pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
     if payload.len() < RUN_FIXED_BYTES {
         return Err("a truncated entry list");

@@ -33,8 +33,8 @@ pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
     newest: (Header, Vec<u8>),
-    /// Set if the seal that ends the second newest segment may not be durable and must be
-    /// rewritten. The value is the seal's batch number.
+    /// The batch number of the seal (the batch that ends a segment) in the second newest segment,
+    /// if that seal may not be durable. `open` then rewrites it.
     reseal: Option<u64>,
 }
 
@@ -62,7 +62,8 @@ impl Scan {
         (bytes > 0).then(|| TornTail { path: path.clone(), offset: *end, bytes })
     }
 
-    /// Returns true if the disk has space for the copy of the newest segment that `open` makes.
+    /// Returns true if the disk has enough space for `open`, which makes a copy of the newest
+    /// segment.
     pub fn has_space(&self) -> bool {
         self.wal.space().free_bytes >= self.wal.current().length
     }
@@ -164,8 +165,8 @@ fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
     damage(&dir.join(segment_name(sequence)), 0, "a WAL segment", "no such file")
 }
 
-/// Checks that a segment before the start of the WAL belongs to this WAL, since it will be reused
-/// or deleted. Returns its length.
+/// Checks that a segment file that is no longer needed belongs to this WAL, since it will be reused
+/// or deleted. Returns its length in bytes.
 fn check_unneeded(
     disk: &dyn Disk,
     dir: &Path,
@@ -206,7 +207,7 @@ fn check_identity(
     Ok(())
 }
 
-/// A segment with its contents.
+/// A segment that has been read into memory.
 struct Loaded {
     segment: Segment,
     header: Header,
@@ -230,8 +231,9 @@ impl Loaded {
         damage(&self.segment.path, offset as u64, expected, found)
     }
 
-    /// Returns the oldest needed segment, according to the header and release records of this
-    /// segment, which must be the newest.
+    /// Returns the sequence number of the oldest segment that the WAL still needs. `self` must be
+    /// the newest segment. Its header gives the number, and each release record in it may raise the
+    /// number.
     fn oldest_needed(&self) -> Result<u64, StorageError> {
         let mut oldest = self.header.oldest;
         let (mut at, mut number) = (self.segment.start as usize, self.header.first_batch);
@@ -286,8 +288,8 @@ fn replace_with_copy(
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
     file.write_at(&[&bytes[..segment.end as usize]], 0)?;
-    // Zero the rest of the file. If an earlier recovery was interrupted while copying into it, it
-    // may hold later batches of this same segment, which would look valid.
+    // Zero the rest of the file, which may be a reused one. An interrupted earlier recovery may
+    // have copied more batches of this same segment into it, and those would look valid.
     let mut filled = segment.end;
     while filled < segment.length {
         filled += fill(&*file, filled, segment.length)?;
@@ -304,10 +306,11 @@ struct Replay {
     live: Live,
     segments: VecDeque<Segment>,
     next_batch: u64,
-    /// Offset of the seal in the last replayed segment, or `None` before the first segment.
+    /// Offset of the seal (the batch that ends a segment) in the last replayed segment, or `None`
+    /// before the first segment.
     previous_end: Option<u64>,
-    /// Set if the seal that ends the second newest segment may not be durable and must be
-    /// rewritten. The value is the seal's batch number.
+    /// The batch number of the seal (the batch that ends a segment) in the second newest segment,
+    /// if that seal may not be durable and must be rewritten.
     reseal: Option<u64>,
 }
 
@@ -339,8 +342,9 @@ impl Replay {
             }
         };
         self.previous_end = Some(seal_at);
-        // A batch in the next segment proves that this seal is durable. Without one, the seal may
-        // exist only in the page cache, written by an earlier process.
+        // The seal that ends this segment is synced before the next segment gets a batch, so such a
+        // batch proves that the seal is durable. Without one, an earlier process may have left the
+        // seal only in the page cache.
         let begun =
             |tail: &Loaded| tail.batch(tail.segment.start as usize, self.next_batch).is_ok();
         let durable = loaded.segment.sequence + 1 < tail.header.sequence || begun(tail);
@@ -352,8 +356,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns true if a crash interrupted the rotation from `loaded` to the newest segment `tail`:
-    /// `tail` has its final file name but no batch yet, and `loaded` lacks only its seal.
+    /// Returns true if a crash interrupted the rotation from `loaded` to the newest segment `tail`.
+    /// In that case `tail` has its final file name but no batch yet, and `loaded` lacks only the
+    /// seal batch that would end it.
     fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
         segment.sequence + 1 == next.sequence

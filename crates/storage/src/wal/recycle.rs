@@ -1,4 +1,6 @@
-//! Spare segment files: preparing new ones, and recycling or removing released segments.
+//! Spare segment files, or *spares*: allocated files that are ready to become the WAL's next
+//! segment. A spare is either newly filled with zeros, or recycled from a segment that the WAL has
+//! released (no longer needs). Released segments that are not recycled are deleted.
 
 use super::index::Live;
 use super::segment::Segment;
@@ -10,17 +12,18 @@ use std::sync::Arc;
 
 /// File name of the spare segment that is being filled with zeros.
 const PREPARING: &str = "preparing.tmp";
-/// Bytes written and synced per step when preparing a spare, so that no step delays a batch for
-/// long.
+/// Bytes of zeros written and synced at a time when a spare segment file is prepared. The limit
+/// keeps that work from delaying a batch for long.
 const PREPARE_STEP_BYTES: u64 = 1 << 20;
-/// Number of spares prepared in advance. Recycled segments add to these, up to
-/// `WalOptions::spare_segments`.
+/// Number of spare segment files that are filled with zeros in advance. Recycling old segments can
+/// add more, up to `WalOptions::spare_segments`.
 const PREPARED_AHEAD: usize = 1;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Returns the file name `spare-<n>.tmp`. A spare has the configured segment length, holds zeros or
-/// old data, and is preallocated if the file system supports that.
+/// Returns `spare-<n>.tmp`, the name of a file that waits to become a segment. Such a file has the
+/// configured segment length, holds zeros or old data, and is preallocated if the file system
+/// supports that.
 fn spare_name(number: u64) -> String {
     format!("spare-{number:016x}.tmp")
 }
@@ -36,20 +39,21 @@ pub(super) fn is_spare(name: &str) -> bool {
     name == PREPARING || number_of_spare(name).is_some()
 }
 
-/// The files in the WAL directory that are not live segments.
+/// The files in the WAL directory other than the segments in use: spare files for future segments,
+/// and old files that are waiting to be recycled or deleted.
 #[derive(Debug)]
 pub(super) struct Spares {
     dir: PathBuf,
     options: WalOptions,
-    /// Spares that are ready to become segments. Their names are durable.
+    /// Spare files that are ready to become segments. Their names are durable.
     ready: Vec<PathBuf>,
     /// The path and length of each segment that can be recycled, because the WAL durably records
     /// that it is no longer needed.
     released: Vec<(PathBuf, u64)>,
-    /// Leftover files to delete.
+    /// Spare files to delete, because they are unfinished, have the wrong length or are surplus.
     leftovers: Vec<PathBuf>,
     next_number: u64,
-    /// The spare being filled with zeros, and the bytes filled so far.
+    /// The spare file that is being filled with zeros, and the bytes filled so far.
     preparing: Option<(Arc<dyn File>, u64)>,
     /// A file that `reserve` has allocated, which the next `take` returns.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
@@ -91,12 +95,14 @@ impl Spares {
         Ok(spares)
     }
 
-    /// Queues a segment before the start of the WAL for recycling.
+    /// Queues a segment that the WAL no longer needs for recycling.
     pub fn release(&mut self, path: PathBuf, length: u64) {
         self.released.push((path, length));
     }
 
-    /// Turns released segments into spares, or removes them.
+    /// Renames the segments that are no longer needed to spare files, or deletes them if they have
+    /// the wrong length or there are enough spares. Returns false if there was nothing to rename or
+    /// delete.
     fn recycle(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
         if self.released.is_empty() && self.leftovers.is_empty() {
             return Ok(false);
@@ -121,7 +127,7 @@ impl Spares {
         Ok(true)
     }
 
-    /// Deletes the leftover files. The deletions become durable with the next directory sync.
+    /// Deletes the files in `leftovers`. The deletions become durable with the next directory sync.
     fn discard(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         for path in std::mem::take(&mut self.leftovers) {
             disk.unlink(&path)?;
@@ -129,9 +135,9 @@ impl Spares {
         Ok(())
     }
 
-    /// Returns a file of `length` bytes under a temporary name, for use as the next segment. A
-    /// partly filled spare is used as it is, because a batch is waiting and the zeros only make
-    /// later syncs slightly faster.
+    /// Returns a file of `length` bytes under a temporary name, for use as the next segment. It
+    /// does not wait for a spare file to be completely filled with zeros, because a batch is
+    /// waiting and the zeros only make later syncs slightly faster.
     pub fn take(
         &mut self,
         disk: &dyn Disk,
@@ -162,8 +168,8 @@ impl Spares {
             return Ok(false);
         }
         if free < length {
-            // The batch needs a larger segment than the spares, so delete them to make space for
-            // it.
+            // The batch needs a larger segment than the spare files provide. Delete them to free
+            // disk space for that segment.
             self.abandon(disk)?;
             self.shed(disk, 0)?;
         }
@@ -177,14 +183,15 @@ impl Spares {
         Ok(self.reserved.is_some())
     }
 
-    /// Returns the bytes held by spares, including released segments that are not yet recycled.
+    /// Returns the disk space in bytes that new segments can reuse: the spare files, and the old
+    /// segments that are waiting to be recycled.
     pub fn bytes(&self) -> u64 {
         let files = self.ready.len() + usize::from(self.preparing.is_some());
         let released: u64 = self.released.iter().map(|(_, length)| length).sum();
         files as u64 * self.options.segment_bytes + released
     }
 
-    /// Deletes all but `kept` of the ready spares.
+    /// Deletes ready spare files until at most `kept` are left.
     pub fn shed(&mut self, disk: &dyn Disk, kept: usize) -> Result<(), StorageError> {
         if self.ready.len() <= kept {
             return Ok(());
@@ -194,8 +201,8 @@ impl Spares {
         disk.sync_dir(&self.dir)
     }
 
-    /// Prepares a complete spare in one call. Used when the WAL is created, while no batch is
-    /// waiting.
+    /// Ensures that one spare segment file is ready, filling it with zeros in a single call if
+    /// necessary. Used when the WAL is created, while no batch is waiting.
     pub fn prepare_first(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         self.recycle(disk)?;
         while self.ready.is_empty() {
@@ -205,14 +212,16 @@ impl Spares {
     }
 
     /// Returns a spare or new file of `length` bytes, with arbitrary contents and a temporary name.
-    /// Old segments are not recycled here, because during recovery the record that released them
-    /// may not be durable yet.
+    ///
+    /// Unlike `take`, this never recycles an old segment. Recovery calls it at a time when the
+    /// record that marks that segment as unneeded may not be durable yet.
     pub fn unused(
         &mut self,
         disk: &dyn Disk,
         length: u64,
     ) -> Result<(PathBuf, Arc<dyn File>), StorageError> {
-        // Delete leftovers first, since repeated failures to start would otherwise accumulate them.
+        // Delete unusable spare files first. Otherwise each failed startup would leave another one
+        // behind.
         self.discard(disk)?;
         if length == self.options.segment_bytes
             && let Some(path) = self.ready.pop()
@@ -221,7 +230,7 @@ impl Spares {
             return Ok((path, file));
         }
         if disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
-            // The spares have the wrong length, but deleting them frees space.
+            // The spare files have the wrong length to be used, but deleting them frees disk space.
             self.shed(disk, 0)?;
         }
         self.create(disk, length)
@@ -239,7 +248,8 @@ impl Spares {
         Ok((path, file))
     }
 
-    /// Performs one step of preparing a spare. Returns true if more steps are needed.
+    /// Performs one step of creating a spare segment file and filling it with zeros. Returns true
+    /// if more steps are needed.
     fn prepare(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
         let length = self.options.segment_bytes;
         let path = self.dir.join(PREPARING);
@@ -263,7 +273,7 @@ impl Spares {
         Ok(false)
     }
 
-    /// Deletes the spare that is being filled, to free its space.
+    /// Deletes the spare file that is being filled with zeros, to free its space.
     fn abandon(&mut self, disk: &dyn Disk) -> Result<(), StorageError> {
         self.preparing = None;
         let path = self.dir.join(PREPARING);
@@ -286,14 +296,14 @@ pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, Sto
 
 impl Wal {
     /// Performs one short step of maintenance, for use when there is nothing to write. A step
-    /// recycles released segments, copies live entries out of old segments, or fills the next
-    /// segment with zeros.
+    /// recycles segments that are no longer needed, copies still needed entries out of old
+    /// segments, or fills a spare file with zeros for use as the next segment.
     ///
     /// Returns true if it did any work, in which case the caller should call it again. Skipping
     /// maintenance only makes each sync slightly slower.
     ///
-    /// If the disk is too full for a spare, the error is returned but does not poison the WAL,
-    /// because no live segment was touched and the current one is already allocated.
+    /// If the disk is too full for a spare file, the error is returned but the WAL stays usable,
+    /// because no segment in use was touched and the current one is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
         if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_upkeep)? {
@@ -326,9 +336,9 @@ impl Wal {
         self.spares.recycle(&*self.disk)
     }
 
-    /// Writes and syncs a maintenance batch, which only releases old segments and copies entries
-    /// forward. Does nothing if neither is due or a batch awaits its sync. Returns true if it wrote
-    /// the batch.
+    /// Writes and syncs a batch that only does maintenance: it marks old segments as unneeded, and
+    /// copies entries from the oldest segment to the end of the WAL. Returns true if it wrote the
+    /// batch. Does nothing if no maintenance is due or the previous batch is not synced yet.
     pub(super) fn write_upkeep(&mut self) -> Result<bool, StorageError> {
         let live: &Live = &self.live;
         let due = live.oldest_needed() > live.oldest() || self.wants_copying();

@@ -1,8 +1,9 @@
 //! Segment files: their names and headers.
 //!
-//! The header holds the WAL's identity, the segment's position in the chain, and every group's
-//! state at the start of the segment. It is written and synced before the file gets its name, so a
-//! bad header in a named segment always means corruption, and is never the result of a crash.
+//! The header holds the WAL's identity, the segment's position in the sequence of segments, and
+//! every group's state at the start of the segment. The header is written and synced while the file
+//! still has a temporary name. A bad header in a file with a segment's name therefore always means
+//! corruption, and is never the result of a crash.
 
 use super::record::{INDEX_MAX, checksum, u32_at, u64_at};
 use super::{Wal, WalIdentity};
@@ -137,7 +138,8 @@ impl Header {
                 format!("{rows} groups"),
             ));
         }
-        // The allocation is limited by the file's actual length, as checked above.
+        // `rows` comes from the file, but the check above keeps this allocation within the file's
+        // length.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
         file.read_exact_at(&mut bytes[HEADER_FIXED_BYTES..], HEADER_FIXED_BYTES as u64)?;
         let crc = header_checksum(&bytes);

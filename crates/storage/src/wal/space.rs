@@ -42,13 +42,14 @@ impl Wal {
             if records.is_empty() || wal.write_if_space(records)? {
                 return Ok(true);
             }
-            // Maintenance may release a segment, which frees space for a second attempt.
+            // A maintenance batch may mark an old segment as unneeded, which frees space for a
+            // second attempt.
             Ok(wal.write_upkeep()? && wal.write_if_space(records)?)
         })
     }
 
-    /// Removes all but two of the spare segments, so that a store on the same disk can use their
-    /// space.
+    /// Deletes all but two of the spare segment files, so that a B-tree store on the same disk can
+    /// use their space.
     pub fn shed_spares(&mut self) -> Result<(), StorageError> {
         self.guarded(|wal| wal.spares.shed(&*wal.disk, 2))
     }

@@ -10,10 +10,12 @@ use quorate_raft::types::variants::Numbered as _;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Maximum size of leftover data from a recycled segment's earlier uses that contains no batch
-/// head. Longer data without a head must be a torn batch. Each earlier use ended with a seal batch,
-/// so leftovers without a head can only be the ends of a few such batches, each shorter than 72
-/// bytes.
+/// Data after the last valid batch is a torn batch if it contains no batch head and is longer than
+/// this many bytes.
+///
+/// Shorter data without a head may instead be left over from a recycled segment's earlier uses.
+/// Each use ended with a 72-byte seal batch, so such leftovers consist only of the ends of a few
+/// seal batches.
 const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.

@@ -19,10 +19,10 @@ use std::sync::Arc;
 const BATCH_BYTES_MAX: u64 = 2 << 30;
 /// An encoding buffer that has grown beyond this size is freed instead of reused.
 const BUFFER_KEPT_BYTES_MAX: usize = 4 << 20;
-/// Size of a release record, which names the oldest segment still needed, including its head.
+/// Size in bytes of a whole release record, the record that names the oldest segment still needed.
 const RELEASE_RECORD_BYTES: usize = RECORD_HEAD_BYTES + 8;
 
-/// Entries of one group that are being copied forward from an old segment.
+/// Entries of one group that are being copied from an old segment to the end of the WAL.
 pub(super) struct Copies {
     pub group: GroupId,
     pub entries: Vec<Entry>,
@@ -156,8 +156,8 @@ impl Wal {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
-            // There is no space for the copied entries, so they were dropped. The copy job has
-            // already advanced past them, so restart it.
+            // There is no space for the entries copied from the oldest segment, so they were left
+            // out of the batch. The copy job counts them as done, so it must start over.
             self.copying = None;
             if records.is_empty() {
                 return Ok(false);
@@ -248,7 +248,7 @@ pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), Stora
     Ok(())
 }
 
-/// Returns an upper bound on the size of a batch with these records and copies.
+/// Returns an upper bound on the bytes of a batch that holds `records` and the entries in `copies`.
 fn bytes_max(records: &[Record], copies: &[Copies]) -> u64 {
     let words = |count: usize| (RECORD_HEAD_BYTES + count * 8) as u64;
     let record_bytes = |record: &Record| match record {
@@ -274,7 +274,8 @@ fn same_run(a: &Entry, b: &Entry) -> bool {
     a.term == b.term && a.index.next() == b.index
 }
 
-/// Encodes records into a batch, and applies them to the index as recovery would.
+/// Encodes records into a batch, and updates the in-memory index of entry locations exactly as
+/// replaying those records would.
 struct Sink<'a> {
     out: BatchWriter,
     groups: &'a mut BTreeMap<GroupId, GroupIndex>,

@@ -75,7 +75,8 @@ fn a_leaf_is_written_once_for_many_replaced_values() {
     };
     let (with, without) = (written_bytes(256 << 10), written_bytes(u64::MAX));
     assert!(with * 4 < without, "{with} bytes with a buffer, {without} without");
-    // The tree is only about 4 MiB, so its buffer is limited to a quarter of that.
+    // Ask for a 4 MiB buffer. A buffer is limited to a quarter of its tree, and this tree is only
+    // about 4 MiB, so the buffer gets about 1 MiB.
     let with = written_bytes(4 << 20);
     assert!(with * 3 < without * 2, "{with} bytes with a quarter's buffer, {without} without");
 }

@@ -191,8 +191,8 @@ fn damage_is_seen_and_never_served() {
                 }
                 Err(error) => panic!("{error}"),
             }
-            // `verify` must detect damage in exactly the used pages, even those that no tree read
-            // touches.
+            // `verify` must report damage if and only if the page is in use, even if reading the
+            // trees never touches that page.
             if let Ok(store) = try_open(&hurt, Shape::TINY)
                 && page >= 2
             {

@@ -244,7 +244,8 @@ fn a_loaded_tree_is_like_any_other() {
         let (mut tree, mut model) = load(&store, entries, 20);
         assert_eq!((tree.len(), tree.live()), (entries, entries.div_ceil(3)));
         assert_eq!(contents(&tree.view()), model);
-        // Change the tree before its first checkpoint, so that loaded pages are replaced at once.
+        // Change the tree before its first checkpoint, so that some bulk-loaded pages are replaced
+        // before any checkpoint includes them.
         for n in (0..entries).step_by(40) {
             tree.put(&number(n), Bytes::from_static(b"new"), true).unwrap();
             model.insert(number(n), (b"new".to_vec(), true));
@@ -326,7 +327,7 @@ fn relocation_empties_the_tail() {
     assert_eq!(contents(&tree.view()), model);
     let after = store.sizes();
     assert!(after.file_bytes < before.file_bytes / 2, "{after:?} after {before:?}");
-    // Nodes below the offset are not moved.
+    // No node lies beyond the end of the file, so relocating from there moves nothing.
     assert_eq!(tree.relocate(after.file_bytes, b"", 10_000).unwrap(), None);
     assert_eq!(store.sizes().dirty_bytes, 0);
 }

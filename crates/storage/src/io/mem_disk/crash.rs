@@ -80,16 +80,17 @@ impl Lost {
 /// Decides which changes survive one crash, and counts the lost ones.
 struct Survival<'a> {
     plan: CrashPlan,
-    /// The boundary between kept and lost changes for `Prefix`, `Reverse` and `LastOnly`: a
-    /// change's sequence number, and a sector's position within that change.
+    /// The point in the order of writes that separates kept from lost changes, for the crash modes
+    /// `Prefix`, `Reverse` and `LastOnly`. It is a change's sequence number and a count of sectors
+    /// into that change, so it can lie inside a write.
     cut: (u64, u64),
     prng: &'a mut Prng,
     lost: Lost,
 }
 
 impl Survival<'_> {
-    /// Returns how many of one sector's `versions` survive. Each version is a change's sequence
-    /// number and the sector's position within that change.
+    /// Returns how many of the unsynced writes to one sector survive, counted from the oldest. Each
+    /// item of `versions` is a write's sequence number and the sector's position within that write.
     fn versions(&mut self, versions: &[(u64, u64)]) -> usize {
         let all = versions.len();
         match self.plan.mode {
@@ -142,7 +143,9 @@ pub fn crash(state: &mut State, plan: CrashPlan) {
     state.names = state.durable_names.clone();
 }
 
-/// Chooses the boundary for the ordered crash modes, uniformly among the pending changes.
+/// Chooses the point that separates kept from lost changes, for the crash modes `Prefix`, `Reverse`
+/// and `LastOnly`. For `LastOnly` it precedes the last change, and otherwise it lies at a random
+/// pending change.
 fn choose_cut(state: &State, mode: CrashMode, prng: &mut Prng) -> (u64, u64) {
     let mut seqs: Vec<(u64, u64)> = Vec::new();
     for inode in state.inodes.values() {
@@ -190,7 +193,8 @@ fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> 
 fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     let pending = std::mem::take(&mut inode.pending);
     if pending.is_empty() {
-        // A failed sync drops data that reads still return. Discard that data too.
+        // Even without pending changes, reads may return data that a failed sync never wrote. The
+        // crash loses that data too.
         inode.live = inode.durable.clone();
         return;
     }
@@ -208,7 +212,8 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     }
     let lengths_kept = survival.lengths(&length_seqs);
     survival.lost.lengths += (length_seqs.len() - lengths_kept) as u64;
-    // For each sector: the number of versions left to keep, and whether the next one is torn.
+    // For each sector: how many more of its unsynced writes to apply, and whether the write after
+    // those is torn.
     let mut fate: BTreeMap<u64, (usize, bool)> = BTreeMap::new();
     for (sector, versions) in &versions {
         let kept = survival.versions(versions);
@@ -268,7 +273,8 @@ fn tear(image: &mut Image, at: u64, part: &[u8], prng: &mut Prng) {
 
 fn crash_names(names: &mut BTreeMap<PathBuf, u64>, ops: Vec<DirOp>, survival: &mut Survival<'_>) {
     let plan = survival.plan;
-    // Half of the random crashes model a journal, which keeps directory changes in order.
+    // In `CrashMode::Random`, half of the crashes keep a prefix of the directory changes, as a
+    // journaling file system does.
     let journal = survival.prng.chance(1, 2);
     let journal_end = survival.prng.below(ops.len() as u64 + 1) as usize;
     for (i, op) in ops.into_iter().enumerate() {

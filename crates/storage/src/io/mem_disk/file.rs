@@ -186,8 +186,8 @@ impl File for MemFile {
         state.ops.syncs += 1;
         if let Some(kind) = state.fault(FaultOp::Sync, &self.path) {
             // After a failed sync, a real kernel marks the unwritten pages as clean, although reads
-            // still show their new contents. Do the same, and let a random subset of them reach the
-            // disk.
+            // still show their new contents. Simulate that: make a random subset of the pending
+            // changes durable, and forget that the others are pending.
             let mut prng = state.prng.clone();
             let inode = inode(&mut state, self.inode);
             for change in std::mem::take(&mut inode.pending) {

@@ -209,8 +209,8 @@ struct State {
     ops: Ops,
     /// Mutating operations left until the power fails. `Some(0)` means that the power is off.
     power_left: Option<u64>,
-    /// The trigger set by `set_crash_at`: the labels (see `watch`) of two consecutive operations,
-    /// and how many more times that pair must occur until the power fails.
+    /// The power failure scheduled by `set_crash_at`: the labels (see `watch`) of two consecutive
+    /// operations, and how many more times that pair must occur before the power fails.
     power_at: Option<(Option<u8>, u8, u64)>,
     capacity: Option<u64>,
     /// What the last power failure lost.
@@ -312,7 +312,7 @@ impl State {
         self.inodes.values().map(|inode| inode.live.len()).sum()
     }
 
-    /// Whether `more` bytes fit.
+    /// Returns whether the disk's capacity allows the files to grow by `more` bytes.
     fn has_space(&self, more: u64) -> bool {
         self.capacity.is_none_or(|capacity| self.used_bytes().saturating_add(more) <= capacity)
     }

@@ -7,7 +7,7 @@ use crate::io::mem_disk::{CrashMode, CrashPlan, Fault, FaultKind, FaultOp};
 use crate::types::StorageError;
 use quorate_raft::types::prng::Prng;
 
-/// The two states that recovery may find after a crash.
+/// The two WAL states that recovery may find after a crash: without or with the unsynced batch.
 struct Run {
     /// The state after the last synced batch.
     synced: Model,
@@ -41,8 +41,8 @@ fn work(wal: &mut Wal, run: &mut Run, prng: &mut Prng, mix: Mix, steps: u64) -> 
     true
 }
 
-/// Opens the WAL after a crash, checks that it holds one of the two allowed states, and updates
-/// `run` to that state.
+/// Opens the WAL after a crash, checks that it holds `run.synced` or `run.written`, and sets both
+/// to the state that it holds.
 fn recover(disk: &MemDisk, options: WalOptions, run: &mut Run, what: &str) -> Wal {
     let (wal, logs) =
         Wal::open(Arc::new(disk.clone()), dir(), options).unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -75,7 +75,8 @@ fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool 
     // A second crash, which may hit recovery itself.
     disk.set_crash_after(prng.between(1, 12));
     if let Ok((mut wal, _)) = Wal::open(Arc::new(disk.clone()), dir(), options) {
-        // Recovery finished before the second crash, so record its state and work until the crash.
+        // Recovery finished before the second crash. Take the recovered state as the new model, and
+        // keep writing until the crash.
         let found = Run { synced: found(&wal, &run), written: Model::default() };
         run = Run { written: found.synced.clone(), synced: found.synced };
         work(&mut wal, &mut run, &mut prng, mix, 20);
@@ -89,7 +90,7 @@ fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool 
     true
 }
 
-/// Returns whichever of the two allowed states the open WAL holds.
+/// Returns whichever of `run.written` and `run.synced` the open WAL holds.
 fn found(wal: &Wal, run: &Run) -> Model {
     for model in [&run.written, &run.synced] {
         let logs: Vec<_> = wal.groups.keys().map(|id| wal.group_log(*id).unwrap()).collect();
@@ -198,7 +199,8 @@ fn a_torn_batch_is_dropped_and_its_remains_never_replay() {
         let mix = Mix { groups: 2, data_bytes_max: 900, trims: 0 };
         for _ in 0..4 {
             work(&mut wal, &mut run, &mut prng, mix, 2);
-            // Several attempts at the same batch number, of different sizes.
+            // Crash before the sync. If this batch is lost, the next one has the same batch number
+            // and usually another size.
             let batch = random_batch(&mut prng, mix, &run.synced);
             run.written.apply(&batch);
             wal.write(&batch).unwrap();
@@ -216,8 +218,8 @@ fn old_bytes_of_a_recycled_segment_never_replay() {
     let mut model = Model::default();
     let mut recycled = 0;
     for round in 0..60 {
-        // All batches have the same size, so those left over in a recycled segment lie exactly
-        // where recovery looks for the next batch.
+        // All batches have the same size, so a stale batch in a recycled segment starts exactly
+        // where recovery looks for the next new batch.
         let index = round + 1;
         let mut records = vec![append(1, vec![entry(1, index, vec![round as u8; 200])])];
         if round > 0 {

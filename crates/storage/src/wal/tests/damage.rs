@@ -135,13 +135,13 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
     let copy = disk.fork();
     copy.flip_bit(segment(1), (seal + 30) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // The damaged seal is still reported if only the head of the next segment's first batch is
-    // intact.
+    // Damage the next segment's first batch too, but not its head. The head still proves that the
+    // seal was durable, so the damaged seal is reported.
     let start = Wal::open(Arc::new(disk.fork()), dir(), tiny()).unwrap().0.segments[1].start;
     copy.flip_bit(segment(2), (start + 60) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // With that head damaged too, the WAL looks as if a crash had interrupted the rotation, and
-    // opens.
+    // With the head of that first batch damaged too, the WAL looks as if a crash had interrupted
+    // the rotation, so it opens.
     copy.flip_bit(segment(2), start * 8);
     let (wal, logs) = Wal::open(Arc::new(copy.clone()), dir(), tiny()).unwrap();
     assert_eq!(logs[&group(1)].last.0 as usize, logs[&group(1)].tail.len());
@@ -152,7 +152,8 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
 #[test]
 fn a_header_must_continue_the_segment_before() {
     let (disk, ..) = several_segments();
-    // Offsets of: previous end, first batch, a group's term, its vote, commit, start and last.
+    // Offsets of these header fields: previous end, first batch, and the first group's term, vote,
+    // commit, start, start term and last.
     for word in [64, 72, 96, 104, 112, 120, 128, 136] {
         let copy = disk.fork();
         let mut bytes = disk.contents(segment(2)).unwrap();
