@@ -81,8 +81,9 @@ impl Ages {
         Ok(())
     }
 
-    /// Checks that the group is compacted up to the revision that was current at `then_us`. The
-    /// cluster must have been healthy since then, for longer than the retention.
+    /// Checks that the group's compact revision, `compacted`, has reached the revision that was
+    /// current at `then_us`. `then_us` must be more than one retention period ago, and the cluster
+    /// must have been healthy since.
     pub fn check_compacted(&self, then_us: u64, group: GroupId, compacted: i64) -> Checked {
         let then = self.at(group, then_us);
         ensure!(

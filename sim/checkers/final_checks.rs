@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// Disk time for one snapshot chunk, to read it on the sender and store it on the receiver.
 const CHUNK_READ_US: u64 = 2 * MS;
-/// Estimated size of an entry, excluding the value and the filler in the key
+/// Estimated size of a Raft log entry, excluding its value and the padding in its key
 /// (`Plan::key_stem_bytes`).
 const ENTRY_BYTES: usize = 200;
 
@@ -27,9 +27,9 @@ impl World {
         self.plan.election_us() * 10 + self.plan.timeout_us * 2 + 10 * SECOND
     }
 
-    /// Returns `bound_us` plus the time to commit the backlog in the Raft logs. After hours of
-    /// freezes the backlog can be tens of thousands of entries, and with small appends and one in
-    /// flight at a time, each entry takes a round trip.
+    /// Returns `bound_us` plus the time to commit the uncommitted entries in the Raft logs. After
+    /// all members have been paused for hours, there can be tens of thousands. In a run that allows
+    /// only one small append in flight, each entry takes a round trip.
     pub fn bound_with_backlog_us(&self) -> u64 {
         let delay = self.plan.delay;
         let round_us = 2 * (delay.min_us + 2 * delay.mean_us + self.plan.sync_us);
@@ -144,9 +144,9 @@ impl World {
     /// Checks that every group accepts a write from the first client. This catches a leader that
     /// answers only reads because a leadership transfer or configuration change never finishes.
     ///
-    /// The client tries one member after another and cancels no call until the end. A committed
-    /// write counts even if its member reported a timeout: when the backlog outlasts the timeout,
-    /// every write commits but none in time.
+    /// The client tries one member after another and cancels no call until the end. A write that
+    /// commits counts even if the member answered it with a timeout. Behind a long backlog of
+    /// uncommitted entries, every write times out before it commits.
     pub fn check_accepts_writes(&mut self, bound_us: u64) -> Checked {
         if self.may_refuse_writes() {
             return Ok(());
@@ -215,8 +215,9 @@ impl World {
                     let Some(live) = &slot.live else {
                         return slot.is_gone();
                     };
-                    // A member that knows of its own removal keeps running until the others know
-                    // too, or for a minute if too few of them are left to confirm it.
+                    // A removed member may still be running, but must know of its removal. It stops
+                    // once the others know too, or after a minute if too few of them are left to
+                    // confirm it.
                     if !root.members.contains_key(&slot.node) {
                         return !slot.wiped && !live.root().members.contains_key(&slot.node);
                     }
@@ -363,7 +364,8 @@ impl World {
     fn read_everything(&mut self) -> Checked {
         let everything = everything();
         for m in 0..self.slots.len() {
-            // A removed member that has just restarted rejects clients until it stops.
+            // Skip removed members. One that has just restarted may still be running, but rejects
+            // clients.
             if self.slots[m].is_gone() || self.is_removed(m) {
                 continue;
             }

@@ -30,8 +30,8 @@ pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
     let before = (a.fingerprint(), b.fingerprint());
     for kind in KINDS {
         for (dialer, acceptor) in [(a, b), (b, a)] {
-            // Try each member ID that the dialer might expect at this address: those of its own
-            // peers, and the acceptor's.
+            // A hello names the member that the dialer expects to reach. Try the ID of each of the
+            // dialer's peers, and the acceptor's real ID.
             let meant = dialer.peers().chain([acceptor.identity().node]);
             for to in meant {
                 dial(dialer, acceptor, to, kind)?;
@@ -100,7 +100,8 @@ pub fn check_impostors(live: &Live) -> Result<(), String> {
         if check_hello(local, book, &hello, ACCEPTOR_NONCE) == Verdict::Accept {
             return Err(format!("who only calls itself {peer} is let in"));
         }
-        // The impostor listens at the address of a member that is down.
+        // Now reverse the roles: the member dials `peer`, and the impostor answers at that peer's
+        // address.
         let hello = speaker.hello(local.node, KINDS[0], ACCEPTOR_NONCE);
         let verdict = Verdict::Refuse(Refusal::RemovedMember { id: local.node });
         let reply = HelloReply { hello, verdict };

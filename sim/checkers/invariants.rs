@@ -15,7 +15,7 @@ use std::cell::Cell;
 /// How an invariant's checker is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// A constructed observation is fed to the checker.
+    /// A self-test passes a hand-built, corrupted observation to the checker.
     Fed,
     /// A whole run is broken on purpose. The string is its name in `runner::self_tests::CANARIES`.
     Canary(&'static str),
@@ -189,7 +189,7 @@ rules! {
     "version-unprepared": "the cluster version rises only when no member's directory can be opened by the previous release",
     "rollback-lost": "without the operator's command no member prepares early, and one that holds the version never does",
     "not-finalized": "when all members run the new release and are connected, finalizing succeeds",
-    // Everything else that must not happen.
+    // Miscellaneous.
     "bad-message": "no member finds a peer's message to be one that no peer sends",
     "strange-address": "messages are from who sends them and to who is a member",
     "codec": "what is decoded is what was encoded",
@@ -289,8 +289,10 @@ pub fn corrupt<T>(rule: &'static str, run: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Returns the invariants that no self-test has violated. Panics if a self-test has violated an
-/// invariant that is not listed, which the macros cannot prevent for the checkers in `quorate_dst`.
+/// Returns the invariants that no self-test has violated.
+///
+/// Panics if a self-test has violated an unlisted invariant. `ensure!` and `broken!` reject
+/// unlisted IDs at compile time, but the checkers in `quorate_dst` do not use this list.
 pub fn never_violated() -> Vec<&'static str> {
     let violated = control::violated();
     for rule in &violated {

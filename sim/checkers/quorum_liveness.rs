@@ -18,9 +18,9 @@ use quorate::kv::types::GroupId;
 /// The kind of fault that leaves a member connected, in both directions, to just one member of the
 /// healed quorum.
 ///
-/// The faulty member may remain leader, with that peer completing its majority. Another healed
-/// member that cannot reach the leader then loses its elections, because the peer still hears from
-/// a leader. Service continues, which is all that Raft promises in this case.
+/// The faulty member may remain leader, if it and that one peer form a majority. The other healed
+/// members cannot reach it and start elections, but lose them because the peer still hears from a
+/// leader. Service continues, which is all that Raft promises in this case.
 const ONE_PEER: u64 = 4;
 
 impl World {
@@ -84,9 +84,11 @@ impl World {
         }
     }
 
-    /// Waits until no membership change is in flight, and returns false on timeout. The quorum to
-    /// heal cannot be chosen earlier: a change that no member has applied yet may remove one of its
-    /// members, and the product cannot know that another member is about to be lost.
+    /// Waits until no membership change is in flight, and returns false on timeout.
+    ///
+    /// The quorum to heal can be chosen only afterward. Otherwise a pending change might remove a
+    /// member of that quorum while the members outside it fail permanently. The product could not
+    /// have foreseen that loss of quorum.
     fn wait_for_membership_changes(&mut self) -> Result<bool, Violation> {
         if !Fault::ALL.iter().any(|fault| fault.changes_members() && self.plan.on(*fault)) {
             return Ok(true);
@@ -117,8 +119,8 @@ impl World {
     }
 
     fn break_permanently(&mut self, m: usize, kind: u64, only_peer: usize) {
-        // Without pre-vote, a member that can send but not receive raises the term forever. This is
-        // the known disruption that pre-vote exists to prevent.
+        // Without pre-vote, a member that can send but not receive (kind 2) forces new elections
+        // forever. That is a known limit of Raft without pre-vote, so use kind 1 instead.
         let kind = if kind == 2 && !self.plan.pre_vote { 1 } else { kind };
         self.note(|| format!("{m} stays broken: kind {kind}"));
         match kind {
@@ -151,8 +153,8 @@ impl World {
         let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
         self.resume_keyspaces(bound_us)?;
         if !self.all_groups_answer(bound_us)? {
-            // With few clients, many groups and members that leave callers waiting, a group may
-            // have received hardly any calls. Retry each such group with a dedicated client.
+            // A group may have received hardly any calls, if there are few clients and they were
+            // waiting on faulty members. Retry each such group with a dedicated client.
             let acks = self.service.acks.clone();
             for group in self.groups() {
                 let enough = acks.get(&group).is_some_and(|n| *n >= 3);
@@ -171,10 +173,9 @@ impl World {
             w.clients.iter().all(|c| c.open.is_empty())
                 && core.iter().filter(|m| !w.is_removed(**m)).all(|m| {
                     let node = w.slots[*m].node;
-                    // The member may already have left this group. Non-root groups remove a member
-                    // before the root group does, and the root group may stay in a joint
-                    // configuration until it is told to leave it. Meanwhile the member receives no
-                    // entries of the non-root group.
+                    // Skip the groups that the member has already left, because it gets no more of
+                    // their entries. A departing member leaves the non-root groups first, and may
+                    // stay in the root group for as long as that group's configuration is joint.
                     let is_in_group =
                         |g: &GroupId| w.checkers.safety.confs.newest(*g).members().contains(&node);
                     w.slots[*m].live.as_ref().is_some_and(|live| {

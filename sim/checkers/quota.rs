@@ -38,8 +38,8 @@ impl World {
     /// member may admit a full quota of writes, because it does not see the others' writes until
     /// they are applied. Second, deleting keys uses space for tombstones before it frees any.
     ///
-    /// Runs with the `freeze-all` fault are exempt. Their requests time out but stay in the Raft
-    /// logs, where no member counts them against the quota.
+    /// Runs with the `freeze-all` fault, which pauses all members, are exempt. In those runs,
+    /// requests time out but stay in the Raft logs, where no member counts them against the quota.
     pub fn check_quota(&mut self, m: usize) -> Checked {
         let plan = &self.plan;
         if plan.quota_bytes == 0 || plan.on(Fault::FreezeAll) {
@@ -84,7 +84,8 @@ impl World {
         self.delete_everything(group)?;
         self.run_until(until_us + 2 * SECOND)?;
         self.settle()?;
-        // With a quota, the store may still be at its limit although the disk has space again.
+        // Expect writes to succeed only in runs without a quota. With one, the store may still be
+        // at its quota although the disk has space again.
         if self.plan.quota_bytes == 0 {
             self.check_alarms_clear(group, bound_us)?;
             self.check_accepts_put(group, bound_us)?;
@@ -122,7 +123,8 @@ impl World {
         }
         let bound_us = self.bound_us();
         if !self.run_to(self.now_us + bound_us, World::has_free_space)? {
-            // Even the empty groups use too much of the quota.
+            // Deleting everything freed too little, because even empty groups fill most of this
+            // quota. Skip the check.
             return Ok(());
         }
         for group in groups {

@@ -1,10 +1,11 @@
 //! Checks the resource usage of a member's WAL and store, and the guarantees between the two.
 //!
-//! The limits are the product's own, with slack for work in progress: the WAL's size
-//! (`wal::copy_forward`), B-tree nodes in memory (`apply::checkpoint`) and open files. The store
-//! keeps its last two checkpoints, and the WAL must keep everything that a restart from either
-//! would need. As long as the WAL and store are otherwise intact, losing the newest meta page must
-//! cost only time.
+//! Three resources must stay within the product's own limits, plus slack for work in progress: the
+//! WAL's size (`wal::copy_forward`), B-tree nodes in memory (`apply::checkpoint`) and open files.
+//!
+//! The store keeps its last two checkpoints, each with its own meta page. The WAL must keep every
+//! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,
+//! the member must be able to recover all data from the older checkpoint.
 
 use super::raft::{Checked, ensure};
 use crate::world::World;
@@ -24,15 +25,15 @@ const PAGE: u64 = 4096;
 /// `SLACK` times the size of the data that it must keep.
 const SEGMENTS_FREE: usize = 4;
 const SLACK: u64 = 3;
-/// Maximum number of WAL files that are not segments: two spares, one being filled, and one just
-/// released.
+/// Maximum number of files in the WAL directory besides the segments in use: two preallocated spare
+/// segments, one spare being prepared, and one segment that was just released.
 const SPARES_MAX: usize = 2 + 1 + 1;
 /// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
 const EXTRA_HANDLES: usize = 4;
 /// Memory allowed beyond the limit, for the B-tree nodes that one apply job adds before the limit
 /// is checked, and for those that old read snapshots keep alive.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
-/// While a checkpoint is written, the older checkpoint is verified at one in this many steps.
+/// While a new checkpoint is being written, one in this many steps verifies the older checkpoint.
 const OLDER_ONE_IN: u64 = 8;
 
 impl World {
@@ -80,9 +81,12 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the WAL `records` discard only entries that the store holds durably. A fetched
-    /// Raft snapshot must be in the store's newest checkpoint, and trimmed entries must be in both
-    /// of its checkpoints. A group's log may be dropped only if neither checkpoint needs it.
+    /// Checks that the WAL `records` discard only entries that the store holds durably.
+    ///
+    /// - Before a log restarts at a fetched Raft snapshot, the newest checkpoint must hold the
+    ///   snapshot.
+    /// - Before entries are trimmed, both of the store's checkpoints must include them.
+    /// - A group's log may be dropped only if neither checkpoint needs it.
     pub fn check_discarded_log(&self, m: usize, records: &[Record]) -> Checked {
         let Some(live) = &self.slots[m].live else { return Ok(()) };
         let store = live.applier().store();
@@ -158,7 +162,8 @@ pub fn without_newest_meta(
     disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
     let older = match Store::open(arc, path, options) {
         Ok(older) => older,
-        // The other meta page was torn, so there is no older checkpoint.
+        // The remaining meta page is invalid, after a torn write. There is no older checkpoint to
+        // verify.
         Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
             return Ok(());
         }

@@ -24,8 +24,9 @@ use std::str::FromStr;
 
 macro_rules! kinds {
     ($($name:ident $text:literal,)*) => {
-        /// A point in a member's work at which it can be crashed: the beginning or end of a step,
-        /// or an effect other than a disk operation.
+        /// A point in a member's work at which it can be crashed: the beginning or end of a unit of
+        /// work (a *step*), or an effect such as sending a message. Disk operations are not
+        /// included (see `Kind`).
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Moment { $($name,)* }
@@ -64,8 +65,8 @@ kinds! {
 }
 
 impl Moment {
-    /// Classifies an effect. Returns `None` for effects that are invisible outside the member's
-    /// memory.
+    /// Returns the `Moment` for an effect, or `None` if the effect is invisible outside the
+    /// member's memory.
     pub fn of(effect: &Effect) -> Option<Moment> {
         Some(match effect {
             Effect::Core(_) => Moment::Tell,
@@ -101,7 +102,8 @@ impl Kind {
     pub fn is_disk(self) -> bool {
         self.0 >= SYNC_DIR
     }
-    /// Returns the code that `MemDisk` knows this kind by, if it is a disk operation.
+    /// Returns the code that identifies this disk operation to `MemDisk`, or `None` if this is not
+    /// a disk operation.
     pub fn operation(self) -> Option<u8> {
         self.is_disk().then_some(self.0)
     }
@@ -143,7 +145,7 @@ impl fmt::Display for Kind {
     }
 }
 
-/// Two consecutive effects.
+/// The kinds of two consecutive effects of a member, such as a disk write followed by a send.
 pub type Pair = (Kind, Kind);
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -152,7 +154,8 @@ pub struct PairCount {
     pub crashed: u64,
 }
 
-/// A position between two effects of a run, identified by an event and by the effect that follows.
+/// A crash point: the position between two consecutive effects of a member. It is identified by the
+/// simulation event and by the index of the second effect within that event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub member: usize,
@@ -183,20 +186,22 @@ impl FromStr for Place {
     }
 }
 
-/// Counts the pairs of consecutive effects in a run, and the crashes between them.
+/// Counts how often each pair of consecutive effects (sends, disk operations and so on) occurs in a
+/// run, and how often a member crashed between the two.
 #[derive(Default)]
 pub struct Effects {
     pub pairs: Map<Pair, PairCount>,
-    /// The step in progress: its member, its latest effect, and its counts of non-disk and disk
-    /// effects.
+    /// The unit of work in progress: the member that runs it, its latest effect, and how many
+    /// non-disk and disk effects it has had.
     step: Option<(usize, Kind, [u64; 2])>,
     event: u64,
-    /// Every position between two effects, if the crash-point enumerator asked for them.
+    /// Every possible crash point of the run so far, or `None` if they are not being recorded.
     pub places: Option<Vec<Place>>,
 }
 
 impl Effects {
-    /// Creates the tracker. If `keep` is true, it records every position in `places`.
+    /// Creates empty counters. If `keep` is true, every possible crash point is recorded in
+    /// `places`.
     pub fn new(keep: bool) -> Effects {
         Effects { places: keep.then(Vec::new), ..Effects::default() }
     }
@@ -205,7 +210,7 @@ impl Effects {
         disk.watch(Kind::of_operation);
     }
 
-    /// A step of member `m` begins.
+    /// Records that member `m` begins a step (one unit of work) of the given `kind`.
     pub fn begin(&mut self, m: usize, disk: &MemDisk, event: u64, kind: Moment) {
         disk.watched();
         let is_same = std::mem::replace(&mut self.event, event) == event;
@@ -215,7 +220,8 @@ impl Effects {
         }
     }
 
-    /// Records the disk operations since the last call as effects of the current step.
+    /// Adds the disk operations that member `m` has performed since the last call to its current
+    /// step (unit of work).
     pub fn drain(&mut self, m: usize, disk: &MemDisk) {
         let seen = disk.watched();
         let last = seen.len();
@@ -258,7 +264,8 @@ impl Effects {
             .map(|(pair, count)| (count.seen, *pair))
             .collect();
         open.sort_unstable();
-        // The smaller of two draws favors the rare pairs at the front.
+        // `open` is sorted rarest first, so taking the smaller of two random indexes favors rare
+        // pairs.
         let n = open.len() as u64;
         let at = (draw % n.max(1)).min((draw >> 16) % n.max(1));
         open.get(at as usize).map(|(_, pair)| *pair)

@@ -138,8 +138,8 @@ impl Fault {
         )
     }
 
-    /// Returns whether the fault is enabled in fewer runs than other faults. If a third of the runs
-    /// had such a fault, too few would test anything else.
+    /// Returns whether the fault is enabled in fewer runs than usual. Such a fault dominates a run,
+    /// so at the usual rate of one run in three, too few runs would test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
         matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited)
@@ -150,8 +150,8 @@ impl Fault {
         matches!(self, Fault::LateReplay | Fault::TurnReplay)
     }
 
-    /// Returns whether the nemesis injects the fault as an `Act`. The other faults are properties
-    /// of links, crashes and clocks.
+    /// Returns whether the nemesis injects the fault as a discrete action (`Act`). The other faults
+    /// apply throughout a run, and change how links, crashes and clocks behave.
     pub fn is_act(self) -> bool {
         !matches!(
             self,
@@ -180,7 +180,8 @@ impl Fault {
     }
 }
 
-/// How often each fault fired and mattered.
+/// How often each fault was injected ("fired"), and how often it had an observable effect
+/// ("mattered").
 pub type Counters = quorate_dst::kit::faults::Counters<Fault>;
 
 /// Defines `Act`, and the parser that reads an `Act` from a tape (a run's recorded decisions). Each
@@ -244,8 +245,8 @@ pub enum Act {
     Swizzle {
         draw: u64,
     },
-    /// Delays all messages to and from `member` for `for_us`. The swizzle fault does this to
-    /// several members in turn.
+    /// Delays all messages to and from `member` for `for_us`. `Act::Swizzle` does this to several
+    /// members in turn.
     Clog {
         member: usize,
         for_us: u64,
@@ -297,7 +298,8 @@ pub enum Act {
     SpaceBack {
         member: usize,
     },
-    /// Copies the disk, and schedules a `Damage` act `wait_us` later.
+    /// Copies the disk of `member` as a source of stale data, and schedules `Act::Damage` for
+    /// `wait_us` later.
     LookAtDisk {
         member: usize,
         fault: Fault,
@@ -319,7 +321,7 @@ pub enum Act {
         after_ops: u64,
         down_us: u64,
     },
-    /// Crashes `member` just before its `after`-th effect from now.
+    /// Crashes `member` just before its `after`-th effect from now, such as a send or a response.
     CrashBetween {
         member: usize,
         after: u64,
@@ -388,8 +390,8 @@ pub enum Act {
         first: usize,
         down_us: u64,
     },
-    /// Takes down a quorum of one half of a joint configuration. Retries up to `tries` times until
-    /// the configuration is joint.
+    /// Crashes enough members that one half of a joint configuration loses its quorum. If the
+    /// configuration is not joint yet, retries up to `tries` times.
     JointLoss {
         draw: u64,
         tries: u64,
@@ -435,7 +437,8 @@ impl Nemesis {
         Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
     }
 
-    /// Starts the next round, and returns the random seed for the details of that round's action.
+    /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
+    /// action's random details.
     pub fn turn(&mut self) -> u64 {
         self.turns += 1;
         let word = seed::at(self.key, self.turns);
@@ -443,14 +446,15 @@ impl Nemesis {
         word
     }
 
-    /// Draws the time until the next act.
+    /// Draws the time until the next fault action.
     pub fn gap_us(&mut self, plan: &Plan) -> u64 {
         self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)
     }
 
-    /// Draws the next act for a cluster of `members` members.
+    /// Draws the next fault action for a cluster of `members` members.
     pub fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
-        // Always make the same number of draws, so that omitting an act shifts no other draw.
+        // Draw all random numbers first, so that they do not depend on which fault action is
+        // chosen.
         let rng = &mut self.rng;
         let (what, heal) = (rng.next_u64(), rng.chance(1, 3));
         let (a, b) = (rng.next_u64(), rng.next_u64());
@@ -481,8 +485,8 @@ impl Nemesis {
             Fault::Flapping => Act::Flap {
                 member,
                 other: c.is_multiple_of(2).then_some(other),
-                // The period is around half the election timeout, close to when a follower gives up
-                // on its leader.
+                // The period is 0.25 to 1.25 election timeouts, so that the link toggles at about
+                // the time when a follower gives up on its leader.
                 period_us: plan.election_us() * (2 + c / 2 % 9) / 8,
                 turns: 4 + c % 12,
             },

@@ -44,7 +44,7 @@ pub struct Lab {
     pub applied: Vec<(GroupId, Entry)>,
 }
 
-/// The value that the diverging member replaces with `DIVERGED_VALUE`.
+/// The value to put in a divergence test. `Lab::diverging_member` applies `DIVERGED_VALUE` instead.
 pub const AGREED_VALUE: &[u8] = b"as it was agreed";
 const DIVERGED_VALUE: &[u8] = b"something entire";
 

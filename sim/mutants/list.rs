@@ -65,7 +65,8 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
     Ok(mutants)
 }
 
-/// Groups the mutants by file, each with its index, which identifies its switch.
+/// Groups the mutants by source file. Each comes with its index in `mutants`, by which the inserted
+/// code tests whether that mutant is active.
 pub fn by_file(mutants: &[Mutant]) -> BTreeMap<&str, Vec<(usize, &Mutant)>> {
     let mut files: BTreeMap<&str, Vec<(usize, &Mutant)>> = BTreeMap::new();
     for (number, mutant) in mutants.iter().enumerate() {

@@ -17,13 +17,13 @@ const MEMORY_KIB_MAX: u64 = 8 << 20;
 /// The environment variable that names the active mutant. It has no `QUORATE_` prefix, because the
 /// simulator removes such variables from its child processes.
 const SWITCH: &str = "MUTANT";
-/// Name of the generated file that holds the switches.
+/// Name of the generated source file that tells the mutated code which mutant is active.
 const SWITCHES: &str = "mutant.rs";
 /// The directory in the copied source tree that gets the generated `SWITCHES` file. Every crate
 /// with mutants depends on this directory's crate.
 const SWITCH_DIRECTORY: &str = "crates/raft/src";
-/// Appended to the `lib.rs` in `SWITCH_DIRECTORY`, so that `quorate_raft::mutant` resolves in every
-/// crate.
+/// Code appended to the `lib.rs` in `SWITCH_DIRECTORY`. It declares the generated module, and makes
+/// the path `quorate_raft::mutant` work inside that crate too.
 const SWITCH_DECLARATION: &str =
     "extern crate self as quorate_raft;\n#[allow(missing_docs)]\npub mod mutant;\n";
 
@@ -208,7 +208,7 @@ fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
         .args(["test", "--release", "--features", "sim", "--test", "sim", "--no-run"])
         .args(["--message-format", "json-render-diagnostics", "--target-dir"])
         .arg(work.join("target"))
-        // Keep the assertions that the default run has.
+        // Enable debug assertions, as in the simulator's default build.
         .env("CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS", "true")
         // Link-time optimization takes longer than it saves here.
         .env("CARGO_PROFILE_RELEASE_LTO", "off")
@@ -247,8 +247,9 @@ fn copy(from: &Path, to: &Path, overrides: &BTreeMap<PathBuf, String>) -> std::i
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
-        // The copy is inside the repository, so `.cargo/config.toml` already applies to it.
-        // Symlinks are only for packaging, and would dangle here.
+        // Skip build output, hidden files and symlinks. The copied tree is inside the repository,
+        // so the original `.cargo/config.toml` applies to it. Symlinks are only for packaging, and
+        // would dangle in the copy.
         if name == "target" || path.is_symlink() || name.to_string_lossy().starts_with('.') {
             continue;
         }

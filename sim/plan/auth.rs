@@ -28,7 +28,8 @@ pub struct AuthPlan {
     /// Whether some requests name an unknown user, carry an old auth revision, or use a stale
     /// token.
     pub strangers: bool,
-    /// Weight of the calls that change users and roles, out of a total of about 60.
+    /// Relative frequency of the calls that change users and roles. The weights of all kinds of
+    /// calls add up to about 60.
     pub changes: u64,
     pub token_ttl_ms: u64,
     /// Whether clients test the boundaries of their permissions, with ranges that begin or end

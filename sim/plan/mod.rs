@@ -61,8 +61,8 @@ pub enum OpKind {
 }
 }
 
-/// Weights of the lease operations in seeds that test permissions on leased keys. They are high
-/// because other writes soon detach a key from its lease.
+/// Relative frequencies of the lease operations, in seeds that test permissions on leased keys.
+/// They are high because a key stays attached to its lease only until another put overwrites it.
 const LEASE_OPS: [(OpKind, u64); 6] = [
     (OpKind::LeaseGrant, 2),
     (OpKind::LeaseRevoke, 4),
@@ -122,8 +122,8 @@ pub struct Plan {
     pub lease_keepers: u64,
     /// Maximum number of concurrent calls per client.
     pub pipeline: usize,
-    /// Whether a client repeats each call in every group, which produces logs of equal length with
-    /// different contents.
+    /// Whether a client repeats each call in every group. The groups' Raft logs then have equal
+    /// lengths but different contents.
     pub in_step: bool,
     /// The storage quota. 0 means unlimited.
     pub quota_bytes: u64,
@@ -192,7 +192,8 @@ impl Plan {
             groups: size.between(1, 4),
             tick_us,
             election_ticks: 10,
-            // Without pre-vote, more elections are decided by the real vote.
+            // Disable pre-vote in a third of the runs, so that more elections are decided by the
+            // real vote.
             pre_vote: limits.chance(2, 3),
             rest_ticks: pick(&mut seed.stream("plan-rest"), &[0, 1, 2, 5]),
             woken_per_tick: pick(&mut seed.stream("plan-wake"), &[1, 512]),
@@ -282,16 +283,16 @@ impl Plan {
     pub fn fold_ms(&self) -> u64 {
         pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
     }
-    /// Returns the size of the buffer for overwritten keys: minimal, a few pages, or more than any
-    /// run needs.
+    /// Returns the size of the buffer in which the store collects overwrites before it merges them
+    /// into a B-tree: zero, a few pages, or more than any run needs.
     pub fn buffer_bytes(&self) -> u64 {
         pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
     }
     /// Returns the apply worker's batch sizes and checkpoint triggers.
     pub fn state_bounds(&self) -> StateBounds {
         let draws = &mut self.stream("state-bounds");
-        // A member that refuses writes notices free disk space only when its apply worker goes
-        // idle, so limit the idle interval.
+        // Limit the idle interval in runs with full disks. A member that refuses writes for lack of
+        // space notices freed space only once its apply worker has been idle for that interval.
         let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
         StateBounds {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),
@@ -310,8 +311,8 @@ impl Plan {
     pub fn election_us(&self) -> u64 {
         self.tick_us * u64::from(self.election_ticks)
     }
-    /// Returns how long a deleted keyspace can be undeleted. The simulator never undeletes one, but
-    /// the period delays its destruction.
+    /// Returns the grace period between a keyspace's deletion and its destruction, during which it
+    /// could be undeleted. The simulator never undeletes a keyspace.
     pub fn deleted_grace_us(&self) -> u64 {
         self.seed % 3 * self.election_us()
     }

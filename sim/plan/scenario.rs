@@ -132,8 +132,8 @@ impl Scenario {
         }
     }
 
-    /// Enables the scenario's faults. They replace the randomly chosen faults that the nemesis
-    /// injects.
+    /// Enables the scenario's faults in `faults`, after disabling the fault actions
+    /// (`Fault::is_act`) that were chosen at random.
     pub fn choose(self, seed: &Seed, faults: &mut BTreeMap<Fault, bool>, gap_ticks: &mut u64) {
         if self == Scenario::None {
             return;
@@ -150,7 +150,8 @@ impl Scenario {
             Scenario::Members => {
                 let mut chosen = take(&mut rng, MEMBERS, (1, 2));
                 chosen.extend(take(&mut rng, DURING_MEMBER_CHANGES, (1, 4)));
-                // The `lost-member-replaced` fault needs a lost member.
+                // `Fault::Remedy` replaces a member that has lost its disk, so usually enable wiped
+                // disks too.
                 if chosen.contains(&Fault::Remedy) && rng.chance(2, 3) {
                     chosen.push(Fault::Wipe);
                 }

@@ -1,21 +1,22 @@
 //! Chooses which faults a seed enables, how many, and how often they are injected.
 //!
-//! If each fault were enabled in half of the seeds, all runs would look alike: constant elections,
-//! which crowd out the rare interleavings. So a seed first draws *how many* kinds of acts it has,
-//! from none to many, then which, then how often. Each fault's rank comes from a stream named after
-//! it, so adding a fault does not change the draws of the others.
+//! If each fault were enabled in half of the seeds, all runs would look alike: constant elections
+//! would crowd out the rare interleavings. So a seed first draws *how many* kinds of fault actions
+//! it enables, from none to many, then which ones, then how often they occur. Each fault has its
+//! own random stream for this choice, so adding a fault does not change the draws of the others.
 
 use super::scenario::Scenario;
 use crate::faults::Fault;
 use crate::plan::Seed;
 use std::collections::BTreeMap;
 
-/// How many kinds of fault actions a run enables, as pairs of (number of kinds, runs out of 16).
+/// The distribution of how many kinds of fault actions a run enables. A pair `(n, w)` means that
+/// `w` runs out of 16 enable `n` kinds. `usize::MAX` stands for about half of all kinds.
 const DENSITIES: [(usize, u64); 6] = [(0, 1), (1, 3), (2, 4), (4, 4), (8, 2), (usize::MAX, 2)];
 
 pub struct Swarm {
     pub faults: BTreeMap<Fault, bool>,
-    /// The mean time between two acts, in ticks.
+    /// The mean time between two fault actions, in ticks.
     pub gap_ticks: u64,
     /// Whether the run has few, slow clients and no faults. This shows how fast virtual time passes
     /// when little happens, and whether an idle cluster stays quiescent.

@@ -17,12 +17,12 @@ pub enum Mode {
     Nightly,
     /// Runs one seed this many times, across threads and processes, to check determinism.
     Same(u64),
-    /// Reruns one seed with a crash between two effects: at every crash point if `all` is set, and
-    /// otherwise at a few for each pair of effects.
+    /// Reruns one seed many times, each with a crash at a different point (see `crash_points`).
+    /// Tries every point if `all` is set, and a sample otherwise.
     Points {
         all: bool,
     },
-    /// Shrinks a failing seed or tape.
+    /// Reduces a failing seed or recorded run to a smaller run that fails in the same way.
     Shrink,
     /// Prints the lists of faults and invariants, and runs nothing.
     Tables,

@@ -7,13 +7,15 @@
 use crate::plan::Seed;
 use std::collections::VecDeque;
 
-/// Random streams that can be reseeded while the rest of the run stays similar.
+/// Names of the random streams that a variant of a seed may reseed. Reseeding one leaves the rest
+/// of the run similar.
 const STREAMS: [&str; 6] = ["nemesis", "client-", "net-", "crashes", "noise", "plan-limits"];
-/// Number of initial seeds that are not added to the corpus, because at first every state is new.
+/// Number of seeds that must finish before any is added to the corpus, because at first every
+/// protocol state is new.
 const WARM_UP: u64 = 200;
 const KEPT_MAX: usize = 256;
-/// Maximum number of variants per seed. A seed gets two variants for each new state that it
-/// reached.
+/// Maximum number of variants to run of one seed. A seed gets two for each protocol state that it
+/// was the first to reach.
 const TRIES_MAX: u64 = 12;
 
 #[derive(Default)]
@@ -25,7 +27,8 @@ pub struct Corpus {
 }
 
 impl Corpus {
-    /// Records a finished seed that reached `fresh` new states.
+    /// Records a finished seed that was the first to reach `fresh` protocol states, and may add it
+    /// to the corpus.
     pub fn finished(&mut self, seed: &Seed, fresh: u64) {
         self.finished += 1;
         if self.finished > WARM_UP && fresh > 0 && seed.reseeded.len() < 4 {
@@ -36,7 +39,8 @@ impl Corpus {
         }
     }
 
-    /// Returns a variant of a corpus seed on every second call, unless the corpus is empty.
+    /// Returns a seed from the corpus with one random stream reseeded. Returns `None` on every
+    /// second call, and when the corpus is empty.
     pub fn next(&mut self) -> Option<Seed> {
         self.turn = !self.turn;
         if self.turn {

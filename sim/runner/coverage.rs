@@ -33,7 +33,7 @@ pub const PROBES: &[&str] = &[
     "stopped-by-disk",
 ];
 
-/// Names of the Raft events that count as probes.
+/// Names of the Raft events that are tracked for coverage, like `PROBES`.
 const RAFT_EVENTS: &[&str] = &[
     "AppendRefused",
     "AutoLeave",
@@ -64,7 +64,7 @@ const RAFT_EVENTS: &[&str] = &[
     "VoteRefused",
 ];
 
-/// Names of the members' log events that count as probes.
+/// Names of the members' log events that are tracked for coverage, like `PROBES`.
 const MEMBER_EVENTS: &[&str] = &[
     "AlarmDisarmed",
     "AlarmRaised",
@@ -178,7 +178,7 @@ impl Coverage {
     }
 }
 
-/// Returns the probes that no seed has reached.
+/// Returns the names of the tracked code paths and events that no seed has reached.
 pub fn unreached(probes: &BTreeMap<&'static str, u64>) -> Vec<&'static str> {
     names().filter(|name| !probes.contains_key(name)).collect()
 }

@@ -23,7 +23,8 @@ use std::time::{Duration, Instant};
 
 const MODES: [CrashMode; 4] =
     [CrashMode::All, CrashMode::None, CrashMode::Random, CrashMode::Reverse];
-/// Number of crash points run for each pair of effects, unless all are requested.
+/// Number of crash points sampled for each pair of consecutive effects (such as a disk write and a
+/// send), unless all points are requested.
 const PLACES_PER_PAIR: usize = 6;
 
 /// Calls `act` on each item, in parallel on all cores.
@@ -92,13 +93,13 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Number of seeds searched for a pair of effects that has had no crash in between, besides the
-/// seeds known to contain such a pair.
+/// Number of arbitrary passing seeds that `fill` tries, after the seeds known to contain an
+/// untested kind of crash point.
 const OTHERS_MAX: usize = 20;
 
-/// Covers the pairs of effects between which no random crash has occurred. Reruns passing seeds
-/// with a crash at such a pair, until every pair is covered or `budget` is used up. Seeds known to
-/// contain such a pair are tried first.
+/// Fills the gaps in crash coverage. A gap is a pair of consecutive effects between which no member
+/// has crashed in any run. Reruns passing seeds with a crash at such a pair, until no gap is left
+/// or `budget` is used up. Seeds known to contain such a pair are tried first.
 pub fn fill(board: &Board, budget: Duration) {
     let started = Instant::now();
     let seeds: Vec<Seed> = {
@@ -146,7 +147,8 @@ fn by_pair(places: &[Place]) -> BTreeMap<Pair, Vec<Place>> {
     by_pair
 }
 
-/// Returns all crash points, or a few for each pair of effects, spread over the whole run.
+/// Chooses the crash points to run: all of `places` if `all` is set, and otherwise a few for each
+/// pair of consecutive effects, spread over the whole run.
 fn choose(places: &[Place], all: bool) -> Vec<Place> {
     if all {
         return places.to_vec();

@@ -30,7 +30,8 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
         .env("QUORATE_CHILD", "1")
         .env("QUORATE_TIER", tier.name)
         .env("QUORATE_SEEDS", list.join(","))
-        // The environment sits at the top of the stack, so padding it shifts all stack addresses.
+        // Pad the environment, to expose any dependence on stack addresses. The environment is
+        // stored at the top of the stack, so its size shifts them.
         .env("QUORATE_NOISE", "x".repeat(4_000))
         .stderr(Stdio::inherit())
         .output()

@@ -8,7 +8,7 @@ use super::failure::commit;
 use super::scheduler::Totals;
 use std::time::{Duration, Instant};
 
-/// Interval at which a run in progress updates its ledger line.
+/// Interval at which a run in progress saves its results to `ledger.txt`.
 const EVERY: Duration = Duration::from_secs(600);
 
 pub const PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/ledger.txt");
@@ -26,8 +26,8 @@ pub fn next_seed(tier: &str, from: u64) -> u64 {
     ends.max().unwrap_or(0).max(from)
 }
 
-/// The current run's ledger line. It is rewritten periodically, so that an interrupted run keeps
-/// its results.
+/// The current run's line in `ledger.txt`, which lists its passed and failed seeds. It is rewritten
+/// periodically, so that an interrupted run keeps its results.
 #[derive(Default)]
 pub struct LedgerLine {
     line: Option<String>,

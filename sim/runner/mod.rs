@@ -130,12 +130,13 @@ pub struct Outcome {
     pub places: Vec<Place>,
     /// Whether the run reached the requested crash point and crashed there.
     pub point_reached: bool,
-    /// The abstract protocol states that the run reached (see `coverage`).
+    /// The protocol states that the run reached, in the abstract form that `coverage` defines.
     pub states: Set<u64>,
     pub probes: BTreeMap<&'static str, u64>,
 }
 
-/// Maximum time spent on extra runs for pairs of effects that have had no crash between them.
+/// Maximum time spent on extra runs that crash members at kinds of crash points that no seed has
+/// hit (see `crash_points::fill`).
 const FILL_MAX: Duration = Duration::from_secs(600);
 
 pub fn main() -> ExitCode {

@@ -21,14 +21,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-/// CPU seconds of the whole process after which a seed is considered hung. CPU time tolerates a
-/// busy machine, and `SEED_WALL_MAX` catches a blocked thread, which uses none.
+/// A seed is considered hung once the whole process has used this many CPU seconds since the seed
+/// began. Unlike wall-clock time, CPU time is unaffected by a busy machine. A blocked thread uses
+/// no CPU time, so `SEED_WALL_MAX` catches that case.
 const SEED_CPU_S_MAX: f64 = 400.0;
 const SEED_WALL_MAX: Duration = Duration::from_secs(900);
 /// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
 const TWICE_ONE_IN: u64 = 20;
 const TWICE_FIRST: u64 = 5;
-/// Maximum number of seeds remembered for each pair of effects.
+/// Maximum number of seeds in each list of `Totals::pair_seeds`.
 const PAIR_SEEDS_MAX: usize = 4;
 
 pub struct Board {
@@ -41,7 +42,7 @@ pub struct Board {
     started: Instant,
     cpu_s_before: f64,
     budget: Duration,
-    /// This run's ledger line, in nightly runs.
+    /// In nightly runs, the line of `ledger.txt` that records this run's passed and failed seeds.
     ledger: Option<Mutex<LedgerLine>>,
     source: Mutex<Source>,
     pub totals: Mutex<Totals>,
@@ -51,7 +52,8 @@ pub struct Board {
 
 struct Source {
     seeds: Box<dyn Iterator<Item = Seed> + Send>,
-    /// In long runs, the seeds that reached new states, to be rerun with one stream reseeded.
+    /// In long runs, the seeds that reached new protocol states. Each is rerun with one of its
+    /// random streams reseeded.
     corpus: Option<Corpus>,
     taken: u64,
     /// Whether all seeds were taken. If not, the time budget ended the run.
@@ -66,8 +68,8 @@ pub struct Totals {
     pub cpu_s: f64,
     pub events: u64,
     pub virtual_us: u64,
-    /// Number of events, counting rerun seeds twice so that it can be compared with the CPU time.
-    /// `run_us` counts virtual time in the same way.
+    /// Number of events simulated, including the reruns that check determinism, so that it can be
+    /// compared with the CPU time. `run_us` is the virtual time, also including reruns.
     pub run_events: u64,
     pub run_us: u64,
     pub acked: u64,
@@ -80,13 +82,15 @@ pub struct Totals {
     pub twice: BTreeMap<Seed, (u64, u64)>,
     pub faults: Counters,
     pub pairs: BTreeMap<Pair, PairCount>,
-    /// For each pair of effects, a few passing seeds that contain it.
+    /// For each pair of consecutive effects, a few passing seeds in which it occurs.
+    /// `crash_points::fill` reruns them with a crash between the two effects.
     pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
-    /// Number of seeds that reached each abstract state.
+    /// Number of seeds that reached each protocol state (see `coverage`).
     pub states: Map<u64, u32>,
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
-    /// Number of seeds that reached a new state. `derived` counts the variants of such seeds.
+    /// Number of seeds that were the first to reach some protocol state. `derived` counts the
+    /// variants of such seeds that were run.
     pub novel: u64,
     pub derived: u64,
     /// The seeds that passed, excluding variants derived from other seeds.
@@ -169,7 +173,7 @@ impl Board {
         }
     }
 
-    /// Updates this run's ledger line with the results so far.
+    /// Saves the seeds that have passed and failed so far to `ledger.txt`, in nightly runs.
     pub fn update_ledger(&self) {
         if let Some(line) = &self.ledger {
             let totals = lock(&self.totals);

@@ -49,8 +49,8 @@ const CANARIES: &[Canary] = &[
     ("a server that does not stop", "stop-hangs", server_canary),
 ];
 
-/// Runs the self-tests and returns the number of failures. `full` includes the slow ones and the
-/// canaries.
+/// Runs the self-tests and returns the number of failures. With `full`, also runs the slow
+/// self-tests and the deliberately broken runs in `CANARIES`.
 pub fn run(full: bool) -> usize {
     let mut failed = 0;
     let long = SLOW_SELF_TESTS.iter().filter(|_| full);

@@ -1,5 +1,5 @@
-//! Shrinks a failing run with the shrinker of `quorate_dst`. The smaller run must violate the same
-//! invariant or, for a panic, fail at the same source location.
+//! Reduces a failing run to a smaller one, using the shrinker in `quorate_dst`. The smaller run
+//! must violate the same invariant or, for a panic, fail at the same source location.
 
 use super::failure::{self, Class};
 use super::run_seed::run_isolated;
@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Shrinks a failing run, and writes the resulting tape to a file.
+/// Shrinks a failing run, and writes the smaller run's recorded decisions (its tape) to a file.
 pub fn shrink(tier: &'static Tier, first: &Job, budget: Duration) -> ExitCode {
     let started = Instant::now();
     let outcome = run_isolated(tier, &Job { record: true, ..first.clone() });

@@ -262,8 +262,9 @@ async fn check_admin_call(
             let response = perform(channel, Call::Range(count)).await;
             if let Ok(Response::Range(response)) = response {
                 let revision = response.header.map_or(0, |header| header.revision);
-                // Check only the upper bound. The response may be older than `before`, which some
-                // member has applied but may never have acknowledged.
+                // Check only that the revision is committed. It may be older than `before`, the
+                // newest revision when the call began, because no client may have seen that
+                // revision yet.
                 let now = lock(&world.checker).revision();
                 ensure!(
                     revision <= now,

@@ -80,9 +80,9 @@ impl Finale {
                 world.start(host, Role::Member);
             }
         }
-        // Under load, require only one member to serve. With Raft logs trimmed to two entries and
-        // 512-byte snapshot chunks, a lagging member may need one snapshot after another until the
-        // load ends.
+        // While the clients are still running, require only one member to serve. Some runs trim
+        // Raft logs to two entries and send snapshots in 512-byte chunks, so a lagging member may
+        // need one snapshot after another until the load ends.
         self.serve_somewhere().await?;
         world.quiet.store(true, Ordering::Relaxed);
         for client in self.clients.drain(..) {
@@ -236,7 +236,8 @@ impl Finale {
                 })
             })
         };
-        // Check twice, because leases may be expiring, or a new leader may append an entry.
+        // Wait twice, because an expiring lease or a new leader may add an entry just after the
+        // members first agree.
         let settled = self.wait(is_converged).await && self.wait(is_converged).await;
         if world.recorder.is_broken() {
             return Ok(());
@@ -300,8 +301,8 @@ impl Finale {
                 let model = checker.history.model(GroupId::ROOT);
                 let expected: Vec<i64> = model.lease_ttls().map(|(id, _)| id.0).collect();
                 let now = checker.revision();
-                // If a lease expires during the calls, the responses may be older than the Raft
-                // log.
+                // Compare only if nothing was committed during the calls. Otherwise, as when a
+                // lease expires, the responses may be older than the model.
                 let still = is_caught_up && checker.committed() == before;
                 if let Ok(leases) = leases
                     && still

@@ -66,7 +66,7 @@ pub async fn run(world: Arc<World>) {
 struct Draw {
     what: u64,
     host: usize,
-    /// Offset from `host` to a second machine.
+    /// Offset that is added to `host` to choose a second machine, for faults that involve two.
     other: usize,
     number: u64,
     for_us: u64,
@@ -125,7 +125,8 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
         Fault::Stranger => {
             let world = world.clone();
             madsim::task::spawn(async move {
-                // Links may be cut and processes paused, so the result is not checked here.
+                // Ignore whether the member closes the connection in time, because links may be cut
+                // and processes paused.
                 unknown_peer::call(
                     &world,
                     other,
@@ -202,8 +203,9 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     });
 }
 
-/// Returns whether every other member is running and knows this member's incarnation (data
-/// directory ID). Otherwise an impostor could not be detected (sim/findings.md, "Known gaps").
+/// Returns whether every other member is running and knows the incarnation (data directory ID) of
+/// the member on `host`. A peer that does not know it cannot detect a wiped disk (sim/findings.md,
+/// "Known gaps").
 fn is_known_to_all_peers(world: &World, host: usize) -> bool {
     let name = format!("m{host}");
     world.hosts().filter(|other| *other != host).all(|other| {
@@ -326,8 +328,8 @@ pub fn self_check() {
     });
 }
 
-/// Returns whether the process on `host` knows of a leader. An impostor can learn of one only if a
-/// member of the real cluster has wrongly talked to it.
+/// Returns whether the process on `host` knows of a leader. For a wiped or foreign member, this
+/// means that a member of the real cluster has wrongly talked to it.
 fn has_leader(world: &World, host: usize) -> bool {
     let led = world.with(host, |machine| {
         let running = machine.process.as_ref()?.running.clone()?;
@@ -348,7 +350,8 @@ async fn wipe(world: &Arc<World>, draw: Draw) {
     world.sleep_us(draw.for_us / 4).await;
     world.start(host, Role::Wiped);
     let mut is_detectable = true;
-    // Links may be cut, so the refusal may come only after they heal.
+    // Allow extra time for the peers to refuse the wiped member, because links may be cut for a
+    // while.
     let until = world.recorder.now_us() + 2 * draw.for_us;
     while world.with(host, |m| m.process.is_some()) && world.recorder.now_us() < until {
         // A peer that has just restarted may not have applied the entry with this member's
@@ -396,12 +399,12 @@ pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) ->
 }
 
 /// Starts the member on another cluster's data directory. If it can reach a peer named in its
-/// flags, it must exit with an error. Otherwise it runs, and the peers must ignore it.
+/// flags, it must exit with an error. Otherwise it keeps running, and the peers must ignore it.
 async fn foreign_data(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     world.kill(host, false);
     let own = world.with(host, |m| std::mem::replace(&mut m.disk, MemDisk::new(draw.number)));
-    // Run a foreign member briefly, to bootstrap the other cluster's directory.
+    // Create the other cluster's data directory, by briefly running a member of that cluster.
     world.start(host, Role::Foreign);
     world.sleep_us(100 * MS).await;
     world.kill(host, false);

@@ -38,7 +38,8 @@ struct Link {
 
 #[derive(Default)]
 struct Host {
-    /// Whether the machine has power, and so can reset the connections of a dead process.
+    /// Whether the machine has power. Only then does it answer with a reset on behalf of a dead
+    /// process.
     up: bool,
     /// Whether the machine's processes have stopped reading from their streams.
     deaf: bool,

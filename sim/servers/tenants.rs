@@ -36,7 +36,7 @@ use tonic::codegen::BoxFuture;
 use tonic::{Status, Streaming};
 
 pub const TENANTS: u64 = 2;
-/// The key whose version is the number of writes.
+/// A key that every write puts, so that its version is the number of writes to the keyspace.
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
@@ -299,7 +299,7 @@ impl Tenant {
         for piece in load_chunks(&file, until, 1 + self.draw(8) as usize) {
             self.check_read_refused("a part of a clone", None).await?;
             let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
-            // Sometimes send a chunk twice, because a response can be lost even without faults.
+            // Sometimes send a chunk twice, as a client would after losing the response.
             for _ in 0..1 + self.draw(4) / 3 {
                 self.retry("is loaded", |channel| {
                     let load = load.clone();
@@ -459,7 +459,8 @@ impl Tenant {
             served += u64::from(matches!(handle.await, Ok(Ok(_))));
         }
         check_rate_limit(served, self.world.recorder.now_us() - began_us, neighbour_us)?;
-        // Lift the byte limit. Otherwise the later watch of the whole history would time out.
+        // Lift the limit on bytes per second. Otherwise `check_content` would later time out while
+        // it watches the whole history.
         let limits = Some(own::KeyspaceLimits { bytes_per_second: Some(0), ..Default::default() });
         self.change(own::KeyspaceChangeRequest { limits, ..Default::default() }).await;
         Ok(())
@@ -488,7 +489,8 @@ fn check_limited(name: &str, what: &str, was_taken: bool) -> Checked {
 /// Checks a flood in which `served` requests succeeded within `took_us`, and the neighbour's
 /// request finished after `neighbour_us`.
 fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Checked {
-    // Allow for a burst of a tenth of a second, and for a member's clock running fast.
+    // Allow for a burst worth 0.1 s of requests, and 25 % more in case the member's clock runs
+    // fast.
     let most = (took_us + took_us / 4 + SECOND / 10) * REQUESTS_PER_SECOND / SECOND + 1;
     ensure!(
         (1..=most).contains(&served) && neighbour_us.is_some_and(|us| us < took_us * 3 / 4),

@@ -22,13 +22,13 @@ use quorate_raft::types::prng::Prng;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Number of kinds of bad greeting.
+/// Number of kinds of invalid handshake that `bad_greeting` can produce.
 pub const KINDS: u64 = 8;
 /// Time within which a member must close a connection that has no valid handshake. It is twice the
 /// handshake timeout.
 const CLOSE_TIMEOUT_US: u64 = 10 * SECOND;
 
-/// Returns the bad greeting of the given kind.
+/// Returns the bytes of an invalid handshake. `kind` selects what is wrong with it.
 fn bad_greeting(kind: u64, rng: &mut Prng) -> Bytes {
     let cluster = ClusterId(rng.next_u64());
     let hello = |protocol_version| {

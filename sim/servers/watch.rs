@@ -199,7 +199,8 @@ impl Watcher {
         let Some(last) =
             response.events.iter().filter_map(|e| e.kv.as_ref()).map(|kv| kv.mod_revision).max()
         else {
-            // This is a progress notification. A new stream may report a revision below `done`.
+            // A response without events is a progress notification. On a new stream, its revision
+            // may be below `done`, the last revision that the watcher has received.
             ensure!(
                 revision <= limit,
                 "watch-future",

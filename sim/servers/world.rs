@@ -123,8 +123,8 @@ impl World {
         act(&mut lock(&self.machines)[host])
     }
 
-    /// Lets `note` update the record of the newest state that the member on `host` has served in
-    /// `keyspace`.
+    /// Calls `note` to update the `Served` record for `host` and `keyspace`, which holds the newest
+    /// state that the member has served.
     pub fn note_served(&self, host: usize, keyspace: &str, note: impl FnOnce(&mut Served)) {
         self.with(host, |machine| note(machine.served.entry(keyspace.to_string()).or_default()));
     }

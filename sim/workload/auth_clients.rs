@@ -120,8 +120,8 @@ fn setup(plan: &Plan, group: GroupId) -> Vec<AuthCommand> {
 }
 
 impl Client {
-    /// Returns an auth call that takes priority over the client's normal workload: the operator's
-    /// next step, or a request for a token.
+    /// Returns an auth call that takes priority over the client's normal workload: a request for a
+    /// token or, for the operator (client 0), the next step in setting up auth.
     pub(super) fn auth_call(&mut self, plan: &Plan, group: GroupId) -> Option<Call> {
         let identity = self.identity.clone()?;
         let auth_state = self.auth_state.entry(group).or_default();
@@ -132,7 +132,7 @@ impl Client {
             if auth_state.step < steps.len() && self.rng.chance(odds.0, odds.1) {
                 return call(steps[auth_state.step].clone());
             }
-            // Occasionally enable auth again, in case a call that got no response has disabled it.
+            // Occasionally enable auth again, in case an unanswered `Disable` took effect.
             if self.rng.chance(1, 20) {
                 return call(AuthCommand::Enable);
             }
@@ -220,8 +220,8 @@ impl Client {
         }
     }
 
-    /// Remembers other clients' leases, to use and revoke them. Leases that belong to `programs` or
-    /// `lease_holders` are excluded.
+    /// Remembers other clients' leases, so that this client can use and revoke them. Skips the
+    /// leases of clients that rely on keeping them (see `programs` and `lease_holders`).
     fn learn_leases(&mut self, plan: &Plan, group: GroupId, leases: &[LeaseRow]) {
         let known = &mut self.memory.entry(group).or_default().leases;
         let free =
@@ -296,7 +296,8 @@ impl AuthState {
         } else if steps.get(self.step) == Some(command) {
             match error {
                 None | Some(ApiError::UserExists | ApiError::RoleExists) => self.step += 1,
-                // Another client has undone an earlier step, so start over.
+                // Another client has deleted a user or role that an earlier setup step created, so
+                // start the setup over.
                 Some(
                     ApiError::RootUserNotExist
                     | ApiError::RootRoleNotExist

@@ -10,10 +10,10 @@ use crate::plan::{MS, Plan, SECOND};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{Command, GroupId, LeaseId};
 
-/// Maximum number of leases that a keeper holds at a time.
+/// Maximum number of leases that one client keeps alive at a time.
 const LEASES_MAX: usize = 4;
-/// Interval at which a leader scans for expired leases. A keepalive aimed at an expiry may be sent
-/// anywhere within that interval.
+/// Interval at which a leader scans for expired leases. A keepalive that should race with a lease's
+/// expiry is sent up to about this long before or after the expiry.
 const SCAN_US: u64 = 500 * MS;
 
 #[derive(Clone, Debug)]

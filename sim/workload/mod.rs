@@ -40,7 +40,7 @@ struct Memory {
     leases: Vec<LeaseId>,
 }
 
-/// Offset added to the numbers of calls made after fault injection has ended.
+/// Calls made after fault injection has ended are numbered from this offset.
 const LATE_CALLS: u64 = 1_000_000;
 /// Size of each client's own range of lease IDs.
 const LEASES_EACH: u64 = 10_000_000;
@@ -63,8 +63,9 @@ pub struct Client {
     calls: u64,
     late_calls: u64,
     rng: Prng,
-    /// The number of the current call (`nth`), and the count of values generated for it (`values`).
-    /// Both appear in the values, so that each value is unique and independent of earlier calls.
+    /// The number of the current call. `values` counts the values generated for that call. Every
+    /// generated value includes both numbers, which makes it unique and independent of earlier
+    /// calls.
     nth: u64,
     values: u64,
     memory: BTreeMap<GroupId, Memory>,
@@ -74,7 +75,8 @@ pub struct Client {
     pub waits: bool,
     /// A failed call to retry.
     retry: Option<(GroupId, Call)>,
-    /// With `Plan::in_step`: the last call and its group, to be repeated in each later group.
+    /// The last call and its group, if the call is to be repeated in each later group
+    /// (`Plan::in_step`).
     fan_out: Option<(GroupId, Call)>,
     running: Option<Running>,
     keeper: Option<Keeper>,
@@ -111,9 +113,9 @@ impl Client {
 
     /// Advances to the next call, and returns its number and random seed.
     ///
-    /// Each call reseeds the generator, either from the call's number or, when a recorded run is
-    /// replayed, from the `(number, seed)` pair in `replayed`. Calls made after fault injection has
-    /// ended (`acting` is false) are numbered separately.
+    /// The client's random generator is reseeded for each call, from the call's number. When a
+    /// recorded run is replayed, `replayed` gives the number and the seed. Calls made after fault
+    /// injection has ended (`acting` is false) are numbered separately.
     pub fn turn(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
         let place = if acting { &mut self.calls } else { &mut self.late_calls };
         *place += 1;
@@ -165,8 +167,8 @@ impl Client {
         let drawn = groups[self.rng.below(groups.len() as u64) as usize];
         // A call that is repeated in every group starts with the first group.
         let drawn = if plan.in_step { groups[0] } else { drawn };
-        // Use the randomly drawn group even in a replay, because the recorded group may belong to a
-        // different kind of call, such as a retry.
+        // An auth call uses the randomly drawn group even when a recorded run is replayed. The
+        // recorded group may belong to a different kind of call, such as a retry.
         if let Some(call) = self.auth_call(plan, drawn) {
             return (drawn, call);
         }
@@ -218,7 +220,7 @@ impl Client {
             }
             OpKind::DeleteRange => {
                 let mut range = self.range(plan);
-                // Spare the keys of the client programs, which sort before "b".
+                // Do not delete the keys that `programs` uses, which sort before "b".
                 if range.key.as_ref() == [0] {
                     range.key = Bytes::from_static(b"b");
                 }

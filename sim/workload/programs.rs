@@ -70,7 +70,8 @@ struct Holder {
     client: u64,
     fence: i64,
     lease: LeaseId,
-    /// The true time until which the holder may trust its lease; 0 once it releases the lock.
+    /// The simulated time until which the lock's holder may trust its lease; 0 once it releases the
+    /// lock.
     until_us: u64,
 }
 
@@ -99,7 +100,8 @@ impl ProgramChecker {
 
     fn updated(&mut self, client: u64, group: GroupId, key: &Bytes, seen: i64) -> Checked {
         self.updated += 1;
-        // A missing key has no mod revision, and may be created again after each delete.
+        // `seen` is 0 if the key was missing. Several clients may replace that state, because the
+        // key can be deleted and created again.
         if seen == 0 {
             return Ok(());
         }
@@ -276,7 +278,7 @@ impl Client {
             }
             _ => None,
         };
-        // The key's current value, if the response includes a read (as after a failed compare).
+        // The key's current state, if the response includes a read of it, as a failed txn's does.
         let current = match answer {
             Answer::Wrote { reply: Ok(Reply::Txn(txn)), .. } => match txn.replies.first() {
                 Some(ReplyOp::Range { reply, .. }) => Some(reply.kvs.first()),
@@ -355,7 +357,7 @@ pub fn self_check() {
         let mut promises = ProgramChecker::default();
         promises.acquired(1, g, &lock, (1, lease(1), 10))?;
         promises.kept(1_000, g, lease(1), 2);
-        // A late response with an older fence is ignored.
+        // Client 9 acquired the lock at an earlier revision, so its late response is ignored.
         promises.acquired(5, g, &lock, (9, lease(9), 8))?;
         let now_us = if corrupt { 2_000_000 } else { 2_001_000 };
         promises.acquired(now_us, g, &lock, (2, lease(2), 12))
@@ -372,7 +374,8 @@ pub fn self_check() {
     control("mutual-exclusion", |corrupt| {
         let mut promises = ProgramChecker::default();
         promises.guarded(g, &lock, 20, 13)?;
-        // An older write that is reported later is valid.
+        // A write with a lower fencing revision is valid if it committed earlier, even though it is
+        // reported later.
         promises.guarded(g, &lock, 15, 12)?;
         promises.guarded(g, &lock, 30, if corrupt { 12 } else { 13 })
     });

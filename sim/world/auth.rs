@@ -86,8 +86,8 @@ pub(super) fn always_reaches_core(credential: &Credential, what: &Call) -> bool 
 }
 
 impl Live {
-    /// Checks `demand` against this member's applied state, using the product's checks as the API's
-    /// services do.
+    /// Checks that `caller` has the permission `demand` in this member's applied state. Calls the
+    /// same checks of the product as the gRPC services do.
     fn permits(
         &self,
         group: GroupId,
@@ -204,8 +204,8 @@ impl World {
         };
         let demand = required_permission(call, what);
         if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
-            // A key that the caller cannot access may just have been attached to the lease, so
-            // catch up through a read barrier before checking.
+            // The permission depends on the lease's keys, and this member may not have applied the
+            // latest one. Wait for a read barrier (ReadIndex) before checking.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);

@@ -50,7 +50,8 @@ impl World {
         if let Some((group, call)) = self.next_call(c) {
             self.clients[c].before_send(group, &call, &mut self.checkers.promises);
             self.start_call(c, group, call);
-            // Start one call per event, so that replaying a tape produces the same events.
+            // Give each further call its own event, so that replaying a recorded run produces the
+            // same events.
             if self.clients[c].open.len() < self.plan.pipeline {
                 self.think_and_call(c);
             } else {
@@ -116,9 +117,9 @@ impl World {
         what: &Rc<Call>,
         by: Credential,
     ) -> Checked {
-        // Drop most calls that the client has already abandoned. In production, a process that was
-        // paused for minutes finds each such call followed by its cancellation. Handling them all
-        // would leave a backlog that outlasts any liveness bound.
+        // Drop most calls that the client has already abandoned. In production, a process that
+        // resumes after a long pause reads each such call together with its cancellation. Handling
+        // them all here would leave a backlog that fails the liveness checks.
         let given_up = self.calls.of.get(&call).is_none_or(|c| !self.clients[*c].waits_for(call));
         if given_up && !call.is_multiple_of(LATE_CALLS_ONE_IN) {
             return Ok(());
@@ -242,8 +243,8 @@ impl World {
         Ok(())
     }
 
-    /// Records progress of a liveness check's test write. `news` is (committed, answered), and the
-    /// write counts as accepted once both are true.
+    /// Records that a liveness check's test write was committed (`news.0`) or answered (`news.1`).
+    /// The group counts as accepting writes once both have happened.
     pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);

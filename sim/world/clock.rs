@@ -1,9 +1,9 @@
 //! Each member's monotonic clock, and paused processes.
 //!
-//! A core sees only its member's clock, never the simulated true time. The clock starts at any
-//! value, drifts within the plan's limit, and may stop while the machine is suspended. It never
-//! goes backward or jumps. No code below the API uses a wall clock, so wall-clock jumps do not
-//! apply to this tier.
+//! A member's core sees only that member's clock, never the simulator's true time. The clock starts
+//! at any value, drifts by up to `Plan::drift_ppm`, and may stop while the machine is suspended. It
+//! never goes backward or jumps. Wall-clock jumps are not simulated here, because only the API
+//! layer and above use a wall clock.
 
 use super::World;
 use super::event::Event;
@@ -47,7 +47,7 @@ impl Clock {
         us * 1_000_000 / (1_000_000 + self.drift_ppm) as u64
     }
 
-    /// Describes the clock for the timeline.
+    /// Describes the clock's offset and drift, for the event log.
     pub fn words(&self) -> String {
         format!("clock from {} s, {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
     }
@@ -121,7 +121,7 @@ impl World {
     }
 }
 
-/// Returns the fault to which clock drift is attributed.
+/// Returns the clock drift fault that this run's statistics count drift under.
 pub fn drift_fault(plan: &Plan) -> Fault {
     if plan.on(Fault::ClockDriftWide) { Fault::ClockDriftWide } else { Fault::ClockDrift }
 }

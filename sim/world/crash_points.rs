@@ -1,4 +1,5 @@
-//! Injects crashes between two effects of a step.
+//! Crashes a member in the middle of a unit of work (a *step*), between two of its effects, such as
+//! a disk write and a send. `faults::crash_points` explains steps and effects.
 
 use super::World;
 use crate::faults::Fault;
@@ -31,7 +32,8 @@ impl FromStr for Point {
 }
 
 impl World {
-    /// A step of member `m` begins.
+    /// Records that member `m` begins a step (one unit of work). If this run is to crash at a disk
+    /// operation of that step, arms the power failure.
     pub fn step(&mut self, m: usize, kind: Moment) {
         let event = self.report.trace.events();
         if let Some(point) = self.decisions.point
@@ -85,13 +87,15 @@ impl World {
         false
     }
 
-    /// Records the end of member `m`'s step, and returns true if the member crashes there.
+    /// Records that member `m` has finished a step (one unit of work). Returns true if the member
+    /// crashes at that point.
     #[must_use]
     pub fn crashes_at_end(&mut self, m: usize) -> bool {
         self.crashes_before(m, Moment::End)
     }
 
-    /// Returns whether the member's disk has just lost power at this run's crash point.
+    /// Returns whether the member's disk has just lost power at the crash point that was requested
+    /// for this run (`Point`).
     pub(super) fn is_cut_at_point(&self, m: usize) -> bool {
         let slot = &self.slots[m];
         self.decisions.point.is_some_and(|p| {
@@ -99,9 +103,9 @@ impl World {
         })
     }
 
-    /// May schedule a power failure during the creation of the data directory, in seeds with
-    /// `crash-in-write`. Creation takes about thirty operations and happens once per member, so
-    /// other crashes would rarely hit it.
+    /// May schedule a power failure during the creation of the data directory, in seeds with the
+    /// `crash-in-write` fault. Randomly timed crashes would rarely hit the creation, which happens
+    /// once per member and takes about thirty disk operations.
     pub fn maybe_crash_at_creation(&mut self, m: usize) {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
@@ -111,8 +115,8 @@ impl World {
         }
     }
 
-    /// May schedule another power failure during the next start, while the member cleans up after
-    /// its interrupted start.
+    /// After a power failure has interrupted a start, may schedule another for the next start,
+    /// while the member cleans up.
     pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
         let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if in_fault_phase && self.chaos.details.chance(1, 2) {
@@ -130,9 +134,9 @@ impl World {
         self.net.fault_bits(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
-    /// Crashes the disk, keeping the unsynced writes that the crash point's mode selects. Also ends
-    /// the fault phase soon, because any harm from the crash shows at the restart and in the final
-    /// read.
+    /// Crashes the disk at the crash point that was requested for this run. `Point::mode` selects
+    /// which unsynced writes survive. Also ends fault injection within a second, because the
+    /// restart and the final checks will show any harm from the crash.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
         self.slots[m].sabotaged = None;

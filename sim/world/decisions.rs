@@ -11,23 +11,25 @@ use quorate_dst::kit::seed;
 use quorate_dst::kit::tape::{CallDecision, Decision, Script, Tape};
 use quorate_raft::types::prng::Prng;
 
-/// Maximum number of characters of a call's description on a tape.
+/// Maximum number of characters of a call's description in a recording of the run (a tape).
 const DESCRIPTION_CHARS_MAX: usize = 160;
 
 pub struct Decisions {
-    /// The tape being replayed, if any.
+    /// The recorded decisions that are being replayed, if any.
     pub(super) script: Option<Script<Act>>,
     /// The decisions made so far, if the run is being recorded.
     pub(super) kept: Option<Vec<Decision>>,
-    /// The run's crash point, until it is reached.
+    /// The point at which this run is to crash a member, if one was requested and is not yet
+    /// reached.
     pub(super) point: Option<Point>,
-    /// Generator for client and disk latencies. It is reseeded at each event from the event's time.
+    /// Random generator for client and disk latencies. It is reseeded at each event from the
+    /// event's time.
     pub noise: Prng,
     pub(super) noise_key: u64,
 }
 
 impl World {
-    /// Schedules the nemesis' next round, after `after_us` or at the time that the tape gives.
+    /// Schedules the next fault action after `after_us`, or at its recorded time in a replay.
     pub(super) fn schedule_act(&mut self, after_us: u64) {
         match &self.decisions.script {
             None => self.after(after_us, Event::Nemesis),
@@ -54,8 +56,8 @@ impl World {
         self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
     }
 
-    /// Records a fault action that is being carried out, and seeds the random generator for its
-    /// details with `word`.
+    /// Records a fault action that is being carried out. `word` seeds `Chaos::details`, the
+    /// generator for the action's random details.
     pub fn decide_act(&mut self, word: u64, act: &Act) {
         self.report.trace.event(self.now_us, Event::NEMESIS);
         self.chaos.details = Prng::new(seed::at(word, 1));
@@ -65,11 +67,11 @@ impl World {
         }
     }
 
-    /// Schedules client `c`'s next call after `think_us`, or at the time that the tape gives. A
-    /// client with no calls left on the tape waits until the fault phase ends.
+    /// Schedules client `c`'s next call after `think_us`, or at its recorded time in a replay. A
+    /// client with no recorded calls left waits until fault injection ends.
     pub(super) fn schedule_call(&mut self, c: usize, think_us: u64) {
-        // After the healing, cap the think time. Slow clients could otherwise leave a group without
-        // calls until the liveness bound has passed.
+        // Once fault injection has ended, cap the pause between calls. Otherwise slow clients could
+        // leave a group without calls until the liveness check times out.
         let after_healing = !self.chaos.is_on && self.now_us > 0;
         let drawn = self.now_us + if after_healing { think_us.min(50 * MS) } else { think_us };
         let at = match &self.decisions.script {
@@ -102,7 +104,8 @@ impl World {
         {
             let Some(scripted) = script.calls.get_mut(&c).and_then(|calls| calls.pop_front())
             else {
-                // The fault phase is lasting longer than planned, so try again later.
+                // The client has no recorded calls left, but fault injection is lasting longer than
+                // planned. Try again later.
                 self.schedule_call(c, MS);
                 return None;
             };
@@ -130,7 +133,7 @@ impl World {
         Some((group, call))
     }
 
-    /// Takes the run's tape, if it was recorded.
+    /// Returns the run's recorded decisions, or `None` if it was not recorded.
     pub(super) fn take_tape(&mut self) -> Option<Tape> {
         let mut decisions = self.plan.decisions();
         decisions.append(self.decisions.kept.as_mut()?);

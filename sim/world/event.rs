@@ -13,7 +13,7 @@ use std::rc::Rc;
 /// Identifies one process of a member. Each start gets a new number.
 pub type Process = u64;
 
-/// The route and metadata of one copy of a frame.
+/// The sender, receiver and metadata of a peer message in flight. Each duplicate has its own.
 #[derive(Clone, Copy, Debug)]
 pub struct Way {
     pub from: usize,
@@ -115,8 +115,8 @@ pub enum Event {
 impl Event {
     pub(super) const NEMESIS: u64 = 8;
 
-    /// Orders events that have the same time. Fault actions come first, so that replaying a
-    /// recording orders them as the original run did.
+    /// Returns the sort key for events that have the same time. Fault actions come first, so that a
+    /// replay runs such events in the same order as the original run.
     pub(super) fn rank(&self) -> u8 {
         u8::from(!matches!(self, Event::Nemesis))
     }

@@ -19,13 +19,13 @@ impl World {
         self.run_to(last_stop, |world| {
             !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
         })?;
-        // The leader may have just been removed.
+        // Allow time for an election, in case the leader has just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
         // Split votes last longer when every remaining member is needed and pre-vote is off.
         let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.run_to(self.now_us + self.bound_us(), is_led)?;
-        // A member may still stop during the idle period, at the run's crash point (`Point`) or
-        // because it finds injected damage.
+        // Count the members' stops, because one may still occur in the idle period: at a requested
+        // crash point (`Point`), or when a member finds injected damage.
         let stops = |world: &World| {
             let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
             (world.report.restarts, found.count())
@@ -44,8 +44,8 @@ impl World {
         let rested = |world: &World| members.iter().all(|m| world.pending_work(*m).is_none());
         let mut left = u64::MAX;
         let is_done = loop {
-            // Keep waiting while there is progress. With a tiny cache, every few removed versions
-            // need a checkpoint.
+            // Keep waiting as long as compaction keeps removing versions. It can be slow, because
+            // with a tiny cache it needs a checkpoint after every few versions.
             let before = std::mem::replace(&mut left, self.versions_held(&members));
             if left >= before {
                 break false;
@@ -62,7 +62,8 @@ impl World {
             pending_work.unwrap_or_default()
         );
         for &m in &members {
-            // A busy WAL is checked when it finishes its work.
+            // Check the WAL's size only if the WAL is idle. A busy one is checked when it finishes
+            // its work.
             let log = self.slots[m].live.as_ref().map(|live| &live.member.log);
             if log.is_some_and(|log| log.waiting() == 0 && !log.needs_upkeep()) {
                 self.check_log_length(m)?;
@@ -170,8 +171,8 @@ impl World {
         if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
             return Some(format!("member {m} rests and has {unsaved} entries in memory alone"));
         }
-        // The file is shrunk at the end of a checkpoint. Changes since then may still use the free
-        // space.
+        // The store file is shrunk at the end of a checkpoint, so check its size only if nothing
+        // has changed since the last one.
         if unsaved == 0 && applier.is_too_long() {
             return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
         }

@@ -362,8 +362,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a response is not sent too early. Before it, a write must have been published to
-    /// watchers, and the core must have acted on any alarm or change to the root group's state.
+    /// Checks that a response is not sent too early. A write must first be published to the
+    /// watchers. An alarm or a change to the root group's state must first be handled by the core.
     fn check_not_too_early(
         &mut self,
         m: usize,
@@ -444,15 +444,17 @@ impl World {
     /// Checks an automatic compaction against the retention.
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
-        // Check a compaction only when it starts, not when it finishes. A member that has fetched a
-        // Raft snapshot or lost its disk must also wait for the whole retention before it compacts.
+        // Check a compaction only when it starts; `took_ms` is set when it finishes. The check also
+        // applies to a member that has fetched a Raft snapshot or lost its disk, which must wait
+        // for a whole retention period before it compacts.
         if progress.took_ms.is_some() {
             return Ok(());
         }
         let roots = self.live(m).roots.clone();
         let kept =
             roots.iter().filter_map(|root| auto_compaction::kept_ms(&self.plan, root, group)).min();
-        // The member's clock rounds down to whole milliseconds, so allow one less.
+        // Allow 1 ms less than the retention, because the member's clock rounds down to whole
+        // milliseconds.
         let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
         self.checkers.ages.compacts(self.now_us, keep_us, group, progress.revision)
     }
@@ -502,8 +504,8 @@ impl World {
             self.schedule_restart(m, self.now_us + self.plan.tick_us);
             return Ok(());
         }
-        // A wiped member may learn that it has lost acknowledged entries from a delayed heartbeat,
-        // instead of from a refused handshake.
+        // A wiped member may stop for two reasons: its peers refused its handshake, or a delayed
+        // heartbeat showed that it has lost entries that it had acknowledged.
         let was_refused =
             matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
         ensure!(wiped && was_refused, "unwanted-stop", "member {m} stops by itself: {reason:?}");

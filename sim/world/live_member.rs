@@ -146,7 +146,8 @@ pub struct Found {
     pub logs: BTreeMap<GroupId, LogShape>,
     /// The number of the latest checkpoint, or what is wrong with the store.
     pub checkpoint: Result<u64, String>,
-    /// The result of verifying the previous checkpoint.
+    /// The result of verifying that the member could also start from the store's previous
+    /// checkpoint.
     pub older: Result<(), String>,
 }
 
@@ -185,8 +186,8 @@ impl Live {
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;
         member.state.bounds = plan.state_bounds();
-        // Read what would survive a power failure now. It must include everything that the member
-        // starts from.
+        // Read the state that would survive a power failure right now. A member must start only
+        // from durable state, so the caller compares the two.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
@@ -307,8 +308,8 @@ impl Live {
         self.bound(self.endpoint.identity.node) == Some(self.endpoint.identity.incarnation)
     }
 
-    /// Adds the members that a peer reported to the transport's table of known peers, as
-    /// `transport::roster` does.
+    /// Adds the members in `root`, which a peer has reported, to the transport's table of known
+    /// peers. In production, `transport::roster` does this.
     pub fn heard_of(&mut self, root: &ClusterState) {
         self.endpoint.heard_of(root);
     }
@@ -323,7 +324,7 @@ impl Live {
         self.member.core.root().clone()
     }
     /// Returns whether the transport's table of known peers has recorded the removal of `node`. The
-    /// core iteration that applies a removal sends its frames before that table is updated.
+    /// table lags the core slightly: the iteration that applies a removal sends its messages first.
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.endpoint.book.is_removed(node)
     }

@@ -18,11 +18,11 @@ use std::rc::Rc;
 /// that, a new one replaces an old one.
 const KEPT_MAX: usize = 64;
 
-/// A copy of a message that is held until its receiver becomes leader.
+/// A duplicate of a message, which the network holds back until its receiver becomes leader.
 pub struct Kept {
     way: Way,
     what: Rc<NodeMessage>,
-    /// Delay between the receiver's election and the copy's arrival.
+    /// How long after the receiver becomes leader the duplicate arrives.
     after_us: u64,
 }
 
@@ -102,7 +102,8 @@ impl World {
         if kept.len() < KEPT_MAX {
             return kept.push(copy);
         }
-        // Replace a random copy, so that some very old ones remain.
+        // The list is full. Replace a random duplicate instead of the oldest, so that some very old
+        // ones remain.
         let at = (copy.after_us % KEPT_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
         self.report.trace.record_fate(
@@ -141,7 +142,8 @@ impl World {
         let Some(live) = slot.live.as_ref().filter(|_| slot.process == sent_by) else {
             return true;
         };
-        // Any frame counts as a heartbeat for the quiescent groups that its sender leads.
+        // With several groups, any message can look like a sign of life, because it counts as a
+        // heartbeat for the quiescent groups that its sender leads.
         if live.group_ids().len() > 1 {
             return true;
         }
@@ -172,8 +174,8 @@ impl World {
             self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why.name()));
             return Ok(());
         }
-        // A delayed duplicate may reach a restarted process, but not a wiped member, with which no
-        // peer would connect.
+        // Drop the message if the receiver has restarted since it was sent. A delayed duplicate is
+        // still delivered, unless the receiver was wiped, because no peer would connect to it then.
         if (!is_late || slot.wiped) && receiver != slot.process {
             self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
             return Ok(());

@@ -272,9 +272,8 @@ impl World {
     fn run(&mut self) -> Checked {
         self.begin()?;
         assert!(!is_corrupted("panic"), "the canary");
-        // Let the cluster start undisturbed, so that the members learn each other's incarnations
-        // (data directory IDs). In some runs the first fault still comes early enough to disrupt
-        // this.
+        // Delay the first fault, so that the members can learn each other's incarnations (data
+        // directory IDs). In some runs the fault still comes before they have.
         self.chaos.nemesis.turn();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.schedule_act(self.plan.election_us() * 3 + gap);
@@ -308,9 +307,9 @@ impl World {
         Ok(())
     }
 
-    /// Reseeds the latency generator (`noise`) for code that runs between events. Otherwise
-    /// latencies would depend on the previous event. That may be a nemesis round that did nothing,
-    /// which a replay omits.
+    /// Reseeds the random generator for latencies (`noise`) from the current time, for code that
+    /// runs between events. Otherwise latencies would depend on the previous event. That can differ
+    /// in a replay, which omits the nemesis events that injected no fault.
     fn reseed_noise(&mut self) {
         self.decisions.noise =
             Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), u64::MAX));
@@ -351,7 +350,8 @@ impl World {
             },
             None => event,
         };
-        // A nemesis round counts as an event only if it produces an act (`run_nemesis`).
+        // A nemesis event is traced only if it injects a fault, so `run_nemesis` takes care of
+        // that.
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }

@@ -1,6 +1,6 @@
 //! Runs reads in time slices, as the API does: a few keys at a time, while the member keeps
-//! applying, compacting and checkpointing. The response must reflect the state in which the read
-//! began, or the state that a transaction's range saw.
+//! applying, compacting and checkpointing. The response must still reflect a single state: the one
+//! in which the read began or, for a range in a transaction, the one that the transaction saw.
 
 use super::World;
 use super::event::Event;
@@ -20,9 +20,10 @@ pub struct Reading {
     /// The transaction's comparisons, until they are evaluated.
     txn: Option<TxnRead>,
     left: VecDeque<RangeRead>,
-    /// Total value size of the next range, once a first pass has measured it.
+    /// Each range is read in two passes, and the first only adds up the sizes of its values. This
+    /// is that total in bytes, or `None` during the first pass.
     measured: Option<usize>,
-    /// Bytes of the current range that have been measured or read so far.
+    /// Bytes of values seen so far in the current pass over the current range.
     bytes: usize,
     kvs: Vec<KeyValue>,
     done: Vec<RangeReply>,

@@ -24,7 +24,7 @@ const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 /// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
-/// Counts of the checks that the sampled checkers performed.
+/// How many of each kind of sampled check a run has performed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sampled {
     pub replicas: u64,

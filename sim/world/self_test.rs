@@ -109,8 +109,9 @@ fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Ch
     run_self_test(rule, |corrupt| act(&mut small(), corrupt));
 }
 
-/// Runs a self-test that calls the same `act` with and without corruption. The checker's input is
-/// corrupted by the code that calls `invariants::is_corrupted`.
+/// Runs a self-test that calls `act` twice, each time on a new world. In one of the calls
+/// `invariants::is_corrupted(rule)` is true, so the code that gathers the checker's input corrupts
+/// it.
 fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
     run_self_test(rule, |corrupt| {
         let mut world = small();
@@ -154,7 +155,8 @@ fn releases() {
         root.version = ClusterVersion::V1;
         world.chaos.roster.root = root.clone().into();
         root.version = ClusterVersion::LATEST;
-        // Without a running process, the check of the member's own release is skipped.
+        // Remove the member's process, so that `check_version` skips its check of the running
+        // release and gets to the invariant under test.
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
@@ -455,7 +457,8 @@ fn space_and_idle() {
         let alarm = Command::Alarm(AlarmRequest { action, member, kind });
         world.start_call(0, G, Call::Write(alarm));
         later(world, SECOND)?;
-        // A member that gets no ticks never checks whether it can clear the alarm.
+        // In the corrupted case the members get no ticks, so they never check whether they can
+        // clear the alarm.
         let until_us = if corrupt { u64::MAX } else { 0 };
         world.slots.iter_mut().for_each(|slot| slot.starved_until_us = until_us);
         world.check_alarms_clear(G, SECOND)

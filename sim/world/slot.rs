@@ -23,7 +23,7 @@ pub enum Condition {
     Gone(Gone),
 }
 
-/// Why a member is gone.
+/// Why a member is permanently down.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Gone {
     /// The member found its files damaged and waits for an operator.
@@ -85,7 +85,7 @@ pub struct Slot {
     pub slow_until_us: u64,
     /// The disk is full until this time.
     pub full_until_us: u64,
-    /// The fault that damaged the member's files at rest.
+    /// The fault that corrupted data already on the member's disk, if any.
     pub damaged: Option<Fault>,
     /// An earlier copy of the disk, which supplies stale data when damage is injected.
     pub earlier: Option<MemDisk>,
@@ -97,11 +97,14 @@ pub struct Slot {
     pub rolling: bool,
     /// The disk error or power failure that is armed on the member's disk.
     pub sabotaged: Option<Fault>,
-    /// The member crashes just before the n-th effect from now. 0 means no such crash.
+    /// If this is n > 0, the member crashes just before its n-th effect from now, such as a send or
+    /// a response.
     pub crash_in_effects: u64,
-    /// The member crashes between this pair of effects, at its n-th occurrence from now.
+    /// If this is `(pair, n)`, the member crashes between the two effects of `pair`, the n-th time
+    /// from now that one follows the other.
     pub crash_at_pair: Option<(Pair, u64)>,
-    /// The random number that picks the pair for another `crash-rare` after the next restart.
+    /// If set, the `crash-rare` fault is injected again after the next restart. This random number
+    /// selects where it crashes.
     pub rare_again: Option<u64>,
     pub restart_at_us: u64,
     /// Whether a restart is scheduled.

@@ -29,7 +29,8 @@ use tokio::sync::Notify;
 
 /// How long a client waits before it dials the next member.
 const REDIAL_US: u64 = 50 * MS;
-/// Maximum number of catch-up passes at a time, as in production.
+/// Maximum number of consecutive passes that read past events for lagging watchers, as in
+/// production.
 const PASSES_MAX: usize = 64;
 /// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
 /// responses to requests are always queued.
@@ -57,7 +58,7 @@ pub enum Watching {
         stream: u64,
         asked: Asked,
     },
-    /// The client has read a message, which frees space in the window.
+    /// The client has read a message, so the member may send one more on the stream.
     Taken {
         stream: u64,
     },

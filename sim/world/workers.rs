@@ -21,8 +21,8 @@ const HAND_OVER_US: u64 = 20;
 /// Interval at which a stalled step checks whether the stall has ended.
 const STALL_SLICE_US: u64 = 10 * MS;
 
-/// Result of a worker step: whether its effects have all been handled already. The outer error is a
-/// violated invariant, and the inner one a storage error.
+/// Result of a worker step. The value is true if all of the step's effects have already been
+/// handled. The outer error is a violated invariant, and the inner one a storage error.
 type Done = Result<Result<bool, StorageError>, Violation>;
 
 impl World {
@@ -237,8 +237,8 @@ impl World {
     fn applied(&mut self, m: usize, batch: &AppliedBatch, before: LogIndex) -> Checked {
         let node = self.slots[m].node;
         let group = batch.group;
-        // Skip configuration changes that this replica had applied before, because it does not
-        // accept or reject them again.
+        // Check only the configuration changes that are new to this replica. It does not decide
+        // again whether to accept a change that it had applied before.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
             let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
             self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;

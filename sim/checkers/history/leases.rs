@@ -1,8 +1,8 @@
 //! Checks leases against true time, which is the simulator's clock and is not visible to members.
 //!
 //! A successful grant or keepalive *renews* a lease as of the time at which the call began. The
-//! leader may expire the lease only after its TTL has passed since then, reduced by the plan's
-//! maximum clock drift. Reported remaining TTLs must be consistent with the same renewals.
+//! leader may expire the lease only once a full TTL has passed since then, less an allowance for
+//! clock drift. Reported remaining TTLs must be consistent with the same renewals.
 //! `World::check_lease_expiry` verifies that leases do expire eventually.
 
 use super::LeaseRules;
@@ -39,8 +39,8 @@ pub(super) struct Leases {
     renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
 }
 
-/// Maximum number of renewals remembered per lease. If a TTL query began before all remembered
-/// renewals, its result is not checked for being too low.
+/// Maximum number of renewals remembered per lease. They give a lower bound for the TTL that a
+/// query may report. A query that began before all remembered renewals has no lower bound.
 const RENEWALS_MAX: usize = 16;
 
 impl Leases {
@@ -234,7 +234,8 @@ pub(super) fn self_check() {
     let leader = Some(LeaseLeader { term: Term(1), applied: index(1) });
     let end = Command::LeaseRevoke { ids: vec![id], leader };
     let at = |seconds: f64| (seconds * SECOND_US as f64) as u64;
-    // On a clock that runs 1 % fast, the lease expires at about 14.90 s.
+    // The lease was renewed at 5 s with a TTL of 10 s. On a clock that runs 1 % fast, it may expire
+    // at about 14.90 s.
     control("lease-early", |corrupt| {
         let seconds = if corrupt { 14.89 } else { 14.91 };
         leases.check_expiry(at(seconds), g, &log(2), &end, &model)
@@ -242,7 +243,8 @@ pub(super) fn self_check() {
     let left = |seconds, granted, left| {
         leases.check_time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)
     };
-    // Nine seconds remain, less 1 % and rounded down. A new leader may add a grace period.
+    // At 6 s, 9 s of the TTL remain, or 8 s after clock drift and rounding down. A new leader's
+    // grace period may make the reported TTL longer.
     control("lease-time", |corrupt| left(6.0, 10, if corrupt { 6 } else { 8 }));
     control("lease-time", |corrupt| left(6.0, 10, if corrupt { 13 } else { 12 }));
     control("lease-time", |corrupt| left(6.0, if corrupt { 11 } else { 10 }, 8));
@@ -257,7 +259,8 @@ pub(super) fn self_check() {
     let before = [id];
     leases.changed(Some(at(20.0)), index(3), &before, &Model::default());
     let leases = RefCell::new(leases);
-    // The lease expired at 20 s, which breaks the promise of a renewal at 11 s but not at 9 s.
+    // The lease expired at 20 s and has a TTL of 10 s. That is too early if a renewal began at 11
+    // s, but not if it began at 9 s.
     control("lease-early", |corrupt| {
         let began_us = at(if corrupt { 11.0 } else { 9.0 });
         leases.borrow_mut().record_renewal(at(21.0), id, began_us, 10)
@@ -266,7 +269,8 @@ pub(super) fn self_check() {
     let behind = |corrupt| index(if corrupt { 3 } else { 2 });
     control("lease-undead", |corrupt| leases.check_alive(g, id, behind(corrupt)));
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
-    // A lease list may come from a log index before the lease's ID was reused.
+    // Grant the same ID again at index 4. A lease list read at an earlier index must still match
+    // the leases of that index.
     let mut leases = leases;
     leases.changed(None, index(4), &[], &model);
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));

@@ -115,7 +115,7 @@ struct Open {
     call: Call,
     started_us: u64,
     floor: Floor,
-    /// The user that the receiving member resolved the call's credentials to.
+    /// The user that the call was authenticated as, by the member that received it.
     caller: Option<Caller>,
 }
 
@@ -333,9 +333,13 @@ impl History {
 
     /// Finds the log index of a write whose response does not include one.
     ///
-    /// Returns the first entry that has the same command, has an outcome for which `fits` is true,
-    /// is not yet matched to another response, and follows everything acknowledged before the call
-    /// began. If there is none, the error lists the entries that match in all but the outcome.
+    /// Returns the first entry that:
+    /// - has the call's command,
+    /// - follows everything acknowledged before the call began,
+    /// - is not yet matched to another response, and
+    /// - has an outcome for which `fits` is true.
+    ///
+    /// If there is none, the error lists the entries that fail only the last condition.
     pub fn find_index(
         &self,
         call: CallId,

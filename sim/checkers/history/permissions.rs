@@ -138,7 +138,7 @@ fn shown(txn: &TxnReply, keys: &mut Vec<Bytes>) {
 }
 
 impl History {
-    /// Records the user that the receiving member resolved the call's credentials to.
+    /// Records the user that the call was authenticated as, by the member that received it.
     pub fn set_caller(&mut self, call: CallId, caller: Option<Caller>) {
         if let Some(open) = self.open.get_mut(&call) {
             open.caller = caller;
@@ -276,7 +276,8 @@ pub(super) fn self_check() {
         let mut h = scenario()?;
         let call = h.begin(20, G, Call::Write(put("root's")));
         h.set_caller(call, Some(by(ROOT, 9)));
-        // The caller is root in both cases; the bad case commits with a different auth revision.
+        // The call was authenticated as root at auth revision 9. In the corrupted case, its log
+        // entry names auth revision 10.
         let logged = by(ROOT, if corrupt { 10 } else { 9 });
         let index = commit(&mut h, Some(logged), put("root's"))?;
         let prev_kv = h.model(G).range_at(&read("b"), 2).kvs.pop();

@@ -270,8 +270,8 @@ fn is_apply_error(error: &ApiError) -> bool {
     ) || is_refusal(error)
 }
 
-/// Returns whether `error` is an authorization failure. It arises either when the command is
-/// applied, or in the member's check before proposing; in the latter case `never` is set.
+/// Returns whether `error` is an authorization failure. A member can return one before it proposes
+/// the command (with `never` set in `Answer::Failed`), or when it applies the command.
 pub fn is_refusal(error: &ApiError) -> bool {
     matches!(
         error,

@@ -144,8 +144,8 @@ fn writes() {
         let mut h = History::new(1, 0);
         h.commit(1, G, &log(if corrupt { 2 } else { 1 }), Some(proposal(1, put("a"))))
     });
-    // The bad case matches the first write to a call that began after the second write was
-    // acknowledged.
+    // Puts of "a" and "b" commit in that order. In the corrupted case, the result of "a" goes to a
+    // call that began after "b" was acknowledged.
     control("real-time-order", |corrupt| {
         let mut h = History::new(1, 0);
         let early = h.begin(1, G, Call::Write(put("a")));

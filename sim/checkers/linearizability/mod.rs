@@ -82,7 +82,7 @@ enum Step {
     },
     Present,
     Absent,
-    /// A txn compare with the result `holds`.
+    /// The call evaluated a txn compare. `holds` says whether the compare was true.
     Compare {
         compare: Compare,
         holds: bool,
@@ -143,8 +143,8 @@ impl Record {
         Ok(verdict)
     }
 
-    /// Checks that header revisions never decrease in real time, and that each write has a new
-    /// revision.
+    /// Checks that no response has a lower header revision than one that arrived before its call
+    /// began, and that each write has a new revision.
     fn revisions_in_order(&self) -> Checked {
         let mut ends: Vec<(u64, GroupId, i64)> = Vec::new();
         for recorded in &self.calls {

@@ -211,7 +211,8 @@ fn compare_steps(txn: &TxnRequest, reply: &TxnReply, key: &Bytes, steps: &mut Ve
 }
 
 fn branch_compares(txn: &TxnRequest, holds: bool, key: &Bytes, steps: &mut Vec<Step>) {
-    // The response does not say which of several compares failed.
+    // A failed txn with several compares does not reveal which of them failed, so nothing can be
+    // concluded about this key.
     if !holds && txn.compare.len() != 1 {
         return;
     }

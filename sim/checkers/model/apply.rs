@@ -226,8 +226,9 @@ impl Write<'_> {
 
     fn record(&mut self, key: &Bytes, kv: Option<KeyValue>) {
         let main = self.model.revision + 1;
-        // An earlier change in the same revision does not count as the previous version. A newly
-        // created key has no previous version, even if this revision also deleted the key.
+        // `prev_kv` is the key's version before this revision, so earlier changes in the same
+        // revision are ignored. A newly created key has no `prev_kv`, even if this revision first
+        // deleted an older version of the key.
         let is_created = kv.as_ref().is_some_and(|kv| kv.create_revision == main);
         let before = if is_created { None } else { self.model.version_at(key, main - 1) };
         let prev_kv = before.cloned();

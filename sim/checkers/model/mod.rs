@@ -51,7 +51,7 @@ pub struct Outcome {
 pub struct Change {
     pub revision: i64,
     pub key: Bytes,
-    /// `None` for a delete.
+    /// The key-value pair after the change, or `None` for a delete.
     pub kv: Option<KeyValue>,
     pub prev: Option<KeyValue>,
 }
@@ -69,8 +69,8 @@ pub struct Model {
     events: Vec<Vec<Event>>,
     /// Every revision at which the keyspace was ever compacted.
     compactions: BTreeSet<i64>,
-    /// Whether a restore bumped the revision. The store then holds one marker version, which
-    /// belongs to no key, at the last skipped revision.
+    /// Whether a restore bumped the revision. The product's store then holds one extra version,
+    /// which belongs to no key and marks the bumped revision.
     has_skipped: bool,
 }
 
@@ -100,9 +100,9 @@ impl Model {
     pub fn has_lease(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
-    /// Returns whether lease `id` exists and is the one that `leader`, if given, meant in its
-    /// command. A lease granted after that leader's applied index is a different lease with the
-    /// same ID.
+    /// Returns whether lease `id` exists and is the lease that a command refers to. For a command
+    /// that a leader issued, `leader` has that leader's applied index at the time. A lease granted
+    /// after that index is a different lease that reuses the ID.
     pub fn is_targeted(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
         let was_known = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
         self.leases.get(&id).is_some_and(was_known)

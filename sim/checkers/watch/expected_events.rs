@@ -51,8 +51,9 @@ impl WatchChecker {
             }
     }
 
-    /// Returns the matching events of `revision`. With `thinned`, returns only the last change of
-    /// each key, which is all that is sure to survive a compaction at that revision.
+    /// Returns the events of `revision` that match this watch. With `thinned`, returns only the
+    /// last change of each key, because a compaction at `revision` may have removed the earlier
+    /// ones.
     fn of_revision<'m>(&self, model: &'m Model, revision: i64, thinned: bool) -> Vec<&'m Event> {
         let events = model.events_at(revision);
         let mut wanted: Vec<&Event> = Vec::new();

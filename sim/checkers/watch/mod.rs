@@ -40,7 +40,8 @@ pub struct WatchPlan {
     pub progress_ms: u64,
     /// Mean time that a slow watcher takes to read one message.
     pub slow_us: u64,
-    // Whether watchers use filters. Like the features below, filters may be off for a whole run.
+    // Which features the watchers use in this run: event filters, `prev_kv`, past start revisions,
+    // dropping the connection, and invalid requests.
     pub filters: bool,
     pub prev_kv: bool,
     pub past: bool,

@@ -59,8 +59,8 @@ pub struct WatchCounts {
 struct Watch {
     checker: WatchChecker,
     progress_notify: bool,
-    /// The requested start revision. Once the watch has been created on any member (`begun`), it
-    /// resumes from `checker.next` instead.
+    /// The start revision of the first create request. Once a member has created the watch
+    /// (`begun`), later requests resume from `checker.next` instead.
     start: i64,
     begun: bool,
     /// The watch ID on the current stream.
@@ -110,8 +110,8 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // With the `GroupMove` fault, add one to the group ID so that the choice includes the next
-        // group to be created. That group moves between members.
+        // Runs with the `GroupMove` fault create one more group, which moves between members. Shift
+        // the range of group IDs by one, so that this group can be chosen.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);

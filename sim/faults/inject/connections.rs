@@ -59,7 +59,8 @@ impl World {
         }
     }
 
-    /// Stops `member` from reading for `for_us`. Its peers close their streams after `SILENCE_US`.
+    /// Stops `member` from reading its sockets for `for_us`. If that exceeds the transport's
+    /// timeout (`SILENCE_US`), its peers close their streams to it.
     pub(super) fn stop_reading(&mut self, member: usize, for_us: u64, why: Fault) {
         let until_us = self.now_us + for_us;
         let process = self.slots[member].process;
@@ -93,7 +94,8 @@ impl World {
         }
     }
 
-    /// Clogs the links of some members one after the other, and releases them in a different order.
+    /// Starts delaying all messages of some members, one member after another, and then releases
+    /// the members in random order.
     pub(super) fn swizzle(&mut self, draw: u64) {
         self.report.faults.fired(Fault::Swizzle);
         let mut rng = Prng::new(draw);
@@ -111,9 +113,11 @@ impl World {
         }
     }
 
-    /// Cuts the link from `member` to `other` (or to every peer) if `turns` is even, and restores
-    /// it otherwise. Schedules the next toggle until `turns` runs out. Without `other`, a cut hits
-    /// a group's leader instead of `member`, if there is one.
+    /// Toggles the link between `member` and `other`: cuts it if `turns` is even, and restores it
+    /// otherwise. Schedules the next toggle until `turns` runs out.
+    ///
+    /// If `other` is `None`, all of the member's links are toggled, and each cut targets a group's
+    /// leader instead of `member` if there is one.
     pub(super) fn flap(&mut self, member: usize, other: Option<usize>, period_us: u64, turns: u64) {
         let group = self.group_by(turns);
         let fresh = turns.is_multiple_of(2);

@@ -45,7 +45,8 @@ impl World {
         self.note(|| format!("{m} crashes"));
     }
 
-    /// Arms a crash between two effects of one step (`World::crashes_before`).
+    /// Makes member `m` crash just before its `after`-th effect from now, such as a send or a
+    /// response (see `World::crashes_before`).
     pub(super) fn crash_between(&mut self, m: usize, after: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let slot = &mut self.slots[m];
@@ -56,8 +57,9 @@ impl World {
         }
     }
 
-    /// Arms a power failure between two effects that rarely follow each other. Crashing after a
-    /// random number of effects, as `crash_between` does, nearly always hits a common pair.
+    /// Arms a power failure between two effects (such as a disk write and a send) that rarely
+    /// follow each other. Crashing after a random number of effects, as `crash_between` does,
+    /// nearly always hits a common pair.
     pub(super) fn crash_rare(&mut self, m: usize, draw: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let Some(pair) = self.report.effects.rare_pair(draw) else { return };
@@ -82,8 +84,8 @@ impl World {
         self.note(|| format!("{m} is to crash between {} and {}", pair.0, pair.1));
     }
 
-    /// Arms one more `crash-rare` fault on every member at the end of the fault phase, if this run
-    /// injects crashes.
+    /// Calls `crash_rare` on every running member when fault injection ends, if this run injects
+    /// crashes.
     pub fn crash_rarely_at_the_end(&mut self) {
         const CRASHES: [Fault; 4] =
             [Fault::Crash, Fault::CrashInWrite, Fault::CrashBetween, Fault::CrashRare];

@@ -47,7 +47,7 @@ impl World {
             (FaultOp::SyncDir, 3),
         ];
         let (op, often) = OPS[(draw % OPS.len() as u64) as usize];
-        // Operations such as reads and unlinks cannot run out of space.
+        // Only these operations can fail for lack of space.
         let may_fill = matches!(
             op,
             FaultOp::Create | FaultOp::Write | FaultOp::Sync | FaultOp::SetLen | FaultOp::Allocate
@@ -92,9 +92,10 @@ impl World {
         }
     }
 
-    /// Stops a member after an out-of-space error, and restarts it once there is space. A full disk
-    /// may make startup fail. It must never stop a running member, unless an injected fault fails a
-    /// write whose space was reserved.
+    /// Stops a member after an out-of-space error, and restarts it once there is space.
+    ///
+    /// A full disk may make startup fail, but must never stop a running member. The exception is an
+    /// injected disk error, which can fail a write even though its space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         ensure!(
             doing == "boot" || self.slots[m].sabotaged.is_some(),
@@ -151,7 +152,7 @@ impl World {
             (false, false) => slot.disk.kill_process(),
         }
         let gone = slot.disk.lost();
-        // Without unsynced writes, a power failure is just a crash.
+        // Count these faults only if there were unsynced writes to lose or tear.
         for (on, fault) in [(lost, Fault::LostWrites), (torn, Fault::TornWrites)] {
             if on && doubtful {
                 self.report.faults.fired(fault);

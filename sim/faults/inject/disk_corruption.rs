@@ -21,16 +21,17 @@ use std::path::{Path, PathBuf};
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const META_PAGES: usize = 2;
-/// Bit rot hits up to 2^(`ROT_DOUBLINGS` - 1) locations.
+/// Bit rot corrupts at most 2^(`ROT_DOUBLINGS` - 1) locations in a file.
 const ROT_DOUBLINGS: u64 = 6;
 const EIO: i32 = 5;
 const DAMAGES: [Fault; 5] =
     [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
 
 impl World {
-    /// Copies the member's disk, and schedules the damage `wait_us` later. The copy is the source
-    /// of stale pages. Comparing it with the later disk also shows which part of the WAL is
-    /// followed by newer writes, and so may be damaged.
+    /// Copies the member's disk, and schedules damage to the disk for `wait_us` later.
+    ///
+    /// The copy supplies stale pages. It also shows which part of the WAL has been written since.
+    /// Only the part before that may be damaged, so that the damage cannot pass for a torn tail.
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
@@ -43,8 +44,8 @@ impl World {
         let slot = &self.slots[m];
         let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);
-        // Damage each member only once, so that an error can be attributed to one fault. Checking
-        // `lost` is not enough, because that set omits learners.
+        // Damage each member only once, so that an error can be attributed to one fault. `lost`
+        // holds only voters, so check the member's own flags to cover learners too.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.sabotaged.is_none() && whole;
         fresh && quiet && self.has_quorum_without(&lost)
@@ -130,8 +131,8 @@ impl World {
         self.report.faults.fired(fault);
         self.slots[m].damaged = Some(fault);
         self.note(|| format!("{m}: {} in {} at {offset}", fault.name(), path.display()));
-        // A running member has most data in memory and would rewrite it before reading it, so often
-        // restart the member.
+        // Restart the member half of the time, so that it reads the damaged bytes. A running member
+        // has most data cached, and would usually overwrite them unread.
         if self.slots[m].live.is_some() && rng.chance(1, 2) {
             self.power_off(m);
             self.schedule_restart(m, self.now_us + self.plan.tick_us);
@@ -213,8 +214,9 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Returns the first offset at which a WAL file has changed since the copy `old`, or `None` if it
-/// has not. Damage before that offset cannot be mistaken for a torn tail.
+/// Returns the first offset at which the WAL file `new` differs from its earlier copy `old`, if
+/// any. Newer data follows everything before that offset, so damage there cannot pass for a torn
+/// tail.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

@@ -40,7 +40,8 @@ impl World {
         if let Err(error) = put(lab, b"since the copy") {
             return failed(&error);
         }
-        // Let the leader learn that all members have the entry.
+        // Run for one election timeout, so that the leader learns that all members have the new
+        // entry.
         let ended = |lab: &Lab| matches!(lab.stopped.get(&m), Some(StopReason::OlderCopy { .. }));
         if let Err(error) = lab.run(1, |_| false) {
             return failed(&error);
@@ -60,7 +61,7 @@ impl World {
             "member {m} goes on with an older copy: {has_stopped:?}, {:?}",
             lab.stopped
         );
-        // Give the member its up-to-date directory back, as if it had been replaced.
+        // For the second test, restart the member on its up-to-date data directory.
         if let Err(error) = lab.restart(m, &self.plan, setup, &disks[m].fork(), process) {
             return failed(&error);
         }

@@ -20,8 +20,8 @@ use quorate_engine::io::Disk;
 use quorate_storage::wal::WalOptions;
 use std::sync::Arc;
 
-/// The fault is skipped if a run has had more members than this, because too few slots would be
-/// left for new ones.
+/// The fault is skipped if a run has had more members than this. A run can have only `SLOTS_MAX`
+/// members in total, and the survivor must be able to add new ones.
 const SLOTS: usize = 5;
 /// Number of times that the operator tries to add a member.
 const ADD_ATTEMPTS: u64 = 24;
@@ -41,10 +41,10 @@ impl World {
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
             let slot = &self.slots[*m];
-            // Only a member whose Raft logs end exactly at the commit index may be the survivor.
-            // Shorter logs can result from a just-fetched snapshot, which is not durable until the
-            // next checkpoint. Longer logs, as after a recent election, hold entries that the
-            // survivor would apply without the checkers seeing them.
+            // Choose a survivor whose Raft logs all end exactly at the commit index. A log can be
+            // shorter after a Raft snapshot, which is not durable until the next checkpoint. A log
+            // can be longer after a recent election, and the survivor would then apply entries that
+            // the checkers never saw.
             let has_all = |live: &Live| {
                 let holds = |group| {
                     let last = live.raft_state(group).map(|raft_state| raft_state.last);

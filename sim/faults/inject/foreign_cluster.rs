@@ -104,8 +104,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets `member` and the foreign member in slot `at` dial each other, and checks that both
-    /// refuse.
+    /// Lets `member` and the member of another cluster that has taken the address of member `at`
+    /// dial each other. Checks that both refuse.
     pub(super) fn meet_foreign(&mut self, member: usize, at: usize) -> Checked {
         self.report.trace.word(1 + at as u64);
         // Use the member's own clock. After a freeze of minutes, a slow clock is seconds behind
@@ -142,8 +142,8 @@ impl World {
         Ok(())
     }
 
-    /// Delivers a frame that was in flight to the replaced member to the foreign process instead,
-    /// and checks that the frame cannot be mistaken for the start of a stream.
+    /// Delivers a frame meant for member `to` to the member of another cluster that has taken its
+    /// address. Checks that the frame cannot be mistaken for a handshake.
     pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {
@@ -166,9 +166,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the member refuses another cluster's ID, impostors and impossible terms. As in
-    /// etcd, client requests carry no cluster ID, so the wrong ID is tested only on peer streams,
-    /// of both kinds.
+    /// Checks that the member refuses another cluster's ID, impostors and impossible terms. The
+    /// wrong ID is tested on message streams and bulk streams. It is not tested on client requests,
+    /// which carry no cluster ID, as in etcd.
     pub(super) fn check_wrong_identities(&mut self, m: usize) -> Checked {
         let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
         if self.slots[m].wiped {

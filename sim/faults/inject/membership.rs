@@ -25,12 +25,13 @@ use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// First request ID (`Token`) of the nemesis' own requests. Clients use far smaller ones.
+/// First request ID (`Token`) of the requests that fault injection sends. Clients use far smaller
+/// IDs.
 const TOKENS: u64 = 1 << 40;
 /// Maximum number of voters. A larger cluster would only make the run slower.
 const VOTERS_MAX: usize = 7;
-/// No member is added once a run has had this many. The remaining slots are for additions that
-/// commit late.
+/// No more additions are requested once a run has had this many members. The hard limit,
+/// `SLOTS_MAX`, is higher, to allow for requested additions that commit late.
 const MEMBERS_MAX: usize = 8;
 /// Maximum number of groups created in one run.
 const CREATED_MAX: u64 = 3;
@@ -58,8 +59,8 @@ pub struct Roster {
     /// The root group's state after each log index, with the first member that reported it.
     reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
     asked: Option<Asked>,
-    /// New members whose addition was requested. Each needs a slot if its change commits, which may
-    /// happen minutes after the request timed out.
+    /// New members whose addition was requested. Each counts toward `SLOTS_MAX`, because its
+    /// addition may still commit minutes after the request timed out.
     expected: BTreeSet<NodeId>,
     tokens: u64,
     urls: u64,
@@ -150,8 +151,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that all members report the same root state after `index`, and registers new groups
-    /// and members.
+    /// Checks that `root`, the root group's state on member `m` after log index `index`, is the
+    /// same on all members. Also registers new groups and members with the simulator.
     pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
         let node = self.slots[m].node;
         let (old, who) =
@@ -281,7 +282,7 @@ impl World {
             && self.asked().is_none()
     }
 
-    /// Whether the slot is one of the cluster's members, and not gone.
+    /// Returns whether `m` is a current member of the cluster, and is not permanently down.
     pub fn is_member(&self, m: usize) -> bool {
         let slot = &self.slots[m];
         slot.setup.cluster == CLUSTER
@@ -304,7 +305,8 @@ impl World {
             let more: Vec<ConfState> =
                 all.iter().map(|conf| changed(conf, &asked.change)).collect();
             targets.push(changed(&targets[0], &asked.change));
-            // Non-root groups drop removed members before they add new ones.
+            // Also include the intermediate configuration of non-root groups, which remove old
+            // members before they add new ones.
             targets.push(without(&targets[0], &asked.change));
             targets.extend(more);
         }
@@ -365,7 +367,7 @@ impl World {
         };
         let mut asked = vec![first];
         if self.plan.on(Fault::AskedTwice) && draw >> 33 & 1 == 0 {
-            // The second request may go to the same member or to another.
+            // Send the request twice. The duplicate may go to the same member or to another.
             asked.push(any);
             self.report.faults.fired(Fault::AskedTwice);
         }
@@ -373,7 +375,8 @@ impl World {
         self.note(|| format!("{asked:?} asked to change the membership: {change:?}"));
         let mut tokens = Vec::new();
         for (nth, m) in asked.into_iter().enumerate() {
-            // The second request may arrive after the leader that accepted the first is gone.
+            // Sometimes delay the duplicate request, so that it can arrive after a change of
+            // leader.
             let delay = match nth {
                 0 => 1,
                 _ => {
@@ -403,7 +406,7 @@ impl World {
         let fault = asked.fault;
         match result {
             Ok(_) => self.report.faults.mattered(fault),
-            // The duplicate request was refused, or found the change already made.
+            // One of the two identical requests was refused, or found the change already made.
             Err(_) if self.plan.on(Fault::AskedTwice) => {
                 self.report.faults.mattered(Fault::AskedTwice)
             }
@@ -633,8 +636,9 @@ impl World {
         away + self.chaos.roster.rng.below(4 * self.plan.tick_us)
     }
 
-    /// Resumes all suspended keyspaces after the healing, and waits until each keyspace is serving
-    /// or destroyed. The nemesis' last requests may have been lost, or may commit only now.
+    /// Resumes all suspended keyspaces once the faults are healed, and waits until each keyspace is
+    /// serving or destroyed. Earlier requests to suspend, resume or destroy one may have been lost,
+    /// or may commit only now.
     pub fn resume_keyspaces(&mut self, bound_us: u64) -> Checked {
         let fired = &self.report.faults.0;
         if ![Fault::GroupSuspend, Fault::GroupDestroy].iter().any(|fault| fired.contains_key(fault))

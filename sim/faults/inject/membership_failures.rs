@@ -62,7 +62,8 @@ impl World {
         if is_quorum(&rest, |id| !down.contains(&id)) {
             self.report.faults.mattered(Fault::JointLoss);
         }
-        // Non-root groups have their own configurations, and may keep a quorum.
+        // Find the groups that lose their quorum. Non-root groups have their own configurations,
+        // and may keep theirs.
         let decides = |conf: &ConfState| is_quorum(conf, |id| !down.contains(&id));
         let groups = self.groups();
         let (root, non_root) = groups.split_first().expect("the root group always exists");

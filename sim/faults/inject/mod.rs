@@ -57,9 +57,9 @@ pub struct Chaos {
     /// Random generator for the details of the latest fault action and its consequences.
     pub details: Prng,
     pub is_on: bool,
-    /// The time at which the fault phase ends early, or `u64::MAX`.
+    /// The time at which fault injection stops ahead of the plan, or `u64::MAX` if it does not.
     pub ends_us: u64,
-    /// Members of other clusters, by the slot whose address they have taken.
+    /// Members of other clusters, by the index of the member whose address they have taken.
     pub foreign: BTreeMap<usize, Foreign>,
     /// The last copy of each member's disk, for the `older-store` fault.
     pub older: BTreeMap<usize, MemDisk>,
@@ -67,11 +67,13 @@ pub struct Chaos {
     pub transfer: Option<(GroupId, usize)>,
     /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
     pub kept: BTreeMap<usize, Vec<Kept>>,
-    /// Time spent in `freeze-all` by which the fault phase has yet to be extended.
+    /// Time for which all members were paused (`freeze-all`), and which has not yet been added to
+    /// the length of the fault phase.
     pub frozen_us: u64,
-    /// Total time spent in `freeze-all` during the run.
+    /// Total time for which all members were paused (`freeze-all`) during the run.
     pub frozen_in_all_us: u64,
-    /// End of the current `freeze-all`, which also delays the nemesis and restarts.
+    /// End of the current pause of all members (`freeze-all`). New faults and restarts wait until
+    /// then.
     pub frozen_until_us: u64,
 }
 
@@ -103,19 +105,19 @@ pub struct Service {
     pub closed: BTreeSet<CallId>,
     pub began_us: u64,
     pub ends_us: u64,
-    /// Number of answered calls per group that began in this period.
+    /// Number of answered calls per group, counting only calls that began since `began_us`.
     pub acks: BTreeMap<GroupId, u64>,
-    /// The groups that have accepted a write in this period.
+    /// The groups that have accepted a write since `began_us`.
     pub wrote: BTreeSet<GroupId>,
     /// The liveness check's test writes ("probes") by group and value, as (committed, answered). A
     /// probe counts as accepted once it is committed and its client has any response, even a
     /// timeout.
     pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
     pub groups: Vec<GroupId>,
-    /// Groups that must have answered a call, because they got one after service should have
-    /// resumed and early enough to answer it.
+    /// Groups that must answer at least one call in this phase. Each was sent a call after the time
+    /// allowed for recovery, and more than one call timeout before the end of the phase.
     pub asked: BTreeSet<GroupId>,
-    /// Groups in `asked` that also got a write that must succeed if the group is available.
+    /// Groups in `asked` that were also sent a put, which must succeed if the group is available.
     pub asked_write: BTreeSet<GroupId>,
 }
 
@@ -151,7 +153,7 @@ impl World {
 
     fn carry_out(&mut self, act: Act) -> Checked {
         match act {
-            // These acts need a full member, not one that is still joining or was removed.
+            // Skip these faults if the member is still joining or was removed.
             Act::OldId { member }
             | Act::OtherClusterDir { member }
             | Act::OtherMemberDir { member, .. }
@@ -162,8 +164,8 @@ impl World {
             | Act::Damage { member, .. }
                 if !self.is_full_member(member) => {}
             Act::OtherMemberDir { of, .. } if !self.is_full_member(of) => {}
-            // Skip the restore once members or groups have changed, because its checks assume the
-            // initial ones.
+            // Skip the restore test if members or groups have changed, because its checks assume
+            // the initial ones.
             Act::Restored { .. } if !self.has_initial_membership() => {}
             Act::Heal => self.net.heal(),
             Act::Partition { side } => self.partition(side),

@@ -41,8 +41,8 @@ impl World {
     /// that time has jumped forward.
     pub(super) fn freeze_all(&mut self, for_us: u64) {
         self.report.faults.fired(Fault::FreezeAll);
-        // Cap the total at about an hour. A longer freeze reveals nothing more, and makes the run
-        // slower.
+        // Once the run's freezes add up to an hour, limit each further one to a second. More would
+        // reveal nothing new, and would slow the run down.
         let for_us =
             if self.chaos.frozen_in_all_us < 3_600 * SECOND { for_us } else { for_us.min(SECOND) };
         self.chaos.frozen_in_all_us += for_us;

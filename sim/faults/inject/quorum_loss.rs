@@ -67,8 +67,8 @@ impl World {
         self.checkers.history.quorum_lost(self.now_us);
     }
 
-    /// Crashes all members one after the other, each for `down_us`, so that first a few are down,
-    /// then most, then a different few. Only the safety invariants apply meanwhile.
+    /// Crashes all members one after the other, each for `down_us`. The outages overlap, so the
+    /// quorum is lost and regained. Only safety is checked meanwhile, not liveness.
     pub(super) fn quorum_waves(&mut self, first: usize, down_us: u64) {
         self.report.faults.fired(Fault::Waves);
         let n = self.slots.len();

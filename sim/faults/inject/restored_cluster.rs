@@ -42,9 +42,9 @@ fn shared(disk: &MemDisk) -> Arc<dyn Disk> {
 /// Where the new cluster's state comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum From {
-    /// A snapshot of the survivor's data directory, including its WAL.
+    /// A snapshot made from the surviving member's data directory, including its WAL.
     Directory,
-    /// The survivor's `snap/db`, read in place.
+    /// The surviving member's store file (`snap/db`), read in place.
     Store,
     /// A copy of `snap/db`, made page by page while the member kept writing.
     LiveCopy,
@@ -167,7 +167,8 @@ impl World {
                 Ok(Some((backup, SNAPSHOT)))
             }
             From::LiveCopy => {
-                // Take the first half of the file from the last copy of this member's disk.
+                // Imitate a copy made while the member kept writing: the first half of the file
+                // comes from an earlier copy of the disk, and the rest from the current one.
                 let Some(now) = slot.disk.contents(STORE) else { return Ok(None) };
                 let mut copy = now.clone();
                 if let Some(old) = self.chaos.older.get(&m).and_then(|disk| disk.contents(STORE)) {
@@ -212,7 +213,9 @@ impl World {
                     Err(error) => return broken!("restore", format!("a first read: {error}")),
                 };
                 let revision = found.1 + i64::from(is_corrupted("restored-content"));
-                // A WAL may record a commit that no member has applied yet, but a store cannot.
+                // The model has only the entries that some member has applied. A restore that
+                // includes the WAL may be ahead of it, but a restore from a store alone must not
+                // be.
                 let ahead = revision > model.revision();
                 ensure!(
                     !ahead || from == From::Directory,

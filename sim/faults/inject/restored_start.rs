@@ -113,7 +113,7 @@ impl World {
     }
 }
 
-/// The backup of the old cluster, with the models of its state.
+/// The old cluster's backup, with a reference model of each of its groups.
 struct Past {
     /// A disk with a snapshot or a store file.
     base: MemDisk,

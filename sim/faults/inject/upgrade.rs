@@ -115,8 +115,9 @@ impl World {
             6 => self.forward_garbage(any, draw as u64),
             7 | 8 => {
                 self.ask_to_finalize(any)?;
-                // Race a rollback against the finalization. Members prepare for the new version
-                // before it takes effect, to guard against this race.
+                // Sometimes roll a member back to the old release while the upgrade is being
+                // finalized. The product guards against this race: every member must prepare for
+                // the new version before it takes effect.
                 if what == 8 {
                     self.swap_binary(up[(draw >> 8) % up.len()], OLD, down_us);
                 }
@@ -146,7 +147,8 @@ impl World {
             if down_us.is_multiple_of(2) {
                 return self.crash(m, down_us, Fault::Upgrade);
             }
-            // Kill the member a few effects later, for example between writing the two meta pages.
+            // Crash the member in the middle of its work, for example between writing the store's
+            // two meta pages.
             self.crash_between(m, 1 + down_us % 40, down_us);
         }
     }
@@ -192,8 +194,8 @@ impl World {
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
         if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
-            // If only one meta page is upgraded, the real old binary treats it as damaged and uses
-            // the other. Both must therefore describe the same state.
+            // Only one of the store's two meta pages is upgraded. The real old binary would treat
+            // that page as damaged and use the other, so both must describe the same state.
             let disk = Arc::new(disk);
             if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
                 ensure!(
@@ -209,9 +211,10 @@ impl World {
         Ok(())
     }
 
-    /// Returns whether the receiver's release understands the message. A sender may learn of a
-    /// rollback only after sending a version negotiation message, so the old binary may receive and
-    /// drop those.
+    /// Returns whether the release that member `to` runs understands the message.
+    ///
+    /// Only version negotiation messages may be too new for their receiver, which drops them. Their
+    /// sender may not know yet that the receiver was rolled back.
     pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
         let negotiates =
@@ -220,8 +223,9 @@ impl World {
         Ok(is_known)
     }
 
-    /// Checks that the old release gets no newer entry, which it would skip and so diverge.
-    /// `SetClusterVersion` is checked by its effect instead.
+    /// Checks that a member on the old release is given no entry of a newer version. It would skip
+    /// the entry and diverge. `SetClusterVersion` is exempt, because `check_version` checks its
+    /// result.
     pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
         if self.runs(m) != Some(OLD) {
             return Ok(());
@@ -276,15 +280,16 @@ impl World {
     pub fn check_prepared(&mut self, m: usize) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
         let is_final = self.chaos.roster.root.version == NEW;
-        // An initial member that has not written to its Raft log yet treats its cluster as new, and
-        // may prepare for the new version at startup.
+        // Preparing at startup is allowed for an initial member that has not yet written to its
+        // Raft log, because such a member treats its cluster as new.
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
         if !self.plan.on(Fault::Upgrade) || upgrades.is_asked || is_final || is_new {
             return Ok(());
         }
-        // Clocks run up to 5 % fast.
+        // Require only 90 % of `finalize_after_ms`, because the member's clock may run up to 5 %
+        // fast.
         let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
         let upgraded_us = upgrades.first_upgraded_us.get(&m).copied().unwrap_or(0);
         ensure!(

@@ -33,8 +33,9 @@ impl World {
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
         let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
-        // Every peer must have checkpointed this member's incarnation. After a restart, a peer
-        // knows only what its checkpoints hold, until a leader tells it that the rest is committed.
+        // Wipe only if every peer has checkpointed this member's incarnation (data directory ID).
+        // Otherwise a peer could restart and miss the wipe, because it knows only what its
+        // checkpoints hold until a leader tells it the commit index.
         let known = (0..self.slots.len()).filter(|o| *o != m).all(|o| {
             let slot = &self.slots[o];
             slot.wiped
@@ -60,8 +61,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets a member whose data directory ID is not yet recorded in the Raft log learn the
-    /// membership from every peer that it can reach.
+    /// Lets member `m` learn the membership from every peer that it can reach. Does nothing once
+    /// the Raft log records the ID of its data directory.
     fn discover_members(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
@@ -118,8 +119,9 @@ impl World {
                 // so it cannot detect a wiped peer.
                 let knows_nothing = |m: usize| self.slots[m].wiped || !self.slots[m].settled;
                 if wiped && knows_nothing(from) && knows_nothing(to) {
-                    // Neither member can detect the wipe, and together they are not a quorum, so
-                    // skip the connection.
+                    // One of the two members was wiped, but neither can detect it. Leave them
+                    // unconnected instead of reporting a violation, because together they are not a
+                    // quorum.
                     return Ok(false);
                 }
                 if wiped {
@@ -156,9 +158,9 @@ impl World {
                         return Ok(false);
                     }
                 }
-                // A removed member learns of its removal from the refusal, and stops once most of
-                // its known peers agree. If those peers are gone it only logs a warning, and after
-                // the fault phase an operator acts on that.
+                // A removed member learns of its removal when peers refuse its handshake, and stops
+                // once most of its known peers have done so. If those peers are gone, it only logs
+                // a warning. The simulated operator then stops it after the fault phase.
                 let mut is_removal = false;
                 for (m, why, by) in [(from, &there, b), (to, &here, a)] {
                     if let Some(Refusal::RemovedMember { .. }) = why {

@@ -75,7 +75,8 @@ impl World {
         // Also test the reverse: the other cluster's settings with this member's directory.
         let own = self.slots[m].disk.fork();
         if own.contents(STORE).is_none() || self.slots[m].damaged.is_some() {
-            // The directory is still empty, or its damage would be found before the ID is checked.
+            // Skip this test. The directory is still empty, or the start would fail on its damage
+            // before checking the cluster ID.
             return Ok(());
         }
         let before = contents(&own);
@@ -157,11 +158,13 @@ impl World {
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;
-                // A group that was destroyed since the store was copied is gone from the WAL too.
-                // The start may still succeed if the copy was made just after the group's creation,
-                // because that looks like a crash between the group's first checkpoint and its
-                // first WAL record. The group then starts in its initial state, and is destroyed
-                // again when the root group's log is replayed.
+                // `whole` is the start from the current store, and `mixed` the start from the old
+                // one. Set aside the groups that were destroyed since the old store was copied.
+                //
+                // The WAL has no log for such a group. `mixed` can still start if the copy was made
+                // just after the group's creation, because that looks like a crash before the
+                // group's first WAL record. The group then starts in its initial state, and
+                // replaying the root group's log destroys it again.
                 let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
@@ -174,11 +177,11 @@ impl World {
                     };
                     logs.into_iter().map(end).collect::<Vec<_>>()
                 };
-                // Detects groups that were installing a Raft snapshot, for which the two starts may
-                // differ. A snapshot reaches the store before the WAL records it, and nothing is
-                // acknowledged in between. With the old store, the log ends where it did before the
-                // snapshot. With the current store, the log is empty and only the snapshot's term
-                // is known.
+                // Detects a group that was installing a Raft snapshot, whose log may differ between
+                // the two starts. A snapshot reaches the store before the WAL records it, and
+                // nothing is acknowledged in between. Started from the old store, the group has its
+                // log from before the snapshot. Started from the current store, it has an empty log
+                // and knows only the snapshot's term.
                 let fetched = |group: &GroupId, old: &LogShape| {
                     whole.logs.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
@@ -191,8 +194,8 @@ impl World {
                 };
                 let (before, there): (BTreeMap<_, _>, BTreeMap<_, _>) =
                     there.into_iter().partition(|(group, log)| fetched(group, log));
-                // A group that was created after the store was copied, and is still unused, is
-                // created again when the root group's log is replayed.
+                // Detects an unused group that was created after the old store was copied. It may
+                // be missing from `mixed`, because replaying the root group's log creates it again.
                 let is_recreated = |group: &GroupId, own: &LogShape| {
                     !mixed.logs.contains_key(group) && is_untouched(&own)
                 };

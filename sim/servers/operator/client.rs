@@ -156,7 +156,8 @@ pub async fn read(channel: Channel, serializable: bool) -> Result<Observed, Stat
     })
 }
 
-/// Sends a keyspace's write `number` as an idempotent txn, and returns the revision after it.
+/// Sends write number `number` of a keyspace, and returns the revision after it. The write is a txn
+/// that takes effect only once, so it is safe to retry.
 pub async fn write(channel: Channel, number: usize, value: Bytes) -> Result<i64, Status> {
     use pb::request_op::Request::{RequestDeleteRange, RequestPut};
     let (key, deleted) = keys_of(number);

@@ -114,11 +114,14 @@ struct Process {
 /// A state to restore.
 #[derive(Clone, Debug)]
 pub struct Point {
-    /// The time to restore, or `None` for the newest state of one of the backup's histories.
+    /// The point in time to restore. `None` means the newest state of one of the backup's timelines
+    /// ("histories").
     at_us: Option<u64>,
-    /// Whether the backup was undisturbed around `at_us`, so that the restore must succeed.
+    /// Whether the cluster and the backup were both working around `at_us`, so that the restore
+    /// must succeed.
     is_covered: bool,
-    /// A random number that selects one of the backup's histories if none covers `at_us`.
+    /// A random number that selects one of the backup's timelines ("histories") if none includes
+    /// `at_us`.
     choice: usize,
 }
 
@@ -129,7 +132,8 @@ pub struct Backup {
     process: Option<Process>,
     /// The wall-clock time at virtual time 0.
     epoch_ms: u64,
-    /// The periods in which the cluster, the process and the bucket all worked.
+    /// The periods, as (start, end) in microseconds, in which the cluster, the backup process and
+    /// the object store all worked.
     undisturbed: Vec<(u64, u64)>,
     undisturbed_since_us: Option<u64>,
 }
@@ -250,7 +254,8 @@ impl Backup {
         Some(self.point((self.client.draw(3) > 0).then_some(at_us)))
     }
 
-    /// Returns the restore points that must succeed, one every 2.3 s in each undisturbed period.
+    /// Returns points in time from which a restore must succeed: one every 2.3 s in each period in
+    /// which the cluster and the backup worked.
     pub fn covered_points(&self) -> Vec<Point> {
         let times = self.undisturbed.iter().flat_map(|&(from, to)| (from..to).step_by(2_300_000));
         times.map(|at_us| self.point(Some(at_us))).filter(|point| point.is_covered).collect()
@@ -300,7 +305,8 @@ impl Backup {
         }
     }
 
-    /// Checks that `verify` accepts a history only if its newest state can be restored.
+    /// Checks that `continuous::verify` accepts a timeline ("history") of the backup only if its
+    /// newest state can be restored.
     pub async fn check_verify(&self, config: &RestoreConfig) -> Checked {
         let location = self.location(Arc::new(MemDisk::new(0)));
         for history in continuous::list(&location).await.unwrap_or_default() {

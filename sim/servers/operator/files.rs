@@ -29,7 +29,7 @@ pub enum Kind {
 #[derive(Clone)]
 pub struct SavedFile {
     pub kind: Kind,
-    /// The period that the saved state must belong to.
+    /// The backup must hold a state that the cluster had during this period.
     pub window: Window,
     /// The path and content of each file. The first file is the one passed to the restore.
     pub contents: Vec<(PathBuf, Vec<u8>)>,
@@ -53,8 +53,8 @@ impl Operator {
         if others.is_empty() {
             return Ok(());
         }
-        // A keyspace that loses its quorum is saved from its remaining replica, so let the replicas
-        // catch up first.
+        // With a member down, a keyspace may lose its quorum. The snapshot then takes it from a
+        // remaining replica, so let all replicas catch up first.
         self.world.sleep_us(REPLICA_LAG_US_MAX).await;
         let from_us = self.now_us() - REPLICA_LAG_US_MAX;
         self.backup.end_coverage();
@@ -79,8 +79,8 @@ impl Operator {
             Disk::open(&disk, Path::new(STORE), OpenMode::Read).expect("a member has a store");
         let pause_us = [MS, 20 * MS, 400 * MS][self.client.draw(3) as usize];
         let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
-        // Stop pausing after the initial length, because the member may extend the file faster than
-        // it is read.
+        // Pause between chunks only until the file's initial length is copied. Otherwise the member
+        // might extend the file faster than it is copied.
         let len = file.len().expect("the disk works") as usize;
         while let read @ 1.. = file.read_at(&mut chunk, copy.len() as u64).expect("the disk works")
         {

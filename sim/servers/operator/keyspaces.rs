@@ -54,8 +54,8 @@ async fn write_steadily(
             "operator-state",
             "write {number} to {name} is answered at revision {revision} by member {host}"
         );
-        // Record the revision only if `host` cannot later serve an older one. With two replicas, a
-        // member that has none relays to either of them, and one may lag.
+        // Record the revision only if `host` can never serve an older one later. With two replicas
+        // it can: a member without a replica relays reads to either of them, and one may lag.
         if replicas < 2 {
             world.note_served(host, &name, |served| served.revision = revision);
         }
@@ -157,7 +157,8 @@ impl Operator {
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
         let compact = |channel: Channel| client::compact(channel.within(&name), revision);
         self.client.retry_anywhere("compact", compact).await;
-        // If the compaction overtakes the backup, the backup restarts from a new snapshot and
+        // Do not require the time around the compaction to be restorable. If the compaction removes
+        // revisions that the backup has not read yet, the backup restarts from a new snapshot and
         // leaves a gap.
         self.backup.end_coverage();
         self.backup.begin_coverage();

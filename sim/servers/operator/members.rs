@@ -103,7 +103,8 @@ impl Operator {
             self.world.recorder.mattered(Fault::WrongFlags);
             return self.start(host).await;
         }
-        // Keep this start's `--wal-dir`, because the WAL is now in that directory.
+        // The start with the wrong flag succeeded. Keep its `--wal-dir` for later starts, because
+        // the WAL is now in that directory.
         self.world.with(host, |machine| {
             machine.flags.remove("wal-dir");
             machine.flags.extend(wal_dir.map(|dir| ("wal-dir", dir)));

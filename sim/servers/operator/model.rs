@@ -9,7 +9,7 @@ use crate::checkers::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 
-/// The key whose version is the number of writes.
+/// A key that every write puts, so that its version is the number of writes to the keyspace.
 pub const COUNT: &str = "count";
 
 /// A period of time. A state belongs to it if the state has every write acknowledged before
@@ -28,8 +28,8 @@ pub struct Span {
 }
 
 impl Span {
-    /// The `Span` of data that a cluster already held when it started: sent and acknowledged at
-    /// time 0.
+    /// The request times for data that a cluster already held when it started: sent and
+    /// acknowledged at time 0.
     pub const INITIAL: Span = Span { sent_us: 0, acked_us: Some(0) };
 
     pub fn sent(now_us: u64) -> Span {
@@ -67,7 +67,8 @@ pub struct Keyspace {
     pub created: Span,
     pub deleted: Option<Span>,
     pub auth_enabled: Option<Span>,
-    /// The value and span of each write. The first write creates revision 2.
+    /// Each write's value, and when it was sent and acknowledged. The first write creates revision
+    /// 2.
     pub writes: Vec<(Bytes, Span)>,
 }
 
@@ -106,8 +107,8 @@ impl Keyspace {
         self.created.is_certain(window) && !self.deleted.is_some_and(|it| it.is_possible(window))
     }
 
-    /// Checks that this keyspace had the state `observed` during `window`, and returns that state
-    /// as the initial keyspace of a new cluster.
+    /// Checks that this keyspace had the state `observed` at some time during `window`. Returns a
+    /// record of that state, for a cluster that is restored from it.
     fn explain(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
         if !self.created.is_possible(window) || self.deleted.is_some_and(|it| it.is_certain(window))
         {
@@ -161,8 +162,9 @@ impl History {
         self.began_us <= window.to_us && self.ended_us.is_none_or(|ended| ended >= window.from_us)
     }
 
-    /// Checks that this cluster had the state `observed` during `window`, and returns the initial
-    /// keyspaces of a new cluster. Only keyspaces reported as `missing` may be absent.
+    /// Checks that this cluster had the state `observed` at some time during `window`. Returns
+    /// records of its keyspaces, for a cluster that is restored from that state. A keyspace may be
+    /// absent from `observed` only if `missing` names it.
     pub fn explain(
         &self,
         window: Window,
@@ -190,8 +192,9 @@ impl History {
     }
 }
 
-/// Checks that `observed`, the result of `step`, is a state that one of the histories had during
-/// `window`. Returns the keyspaces of that state.
+/// Checks that one of the clusters in `histories` had the state `observed` at some time during
+/// `window`, and returns the keyspaces of that state. `step` names the operator's action in a
+/// failure report.
 pub fn check_state(
     step: &str,
     histories: &[History],

@@ -81,7 +81,7 @@ enum Source {
     Continuous(Point),
 }
 
-/// The report of a successful restore, with the period that its state must belong to.
+/// The result of a successful restore. It must hold a state that the cluster had during `window`.
 pub struct Restored {
     pub what: String,
     pub window: Window,
@@ -221,8 +221,9 @@ impl Operator {
         lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
     }
 
-    /// Checks the new cluster, and restarts the writers and the backup. With `is_backup_late`, the
-    /// cluster gets time to overtake the old cluster's revisions before the backup sees it.
+    /// Checks the new cluster, and restarts the writers and the backup process. With
+    /// `is_backup_late`, the backup may start only after the new cluster's revision has passed the
+    /// old cluster's.
     async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
         self.check_cluster(from).await?;
         (0..self.with_history(|history| history.keyspaces.len()))
@@ -267,8 +268,8 @@ impl Operator {
         self.lose_all().await;
         let Some(source) = self.any_source() else { return self.recreate().await };
         let other = self.any_source().filter(|_| self.chance(2));
-        // Stop the backup first, as the manual requires: a running process may still add to the
-        // backup, or retract its last two seconds.
+        // Stop the backup process before restoring from it, as the manual requires. While it runs,
+        // it may add to the backup or retract the last two seconds of it.
         if [Some(&source), other.as_ref()]
             .iter()
             .any(|it| matches!(it, Some(Source::Continuous(_))))
@@ -317,8 +318,8 @@ impl Operator {
                 self.world.recorder.fired(Fault::Takeover);
                 self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);
-                // A member that takes over etcd's restored data directory must get the same state
-                // as from Quorate's own restore.
+                // Get the expected state by running Quorate's own restore on a scratch disk. The
+                // member that takes over etcd's restored directory must have the same state.
                 self.restore(source, &MemDisk::new(1), &config).await?
             }
             _ => self.restore(source, &disk, &config).await?,
@@ -328,8 +329,8 @@ impl Operator {
         Ok(restored)
     }
 
-    /// Returns whether a member that was left empty, or restored from another backup, serves reads.
-    /// If it does, it must have its peers' state.
+    /// Returns whether the member on `host` serves reads, although it was left empty or restored
+    /// from a different backup than its peers. If it does, checks that it has its peers' state.
     async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
         self.world.recorder.fired(Fault::MixedRestore);
         let from_us = self.now_us();
