@@ -115,8 +115,8 @@ fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
     }
     let mut value = match value.strip_prefix(PROTOBUF) {
         Some(stored) => object(stored).ok_or(
-            "cannot decode the Kubernetes object: it has an \
-             unknown kind or field",
+            "cannot decode the Kubernetes object: it has a kind or field that this version of \
+             quorate does not know",
         )?,
         None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
             (Ok(value), _) => value,

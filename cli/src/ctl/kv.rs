@@ -55,7 +55,7 @@ pub struct Get {
     #[arg(long)]
     print_value_only: bool,
     /// Decode the values, including Kubernetes objects stored as protobuf, and print them in this
-    /// format
+    /// format. The `kubernetes` format is YAML for `kubectl apply`
     #[arg(long = "as", value_name = "FORMAT", conflicts_with_all = ["keys_only", "count_only"])]
     form: Option<Form>,
     /// Return only keys created at or after this revision

@@ -26,7 +26,7 @@ pub enum Check {
 /// Options of a load test. `WHAT` gives each kind of test its own default key prefix.
 #[derive(Args)]
 pub struct Load<const WHAT: char> {
-    /// Size of the workload: s, m, l or xl
+    /// Size of the workload: s (small), m (medium), l (large) or xl (extra large)
     #[arg(long, default_value = "s")]
     load: String,
     /// Prefix of the test keys; the test refuses to run if keys with this prefix already exist

@@ -64,7 +64,11 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             };
             if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
-                eprintln!("The earlier snapshot is kept as {}.previous", named.display());
+                eprintln!(
+                    "The new snapshot may lack data, so the snapshot file that it replaces is \
+                     kept as {}.previous",
+                    named.display()
+                );
             }
             OsDisk.rename(partial, &file)?;
             OsDisk.sync_dir(file.parent().unwrap_or(Path::new("/")))
@@ -105,10 +109,10 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "{left_out} keyspaces are hosted on other members and were left out. The member that \
-             took the snapshot runs an older release, which saves only locally hosted keyspaces. \
-             Take the snapshot from an upgraded member, or run `keyspace export` for each missing \
-             keyspace"
+            "the member that took the snapshot runs an older release, which saves only the \
+             keyspaces stored on that member. {left_out} keyspaces are stored on other members and \
+             were left out. Take the snapshot from an upgraded member, or run `keyspace export` \
+             for each missing keyspace"
         )
     }))
 }

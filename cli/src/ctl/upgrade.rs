@@ -85,7 +85,8 @@ impl Upgrade {
                 Upgrade::Finalize if is_late => Status::aborted(
                     "finalization timed out: a member does not respond, or there is no quorum. \
                      Run \"quorate ctl upgrade status\" to see which members can still be rolled \
-                     back. Finalize again when all members are healthy",
+                     back. When all members are healthy, run \"quorate ctl upgrade finalize\" \
+                     again",
                 ),
                 _ => status,
             }
@@ -160,8 +161,8 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "The member that answered runs an older release than other members, and needs to be \
-         upgraded."
+        "This status comes from a member in --endpoints that runs an older release than other \
+         members. Upgrade that member."
             .to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(

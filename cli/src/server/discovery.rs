@@ -200,7 +200,10 @@ impl Registry<'_> {
         })?;
         let size = std::str::from_utf8(&size.value).ok().and_then(|text| text.trim().parse().ok());
         let size: usize = size.filter(|size| *size > 0).ok_or_else(|| {
-            format!("discovery: size key is bad: {size_key} must be a number above 0")
+            format!(
+                "discovery: size key is bad: {size_key} must hold the number of initial members \
+                 (at least 1)"
+            )
         })?;
 
         let urls: Vec<String> = config.advertise_peer_urls.iter().map(Url::to_string).collect();

@@ -141,8 +141,8 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
             "this member has been removed from the cluster".to_string()
         }
         ExitReason::IncarnationRefused => {
-            "this member's data directory is not the one registered with the cluster \
-             (the directory was wiped or replaced). Remove the member, add it again, and start it \
+            "this member's data directory was wiped or replaced: it is not the one registered with \
+             the cluster when the member joined. Remove the member, add it again, and start it \
              with an empty data directory and --initial-cluster-state existing"
                 .to_string()
         }

@@ -54,8 +54,8 @@ pub struct BackupRun {
     #[command(flatten)]
     connection: Connection,
     /// How long changes are buffered before they are written to the backup, such as 500ms; a bare
-    /// number means seconds. If the cluster is lost, the backup may lack the changes from this last
-    /// interval
+    /// number means seconds. If the cluster is lost, the changes that were still buffered are
+    /// missing from the backup
     #[arg(long, default_value = "5", value_name = "DURATION", value_parser = duration::<1>)]
     lag: Duration,
     /// Interval between full snapshots of each keyspace, such as 90m; a bare number means hours
@@ -89,8 +89,9 @@ pub struct StateFlags {
     /// re-created
     #[arg(long)]
     history: Option<String>,
-    /// For a continuous backup that contains several clusters: ID of the cluster to read. The
-    /// cluster's newest history is used; to choose an older history, use --history
+    /// For a continuous backup that contains several clusters: ID of the cluster to read. If the
+    /// backup has several histories (separate sequences of revisions) for that cluster, the newest
+    /// is read; use --history to choose another
     #[arg(long)]
     cluster_id: Option<String>,
     #[command(flatten)]
@@ -126,7 +127,9 @@ fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let duration =
         bare.or_else(|| crate::common::go_duration::nanos(text).map(Duration::from_nanos));
     duration.ok_or_else(|| {
-        "expected a whole number, or a duration such as 500ms, 90m or 36h".to_string()
+        "expected a duration such as 500ms, 90m or 36h, or a whole number (of seconds for --lag, \
+         hours for --snapshot-every, days for --keep)"
+            .to_string()
     })
 }
 
@@ -212,7 +215,7 @@ fn list(histories: &[HistoryListing]) -> Exit {
             if base.format == 1 {
                 out.push_str(
                     "  written by Quorate 0.1 (backup format 1): named keyspaces can be restored \
-                     only to the time of the full snapshot that starts this period\n",
+                     only to the start of the time range on the line above\n",
                 );
             }
         }

@@ -186,8 +186,9 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "directory {} belongs to user {owner}. Run this command as that user (runuser -u NAME \
-             -- ...), not as root, because that user could not read files created by root",
+            "directory {} belongs to user ID {owner}, who would be unable to read files created by \
+             root. Run this command as that user instead of root: runuser -u USER_NAME -- \
+             COMMAND",
             data_dir.display()
         )),
         false => Ok(()),

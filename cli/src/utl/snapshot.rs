@@ -120,9 +120,9 @@ fn open_members(
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
-                "cannot use the WAL in {}: {why}. Either omit this member's --data-dir, or \
-                 restore from the member's store file without the WAL by running `snapshot \
-                 restore {} --ignore-wal`",
+                "cannot use the WAL in {}: {why}. To save a snapshot from other members, omit the \
+                 --data-dir that this WAL belongs to. To restore directly from this member's store \
+                 file, without the WAL, run `snapshot restore {} --ignore-wal`",
                 wal.display(),
                 store.display()
             ),

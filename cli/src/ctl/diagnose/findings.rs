@@ -90,7 +90,7 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
         let peers: Vec<String> = mismatched_peers(report).map(name).collect();
         let noun = if peers.len() == 1 { "member" } else { "members" };
         problems.push(format!(
-            "{} started from different data than {noun} {}",
+            "{} was bootstrapped or restored with different data than {noun} {}",
             report.endpoint,
             peers.join(", ")
         ));
@@ -156,8 +156,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
                 "{endpoint} is catching up with the cluster, and serves no requests until it \
                      is up to date"
             ),
-            "start the other members, because a member needs a quorum to catch up. The member's \
-             /readyz page shows what it is waiting for. If a majority is lost permanently, see \
+            "start any members that are stopped, because this member needs a quorum to catch up. \
+             Its /readyz page shows what it is waiting for. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
     } else if why.starts_with(AUTH_ERROR_PREFIX) {
@@ -258,9 +258,10 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
 /// Reports active alarms. NOSPACE is raised both for a full disk and for a reached quota, and the
 /// remedies differ.
 fn alarms(survey: &Survey) -> Vec<Finding> {
-    const QUOTA: &str = "delete keys or raise --quota-backend-bytes. Then run the `quorate ctl` \
-                         commands `compaction REVISION`, `defrag` and `alarm disarm`. To find the \
-                         largest key prefixes, run `quorate ctl du`";
+    const QUOTA: &str = "delete keys or raise --quota-backend-bytes. Then run `quorate ctl \
+                         compaction REVISION`, `quorate ctl defrag` and `quorate ctl alarm \
+                         disarm`. To see which key prefixes use the most space, run `quorate ctl \
+                         du`";
     const DISK: &str = "free up space on the full disk; the alarm then clears by itself. See \
                         docs/disk-full.md";
     let mut found = Vec::new();
@@ -277,8 +278,8 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 format!(
                     "member {id:x} holds different data than the other members ({alarm} alarm)"
                 ),
-                "replace the member: run `member remove`, empty its data directory, and run \
-                 `member add`",
+                "replace the member: run `member remove`, empty the member's data directory, run \
+                 `member add`, and start the member with the settings that `member add` prints",
             ),
             Some(true) => Finding::new("alarm-nospace", nospace(" because its disk is full"), DISK),
             Some(false) => match &survey.keyspace {
@@ -348,8 +349,9 @@ fn resources(survey: &Survey) -> Vec<Finding> {
                     human_size(used, quota),
                     human_limit(quota)
                 ),
-                "compact the history (--auto-compaction-retention automates this), or raise \
-                 --quota-backend-bytes",
+                "run `quorate ctl compaction REVISION` to discard old revisions, or raise \
+                 --quota-backend-bytes. To compact automatically, set \
+                 --auto-compaction-retention",
             ));
         }
         let behind = newest.saturating_sub(status.raft_applied_index);

@@ -53,8 +53,9 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the default keyspace has no quorum, or this member cannot reach it. The list \
-             of keyspaces may be out of date"
+            "Warning: the default keyspace has no quorum, or the queried member is cut off from \
+             that quorum. The default keyspace stores the list of keyspaces, so this list may be \
+             out of date"
         );
     }
     for (problem, _) in Unhealthy::from_status(status).findings() {
@@ -233,7 +234,8 @@ fn remedy(state: State, cause: &Cause) -> &'static str {
         (State::NoReplicas, _) => {
             "requests to the keyspace fail. Run `keyspace placement` to see which members host \
              it, and bring a majority of them back. If those members are lost, run `keyspace \
-             delete NAME --now`, then `keyspace restore` with a backup. See docs/placement.md"
+             delete NAME --now`, then run `keyspace restore` to re-create the keyspace from a \
+             backup. See docs/placement.md"
         }
         (State::NoQuorum, _) => {
             "writes and linearizable reads fail. Run `keyspace placement` to see which members \

@@ -364,9 +364,8 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial: it shows only the names and states of unhealthy \
-             keyspaces. They were read from /metrics, because the request to list all keyspaces \
-             failed"
+            "Warning: the list is partial, because the request to list all keyspaces failed. Only \
+             unhealthy keyspaces are shown, with the names and states found in /metrics"
         );
     }
     Err(failure)

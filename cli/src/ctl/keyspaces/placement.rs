@@ -49,7 +49,8 @@ pub enum PlacementCommand {
     Drain {
         /// Member name or ID
         member: String,
-        /// Undo a drain: allow the member to host keyspace replicas and to lead keyspaces again
+        /// Undo a drain: allow the member to store keyspace replicas and to be a keyspace's Raft
+        /// leader again
         #[arg(long)]
         undo: bool,
     },
@@ -172,9 +173,9 @@ impl Cluster {
             *moved = Instant::now();
         }
         let why = "no replica has moved for 15 seconds. Either no member is available to receive \
-                   the replicas, or too many of their current hosts are unreachable. Run \
-                   `keyspace members` to check. You do not need to repeat this command: the \
-                   replicas will move as soon as they can";
+                   the replicas, or too many of the members that now store them are unreachable. \
+                   Run `keyspace members` to see the state of each member. You do not need to \
+                   repeat this command: the replicas will move as soon as they can";
         if moved.elapsed() > STALL_TIMEOUT { Err(why.to_string().into()) } else { Ok(()) }
     }
 

@@ -58,14 +58,14 @@ pub struct NewKeyspace {
 pub struct Origin {
     /// A snapshot, a copy of a member's store file, or the location of a continuous backup
     file: PathBuf,
-    /// Which keyspace in the backup to restore. For a continuous backup, this defaults to NAME. For
-    /// a snapshot or store file, it defaults to `default`, but must be given if the file also
-    /// contains a keyspace called NAME
+    /// Which keyspace in the backup to restore. If omitted, keyspace NAME is read from a continuous
+    /// backup, and the default keyspace from a snapshot or store file. Required if such a file
+    /// contains both the default keyspace and keyspace NAME
     #[arg(long)]
     from: Option<String>,
     #[command(flatten)]
     state: StateFlags,
-    /// For a continuous backup: if the keyspace was not backed up as far as the requested time,
+    /// For a continuous backup: if the keyspace's backup ends before the requested time,
     /// restore the keyspace's last backed-up state instead of failing
     #[arg(long)]
     allow_incomplete: bool,
@@ -275,7 +275,8 @@ impl NewKeyspace {
             Err(mut failure) => {
                 if delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
-                        "; a partial keyspace may remain: run `keyspace list {}` to check",
+                        "; a partly restored keyspace may remain: run `keyspace list {}` to see \
+                         whether it exists",
                         created.name
                     );
                 }

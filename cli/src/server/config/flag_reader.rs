@@ -92,8 +92,7 @@ impl FlagReader<'_> {
         let (text, defaults) = (self.typed.value(name), RawFlags::default());
         let default = defaults.value(name);
         self.warnings.push(format!(
-            "--{name}={text} is treated as if the flag were not set, so the default \
-             value {default} is used"
+            "--{name}={text} is not above zero, so the flag's default value {default} is used"
         ));
     }
 

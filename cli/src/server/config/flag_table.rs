@@ -303,8 +303,8 @@ const CLIENTS: &[Flag] = &[
         "Do not finalize upgrades automatically. Members can then be rolled back to the previous \
          release until you run `quorate ctl upgrade finalize`"),
     flag("finalize-upgrade-after", "DURATION", "24h",
-        "Finalize an upgrade automatically once all members have run the new release for this \
-         long. A finalized upgrade cannot be rolled back"),
+        "Finalize an upgrade (make it permanent) once all members have run the new release for \
+         this long. After that, members cannot be rolled back to the previous release"),
     flag("listen-keyspace-urls", "NAME=URL,...", "",
         "Additional client URLs that each serve one keyspace, as KEYSPACE=URL, comma-separated"),
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),

@@ -266,7 +266,9 @@ impl Config {
         let validity = flags.typed.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
         if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
-            flags.add_error("--self-signed-cert-validity=0 is too small: it must be at least 1");
+            flags.add_error(
+                "--self-signed-cert-validity=0 is too small: it must be at least 1 year",
+            );
         }
         Config {
             data_dir,
@@ -532,9 +534,9 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
                     "--auto-compaction-retention={text} is a duration, but \
-                     --auto-compaction-mode=revision expects a number of revisions. The duration \
-                     is converted to nanoseconds, so {count} revisions are kept. To keep history \
-                     for a duration, set --auto-compaction-mode=periodic"
+                     --auto-compaction-mode=revision expects a number of revisions. The duration's \
+                     length in nanoseconds is used as that number, so {count} revisions are kept. \
+                     To keep history for a duration, set --auto-compaction-mode=periodic"
                 ));
                 Some(count)
             });
