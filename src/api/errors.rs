@@ -99,7 +99,7 @@ table! {
     TooManyUsers => ResourceExhausted, "quorate: keyspace reached its size limit of 1 MiB for users and roles; delete some of them";
     TooManyLeases => ResourceExhausted, "quorate: keyspace reached its lease limit";
     TooManyWatchers => ResourceExhausted, "quorate: keyspace reached its watcher limit";
-    KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved, or its members cannot be reached; retry the request";
+    KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved to other members, or the members that hold it cannot be reached; retry the request";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
     /// The conversion to `Status` appends advice to compact first, or to delete fewer keys at a

@@ -145,8 +145,8 @@ impl Image {
         let cluster = |store: &StoreSource| store.applier().store().identity().cluster;
         if let Some(other) = stores.iter().find(|store| cluster(store) != cluster(base)) {
             return Err(RestoreError::NoSource(format!(
-                "{} belongs to cluster {}, but {} belongs to cluster {}: specify only data \
-                 directories of the same cluster",
+                "{} belongs to cluster {}, but {} belongs to cluster {}: all data directories that \
+                 you restore from must come from the same cluster",
                 base.applier().store().path().display(),
                 cluster(base),
                 other.applier().store().path().display(),

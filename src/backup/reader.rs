@@ -85,7 +85,7 @@ pub fn open_with(
     }
     if let WalSource::At(wal) = wal {
         return Err(RestoreError::NoSource(format!(
-            "{} is not a Quorate store file, so the WAL in {} cannot belong to it",
+            "{} is not a Quorate store file, so it cannot be restored together with the WAL in {}",
             path.display(),
             wal.display()
         )));

@@ -119,8 +119,8 @@ async fn attempt(
     if head.revision < stored.revision {
         return Err(follower.diverged(
             &format!(
-                "the keyspace's revision in the cluster is only {}, which is lower than in the \
-                 backup",
+                "the cluster has this keyspace only up to revision {}, but the backup already has \
+                 later revisions",
                 head.revision
             ),
             &stored,
@@ -480,8 +480,8 @@ impl Follower<'_> {
             .map_err(Error::from)?;
         if meta.revision < recorded {
             return Err(Stop::Failed(
-                "the member sent an outdated snapshot: the backup already contains a newer \
-                 revision"
+                "the member that is being backed up sent an outdated snapshot: the backup already \
+                 contains a newer revision"
                     .to_string(),
             ));
         }

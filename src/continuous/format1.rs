@@ -151,8 +151,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             chain.check_no_gap()?;
             let after = next.map(|next| format!(" and {}", describe(next))).unwrap_or_default();
             return Err(Error::Refused(format!(
-                "{} is not covered by the backup; you can restore to the nearest times that the \
-                 backup has covered: {}{after}",
+                "{} is not covered by the backup; restore to one of the nearest times that are \
+                 covered: {}{after}",
                 format_time(from_ms),
                 describe(last)
             )));

@@ -237,7 +237,7 @@ async fn nearest(
     Ok(match states.is_empty() {
         true => "the backup has no point in time that can be restored in full".to_string(),
         false => format!(
-            "you can restore to the nearest times that the backup has covered: {}",
+            "restore to one of the nearest times that are covered: {}",
             states.join(" and ")
         ),
     })
@@ -328,8 +328,8 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered; its last backed-up state is from {since} (revision \
-             {revision}). Later writes were not backed up because of this problem: {}",
+            "keyspace {name} is not covered by the backup after {since} (revision {revision}). \
+             Later writes were not backed up because of this problem: {}",
             stall.reason
         );
         found.push((text, needs_consent));

@@ -107,7 +107,10 @@ pub enum RestoreError {
     #[error("{path} exists and already contains member data: restore into an empty directory")]
     Exists { path: PathBuf },
     /// The member to restore is not among the members of the new cluster.
-    #[error("member {node} is not in the new cluster; check --name and --initial-cluster")]
+    #[error(
+        "the member being restored (ID {node}) is not in the new cluster's member list; check that \
+         --initial-cluster lists the name given in --name"
+    )]
     NotAMember { node: NodeId },
     /// A running member has the source open, so reading it would give inconsistent data.
     #[error(

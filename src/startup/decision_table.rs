@@ -89,8 +89,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         return refuse(
             RefusalKind::InUse,
             format!("{} is in use by another process", file.display()),
-            "stop the quorate or etcd process that uses the file, or give this member its own \
-             --data-dir and --wal-dir",
+            "stop the quorate or etcd process that uses the file, or set --data-dir and --wal-dir \
+             to directories that no other process uses",
         );
     }
     match (&found.store, &found.etcd) {
@@ -151,13 +151,13 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
             Some(newer) => refuse(
                 RefusalKind::WalElsewhere,
                 format!(
-                    "found two copies of this member's WAL, and the configured copy in {wal} \
-                    is older than the copy in {}",
+                    "found two copies of this member's WAL, and the copy that the member is \
+                     configured to use ({wal}) is older than the copy in {}",
                     newer.path.display()
                 ),
                 format!(
-                    "{}. If you deliberately replaced {dir} with an older copy, delete \
-                     {dir}/member/wal-dir to skip this check",
+                    "{}. If you deliberately replaced {dir} with an older copy, delete the file \
+                     {dir}/member/wal-dir so that the member no longer looks for the newer WAL",
                     use_wal(found, newer)
                 ),
             ),
@@ -198,7 +198,7 @@ fn without_store(found: &Found) -> Result<Action, Refusal> {
     refuse(
         RefusalKind::StoreMissing,
         format!(
-            "{} holds {}, but there is no store in {} (the file member/snap/db)",
+            "{} holds {}, but there is no store in {}: the file member/snap/db is missing",
             wal.path.display(),
             describe(wal),
             found.data_dir.display()
@@ -289,15 +289,15 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}. To use {} as the WAL directory instead, empty it and move the member's current \
-         WAL files into it",
+        "{flag}. To use {} as the WAL directory instead, first empty that directory, then move the \
+         member's current WAL files there",
         found.wal.path.display()
     )
 }
 
 fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
     let cause = format!(
-        "{} holds {}, which does not belong to the store in {}",
+        "the directory {} holds {}; that WAL does not belong to the store in {}",
         found.wal.path.display(),
         describe(&found.wal),
         found.data_dir.display()

@@ -39,7 +39,7 @@ pub(super) async fn check(
     if let (Some(member), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
             "{belongs}. That member is named \"{}\", but --name=\"{}\" names another member (ID \
-             {}): correct --name or --data-dir, so that each member has its own --data-dir",
+             {}). Each member needs its own --data-dir: correct either --name or --data-dir",
             member.name, other.name, other.id
         )));
     }
@@ -47,8 +47,8 @@ pub(super) async fn check(
         && let Some((url, other)) = another_cluster(io, config, cluster).await
     {
         return Err(StartError::Identity(format!(
-            "{belongs}, but the peer {url} in --initial-cluster belongs to cluster {other}: to \
-             join that cluster, give this member its own --data-dir"
+            "{belongs}, but the peer {url} in --initial-cluster belongs to cluster {other}. To \
+             join cluster {other}, set --data-dir to a new, empty directory"
         )));
     }
 

@@ -74,7 +74,7 @@ fn a_data_directory_of_another_cluster() {
     // `--initial-cluster` lists a running member, which reports a different cluster ID.
     let initial = format!("m2={},{}", member.peer_url(), ours.members[0].initial());
     member.set_flag("--initial-cluster", &initial);
-    refuses(member, &["belongs to member", "belongs to cluster", "its own --data-dir"]);
+    refuses(member, &["belongs to member", "belongs to cluster", "a new, empty directory"]);
     assert_eq!(before, listing(foreign), "a refused start changed files");
 }
 

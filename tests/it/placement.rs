@@ -187,7 +187,8 @@ fn a_member_answers_for_what_it_does_not_have() {
         assert_eq!(refusal.message(), "etcdserver: user name is empty");
     }
     there.kill();
-    ctl(here, &["--keyspace=t", "put", "k", "w"]).fails("its members cannot be reached");
+    ctl(here, &["--keyspace=t", "put", "k", "w"])
+        .fails("the members that hold it cannot be reached");
 
     // After `--force-new-cluster`, a member keeps the keyspaces that it hosts and drops the others.
     cluster.members.iter_mut().for_each(Member::kill);

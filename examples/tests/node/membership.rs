@@ -50,7 +50,7 @@ async fn a_learner_catches_up_from_snapshots_and_replaces_the_only_member() {
 
     let config = dir.config("new", &new_url, &urls);
     let early = Node::<Shard>::start(config.clone()).await.unwrap_err();
-    assert!(early.to_string().contains("add this member first"), "{early}");
+    assert!(early.to_string().contains("Add this member to the cluster first"), "{early}");
     assert!(!config.data_dir.exists(), "a refused join writes nothing");
     let id = add(&old, &new_url, true).await;
     assert_eq!(old.promote(id).await, Err(Error::LearnerNotReady.into()));

@@ -122,7 +122,10 @@ impl Shared {
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);
-            self.log(&format!("warning: expired objects were not pruned: {error}"));
+            self.log(&format!(
+                "warning: expired objects were not pruned (backup files past the retention period \
+                 could not be deleted): {error}"
+            ));
         }
     }
 

@@ -111,7 +111,9 @@ impl StoreSource {
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
             return Err(unusable(
-                "the WAL and the store belong to different data directories".into(),
+                "the WAL and the store file belong to different data directories, so they cannot \
+                 be restored together"
+                    .into(),
             ));
         }
         self.warnings.extend(torn_tail.map(|tail| {
@@ -161,8 +163,8 @@ impl StoreSource {
         if undecided > 0 {
             self.warnings.push(format!(
                 "the restore includes {undecided} WAL entries that the member had not yet marked \
-                 as committed, because the cluster may already have acknowledged those writes to \
-                 clients"
+                 as committed. They are included because the cluster may already have acknowledged \
+                 those writes to clients"
             ));
         }
         if entries > 0 {

@@ -69,8 +69,8 @@ fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Number of time slices (about 0.5 ms each) spent running long reads, such as large \
-         ranges.",
+        "Number of time slices used by long reads, such as large ranges. A long read runs in \
+         slices of about 0.5 ms.",
         count(&counters.turns),
     );
 }
@@ -147,8 +147,8 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Bytes written to disk, by cause. The cause log counts writes to the WAL. The other \
-             causes count writes to the store file for requests, compaction and defragmentation.",
+            "Bytes written to disk, by cause. Writes to the WAL have cause=log. The other causes \
+             count writes to the store file for requests, compaction and defragmentation.",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),

@@ -111,7 +111,7 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
         refused "keyspace far" quorate utl backup verify kept
         refused "allow-incomplete" restore lone; test ! -e lone
         restore whole --to-time $before
-        has "keyspace far is not covered; its last" restore lone --allow-incomplete
+        has "keyspace far is not covered by the backup after" restore lone --allow-incomplete
         member 3; eventually ctl --keyspace far get k; once; quorate utl backup verify kept
         stop 1 2 3; up lone
         test "$(value --keyspace far k) $(value --keyspace near k)" = "2 3"

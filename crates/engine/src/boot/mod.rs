@@ -165,8 +165,8 @@ pub enum BootError {
     },
     /// The directory belongs to another cluster.
     #[error(
-        "{path} belongs to cluster {found}, but this member belongs to cluster {expected}; check \
-         --data-dir and --wal-dir"
+        "{path} belongs to cluster {found}, but the member being started belongs to cluster \
+         {expected}; check that --data-dir and --wal-dir name this member's directories"
     )]
     OtherCluster {
         /// The directory or file that was opened.
@@ -178,8 +178,8 @@ pub enum BootError {
     },
     /// The directory belongs to another member.
     #[error(
-        "{path} belongs to member {found}, but this member is {expected}; check --data-dir and \
-         --wal-dir"
+        "{path} belongs to member {found}, but the member being started has the ID {expected}; \
+         check that --data-dir and --wal-dir name this member's directories"
     )]
     OtherMember {
         /// The directory or file that was opened.

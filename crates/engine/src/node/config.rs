@@ -244,8 +244,8 @@ impl Config {
 pub(super) fn check_reachable(url: &Url) -> Result<(), String> {
     match url.port() == 0 || url.host().is_empty() || url.is_unspecified() {
         true => Err(format!(
-            "other members cannot connect to {url}; give a specific host and port, and use listen \
-             for a wildcard address"
+            "other members cannot connect to {url}; give a specific host and port. To bind to a \
+             wildcard address, put that address in the `listen` setting"
         )),
         false => Ok(()),
     }

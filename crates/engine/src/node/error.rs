@@ -23,8 +23,8 @@ pub enum StartError {
     OtherCluster(String),
     /// The data directory belongs to another member of this cluster.
     #[error(
-        "{data_dir} belongs to the member at {owner}, but {url} is the URL of another member; give \
-         each member its own data directory"
+        "{data_dir} belongs to the member at {owner}, but the configured URL {url} belongs to a \
+         different member; give each member its own data directory"
     )]
     OtherMember {
         /// The data directory.
@@ -37,7 +37,7 @@ pub enum StartError {
     /// The data directory was written by an etcd server, either Quorate's or etcd itself.
     #[error(
         "{data_dir} was not created by this application: it looks like the data directory of an \
-         etcd server (etcd or quorate); choose another directory"
+         etcd or Quorate server; choose another directory"
     )]
     ForeignDirectory {
         /// The data directory.
@@ -158,8 +158,8 @@ pub enum ExitError {
     Removed,
     /// The cluster knows this member with another data directory, so its disk was wiped or replaced.
     #[error(
-        "the cluster knows this member with another data directory, so its disk was wiped or \
-         replaced. Use the original directory. If that is lost, {REPLACE}"
+        "the cluster has registered another data directory for this member, so the member's disk \
+         was wiped or replaced. Use the original directory. If that is lost, {REPLACE}"
     )]
     DataLost,
     /// The data directory is an outdated copy, such as a restored backup.

@@ -237,8 +237,8 @@ fn decide(
     let Some((peer, first)) = answers.first() else {
         return is_listed.then_some(initial).ok_or_else(|| {
             StartError::Join(format!(
-                "{own} is not among the peers, so it is not an initial member, and no peer \
-                 answered ({})",
+                "no peer answered ({}). This member cannot bootstrap a new cluster either, because \
+                 its URL {own} is not among the peers in its configuration",
                 failures.join("; ")
             ))
         });
@@ -263,8 +263,8 @@ fn decide(
         }
         Some(_) if first.cluster == initial.cluster => Ok(initial),
         Some(_) => Err(StartError::OtherCluster(format!(
-            "the peer {peer} was bootstrapped with other initial members; give every initial \
-             member the same peers"
+            "the peer {peer} was bootstrapped with other initial members than this member's \
+             configuration lists; configure the same list of peers on every initial member"
         ))),
         None if listed().next().is_some() => {
             Err(StartError::DataLost { data_dir: config.data_dir.clone(), url: own.to_string() })
@@ -272,7 +272,8 @@ fn decide(
         None => {
             let members = first.members.iter().map(|member| member.peer_urls.join(","));
             Err(StartError::Join(format!(
-                "it has no member at {own}, only at {}; add this member first, or correct its URL",
+                "it has no member at {own}, only at {}. Add this member to the cluster first, or \
+                 correct this member's URL",
                 members.collect::<Vec<_>>().join(", ")
             )))
         }

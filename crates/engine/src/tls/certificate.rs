@@ -70,7 +70,7 @@ pub enum RejectReason {
     )]
     IssuerKeyMismatch { issuer: String },
     /// A certificate further up the chain is not an acceptable issuer.
-    #[error("tls: certificate issuer {name:?} is refused: {reason}")]
+    #[error("tls: the certificate chain is refused because of its issuer {name:?}: {reason}")]
     Issuer { name: String, reason: String },
     /// The presented certificate itself is defective.
     #[error("tls: certificate is refused: {0}")]

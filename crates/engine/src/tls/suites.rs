@@ -74,7 +74,8 @@ pub fn provider(options: &TlsOptions) -> Result<Arc<CryptoProvider>, String> {
         let names = options.cipher_suites.join(",");
         if options.max_version == "TLS1.2" {
             return Err(format!(
-                "--cipher-suites={names}: none of them is safe to use with TLS1.2"
+                "--cipher-suites={names}: the list has no cipher suite that is safe to use with \
+                 TLS1.2"
             ));
         }
         tracing::warn!(suites = names, "no usable TLS 1.2 cipher suite; only TLS 1.3 is offered");

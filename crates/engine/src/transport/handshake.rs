@@ -250,8 +250,8 @@ pub enum Refusal {
     },
     /// The other side's release does not support the cluster version.
     #[error(
-        "incompatible peer protocol: the cluster version is {local}, and the member's release \
-         supports only version {remote}: upgrade that member"
+        "incompatible peer protocol: the cluster version is {local}, but the refused member runs a \
+         release that supports only version {remote}: upgrade that member"
     )]
     Version {
         /// The cluster version that the refusing side requires.
@@ -309,7 +309,7 @@ pub enum Refusal {
     /// member's data directory.
     #[error(
         "peer claiming to be member {id} failed the identity check: the peer could not prove that \
-         it has that member's data directory"
+         it has the data directory of member {id}"
     )]
     Unproven {
         /// The claimed ID.
@@ -318,7 +318,8 @@ pub enum Refusal {
     /// The other side is a new member whose data directory is not registered yet. It is accepted
     /// only after the refusing side has dialed it at its peer URL.
     #[error(
-        "member {id} is new, so its connections are refused until the receiving member has connected to the new member's peer URL; check that URL if this persists"
+        "member {id} is new, so its connections are refused by each member that has not yet \
+         reached it at its peer URL. If this persists, check the new member's peer URL"
     )]
     NotMet {
         /// The new member.

@@ -76,7 +76,7 @@ pub enum Error {
     #[error("the group does not exist")]
     GroupNotFound,
     /// A group with this name and other settings already exists.
-    #[error("a group with this name and other settings already exists")]
+    #[error("a group with this name already exists, but with different settings")]
     GroupExists,
     /// The group is suspended.
     #[error("the group is suspended")]
@@ -88,7 +88,7 @@ pub enum Error {
     #[error("this member has no replica of the group")]
     GroupElsewhere,
     /// The group has a replica on every member, so it cannot be placed.
-    #[error("the group has a replica on every member, so it cannot be placed")]
+    #[error("the group has a replica on every member, so its replicas cannot be moved")]
     GroupEverywhere,
     /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
     #[error("a group name must have 1 to 63 lowercase letters, digits and inner hyphens")]
@@ -100,7 +100,10 @@ pub enum Error {
     #[error("the cluster has reached its limit of groups")]
     TooManyGroups,
     /// The request needs a newer cluster version.
-    #[error("the request needs cluster version {needed}, which is held back by: {held_back_by}")]
+    #[error(
+        "the request needs cluster version {needed}, but the upgrade to that version is held back \
+         by: {held_back_by}"
+    )]
     ClusterVersionTooLow {
         /// The version that the request needs.
         needed: ClusterVersion,

@@ -179,7 +179,8 @@ impl Keys {
             tracing::warn!(
                 bytes,
                 advised,
-                "the JWT secret is short and may be guessed; use a longer secret"
+                "the JWT secret is short and may be guessed; put a longer secret in the priv-key \
+                 file of --auth-token"
             );
         }
         let algorithm = match hash {

@@ -188,7 +188,9 @@ fn paths(table: &mut Table) {
         it.intermediate(0).set(BASIC_CONSTRAINTS, true, sequence(&[]));
         it.present = |path| path[path.len() - 1..].to_vec();
     });
-    for (length, refusal) in [(0, "allows 0 intermediate CAs, not 1"), (1, OK)] {
+    for (length, refusal) in
+        [(0, "at most 0 intermediate CAs below the issuer, but this chain has 1"), (1, OK)]
+    {
         let value = move || sequence(&[der::boolean(true), integer(&[length])]);
         table.add(&format!("root with path length {length}"), refusal, move |it| {
             it.intermediate(0);

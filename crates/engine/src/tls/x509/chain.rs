@@ -29,7 +29,8 @@ pub fn verify(
     }
     if let Some(oid) = &leaf.extensions.unhandled_critical {
         return Err(RejectReason::Invalid(format!(
-            "the certificate has the unhandled critical extension {oid}"
+            "the certificate has an unhandled critical extension: Quorate cannot check extension \
+             {oid}, which is marked as critical (mandatory)"
         )));
     }
     let mut path = vec![leaf];
@@ -174,12 +175,15 @@ fn check_issuer(
         ));
     }
     if let Some(oid) = &extensions.unhandled_critical {
-        return Err(format!("the issuer's certificate has the unhandled critical extension {oid}"));
+        return Err(format!(
+            "the issuer's certificate has an unhandled critical extension: Quorate cannot check \
+             extension {oid}, which is marked as critical (mandatory)"
+        ));
     }
     match extensions.path_length_max {
         Some(max) if below > max as usize => Err(format!(
-            "the issuer's path length constraint allows {max} intermediate CAs, not {below} as in \
-             this chain"
+            "the issuer's path length constraint allows at most {max} intermediate CAs below the \
+             issuer, but this chain has {below}"
         )),
         _ => Ok(()),
     }

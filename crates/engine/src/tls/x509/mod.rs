@@ -69,7 +69,9 @@ impl Certificate {
             return Err("the serial number is not valid DER".to_string());
         }
         if body.signature != parsed.signature_algorithm {
-            return Err("the certificate's inner and outer signature algorithms differ".to_string());
+            return Err("the certificate is malformed: it states its signature algorithm \
+                        twice, and the two algorithms differ"
+                .to_string());
         }
         // Locate the extensions field by its position. x509-parser ignores unexpected fields, so
         // one of those could otherwise hide the extensions.

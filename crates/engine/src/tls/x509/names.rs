@@ -126,7 +126,10 @@ impl AltNames {
                     let address = v4.or_else(|_| <[u8; 16]>::try_from(*bytes).map(IpAddr::from));
                     let length = bytes.len();
                     names.addresses.push(address.map_err(|_| {
-                        format!("a subject alternative name is an IP address of {length} bytes")
+                        format!(
+                            "a subject alternative name is an IP address of {length} bytes, but \
+                             must have 4 bytes (IPv4) or 16 (IPv6)"
+                        )
                     })?);
                 }
                 GeneralName::Invalid(Tag(1 | 2 | 6), _) => return Err(not_ascii()),
