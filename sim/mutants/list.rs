@@ -10,7 +10,7 @@ use std::ops::Range;
 #[derive(Clone, Debug, Default)]
 pub struct Mutant {
     pub name: String,
-    pub room: String,
+    pub area: String,
     pub file: String,
     pub find: String,
     pub replace: String,
@@ -29,21 +29,22 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        let (word, rest) = line.split_once(' ').ok_or_else(|| wrong("a word and a text"))?;
+        let (word, rest) =
+            line.split_once(' ').ok_or_else(|| wrong("expected a keyword and a text"))?;
         if word == "mutant" {
             mutants.push(Mutant { name: rest.to_string(), ..Mutant::default() });
             continue;
         }
-        let mutant = mutants.last_mut().ok_or_else(|| wrong("no mutant has begun"))?;
+        let mutant = mutants.last_mut().ok_or_else(|| wrong("expected a `mutant` line first"))?;
         let field = match word {
-            "room" => &mut mutant.room,
+            "area" => &mut mutant.area,
             "file" => &mut mutant.file,
             "-" => &mut mutant.find,
             "+" => &mut mutant.replace,
             "why" => &mut mutant.why,
             "by" => &mut mutant.by,
             "lacks" => &mut mutant.lacks,
-            _ => return Err(wrong("an unknown word")),
+            _ => return Err(wrong("unknown keyword")),
         };
         if !field.is_empty() {
             field.push('\n');
@@ -51,15 +52,15 @@ pub fn parse(text: &str) -> Result<Vec<Mutant>, String> {
         field.push_str(rest);
     }
     for mutant in &mutants {
-        let Mutant { name, room, file, find, replace, why, by, .. } = mutant;
-        if [room, file, find, why, by].iter().any(|field| field.is_empty()) {
+        let Mutant { name, area, file, find, replace, why, by, .. } = mutant;
+        if [area, file, find, why, by].iter().any(|field| field.is_empty()) {
             return Err(format!("{name}: a field is missing"));
         }
         if !replace.contains("MUTANT") {
-            return Err(format!("{name}: the new text has no MUTANT"));
+            return Err(format!("{name}: the replacement does not mention MUTANT"));
         }
         if mutants.iter().filter(|other| other.name == *name).count() > 1 {
-            return Err(format!("{name}: two have this name"));
+            return Err(format!("{name}: two mutants have this name"));
         }
     }
     Ok(mutants)
@@ -85,7 +86,7 @@ pub fn insert_mutants(source: &str, mutants: &[(usize, &Mutant)]) -> Result<Stri
     }
     places.sort_by_key(|(at, _)| at.start);
     if let Some(pair) = places.windows(2).find(|pair| pair[0].0.end > pair[1].0.start) {
-        return Err(format!("two mistakes share the text {:?}", &source[pair[1].0.clone()]));
+        return Err(format!("two mutants share the text {:?}", &source[pair[1].0.clone()]));
     }
     let mut mutated = source.to_string();
     for (at, text) in places.into_iter().rev() {
@@ -107,8 +108,10 @@ fn place(source: &str, mutant: &Mutant) -> Result<Range<usize>, String> {
             let (last, letter) = here[here.len() - 1];
             Ok(here[0].0..last + letter.len_utf8())
         }
-        (None, _) => Err(format!("{name}: {file} does not say this any more: {find}")),
-        (Some(_), Some(_)) => Err(format!("{name}: {file} says this more than once: {find}")),
+        (None, _) => Err(format!("{name}: {file} does not contain: {find}")),
+        (Some(_), Some(_)) => {
+            Err(format!("{name}: {file} contains more than one occurrence of: {find}"))
+        }
     }
 }
 

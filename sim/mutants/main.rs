@@ -7,6 +7,7 @@
 //! cargo test --test mutants -- run NAME ...        # runs only these mutants
 //! cargo test --test mutants -- run --unseen        # restarts undetected mutants at the first seed
 //! cargo test --test mutants -- run --again         # restarts all mutants at the first seed
+//! cargo test --test mutants -- run --detected      # checks that the detected ones still are
 //! cargo test --test mutants -- run --built         # reuses the last build
 //! cargo test --test mutants -- table               # shows which invariant detected each mutant
 //! ```
@@ -32,7 +33,7 @@ use std::process::ExitCode;
 fn root() -> PathBuf {
     std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
-        .expect("sim/ lies in the repository")
+        .expect("sim/ is in the repository")
         .to_owned()
 }
 
@@ -61,7 +62,7 @@ fn check() -> Result<usize, String> {
     if wrong.is_empty() {
         return Ok(mutants.len());
     }
-    Err(format!("{}\nsim/mutants/list.txt has to follow the source", wrong.join("\n")))
+    Err(format!("{}\nupdate sim/mutants/list.txt to match the source", wrong.join("\n")))
 }
 
 fn main() -> ExitCode {
@@ -74,7 +75,9 @@ fn main() -> ExitCode {
             println!("0 passed, 0 failed");
             Ok(())
         }
-        _ => check().map(|count| println!("{count} mistakes fit the source\n1 passed, 0 failed")),
+        _ => {
+            check().map(|count| println!("{count} mutants apply to the source\n1 passed, 0 failed"))
+        }
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,

@@ -44,13 +44,21 @@ struct Args {
     again: bool,
     /// Restart the undetected mutants at the first seed, for use after the simulator has changed.
     unseen: bool,
+    /// Run only the mutants that were detected before, and fail if one of them now survives.
+    detected: bool,
     /// The mutants to run; all of them if empty.
     names: Vec<String>,
 }
 
 fn args(given: &[String]) -> Result<Args, String> {
-    let mut args =
-        Args { limit: LIMIT, built: false, again: false, unseen: false, names: Vec::new() };
+    let mut args = Args {
+        limit: LIMIT,
+        built: false,
+        again: false,
+        unseen: false,
+        detected: false,
+        names: Vec::new(),
+    };
     let mut given = given.iter();
     while let Some(word) = given.next() {
         match word.as_str() {
@@ -61,8 +69,9 @@ fn args(given: &[String]) -> Result<Args, String> {
             "--built" => args.built = true,
             "--again" => args.again = true,
             "--unseen" => args.unseen = true,
+            "--detected" => args.detected = true,
             name if !name.starts_with('-') => args.names.push(name.to_string()),
-            other => return Err(format!("{other} is not known here")),
+            other => return Err(format!("unknown option {other}")),
         }
     }
     Ok(args)
@@ -72,7 +81,7 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let args = args(given)?;
     let mutants = mutants(root)?;
     if let Some(name) = args.names.iter().find(|name| mutants.iter().all(|m| m.name != **name)) {
-        return Err(format!("{name} is not in the list"));
+        return Err(format!("there is no mutant named {name}"));
     }
     let built = root.join("target/mutants/program");
     if !args.built {
@@ -84,15 +93,18 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
     let mut found = load(root)?;
     let control = run_seeds(&simulator, None, 1, args.limit + 1)?;
     if let MutantResult::Detected { seed, rule, .. } = control {
-        return Err(format!("without any mistake seed {seed} violates [{rule}]"));
+        return Err(format!("seed {seed} violates [{rule}] with no mutant active"));
     }
-    println!("no mistake: {} seeds, clean", args.limit);
+    println!("{} seeds pass with no mutant active", args.limit);
+    let mut regressions = Vec::new();
     for mutant in &mutants {
         let name = &mutant.name;
         if !args.names.is_empty() && !args.names.contains(name) {
             continue;
         }
         let from = match found.get(name) {
+            Some(MutantResult::Detected { .. }) if args.detected => 1,
+            _ if args.detected => continue,
             Some(MutantResult::Detected { .. }) if !args.again => continue,
             Some(MutantResult::Undetected { seeds }) if !args.again && !args.unseen => seeds + 1,
             _ => 1,
@@ -101,9 +113,16 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
             continue;
         }
         let outcome = run_seeds(&simulator, Some(name), from, args.limit + 1)?;
-        println!("{:10} {name}: {} (expected: {})", mutant.room, describe(&outcome), mutant.by);
+        println!("{:10} {name}: {} (expected: {})", mutant.area, describe(&outcome), mutant.by);
+        if args.detected && matches!(outcome, MutantResult::Undetected { .. }) {
+            regressions.push(name.as_str());
+            continue;
+        }
         found.insert(name.clone(), outcome);
         save(root, &mutants, &found)?;
+    }
+    if !regressions.is_empty() {
+        return Err(format!("no longer detected: {}", regressions.join(" ")));
     }
     println!("{}", summary(&mutants, &found));
     Ok(())
@@ -114,7 +133,7 @@ fn describe(found: &MutantResult) -> String {
         MutantResult::Detected { seed, seconds, rule } => {
             format!("seed {seed}, {seconds:.1} s, [{rule}]")
         }
-        MutantResult::Undetected { seeds } => format!("not seen in {seeds} seeds"),
+        MutantResult::Undetected { seeds } => format!("not detected in {seeds} seeds"),
     }
 }
 
@@ -127,9 +146,9 @@ fn summary(mutants: &[Mutant], found: &BTreeMap<String, MutantResult>) -> String
             )
             .count()
     };
-    let (all, tenth, most) = (mutants.len(), seen(20), seen(200));
+    let (all, quickly, most) = (mutants.len(), seen(20), seen(200));
     format!(
-        "{all} mistakes: {tenth} seen within 20 seeds, {most} within 200, {} in all",
+        "{all} mutants: {quickly} detected within 20 seeds, {most} within 200, {} in all",
         seen(u64::MAX)
     )
 }
@@ -170,15 +189,15 @@ fn run_seeds(
 
 /// Reads the simulator's output until it reports a violation or ends.
 fn watch(child: &mut Child, began: Instant, from: u64, to: u64) -> MutantResult {
-    let out = child.stdout.take().expect("the output was asked for");
-    let mut played = 0;
+    let out = child.stdout.take().expect("stdout is piped");
+    let mut passed = 0;
     for line in BufReader::new(out).lines().map_while(Result::ok) {
         if let Some((seed, rule)) = violation(&line) {
             return MutantResult::Detected { seed, seconds: began.elapsed().as_secs_f64(), rule };
         }
-        played += u64::from(line.starts_with("seed ") && line.contains(" trace "));
+        passed += u64::from(line.starts_with("seed ") && line.contains(" trace "));
     }
-    MutantResult::Undetected { seeds: (from - 1 + played).min(to - 1) }
+    MutantResult::Undetected { seeds: (from - 1 + passed).min(to - 1) }
 }
 
 /// Parses a line of the form `seed 7 violates [rule]: ...`.
@@ -202,25 +221,21 @@ fn build(root: &Path, mutants: &[Mutant]) -> Result<PathBuf, String> {
     mutated.insert(library.clone(), format!("{}{SWITCH_DECLARATION}", read(&library)?));
     copy(root, &tree, &mutated).map_err(|error| format!("copying the tree: {error}"))?;
     write(&tree.join(SWITCH_DIRECTORY).join(SWITCHES), list::switch_module(mutants).as_bytes())
-        .map_err(|error| format!("the switches: {error}"))?;
-    println!("building {} with {} mistakes", tree.display(), mutants.len());
+        .map_err(|error| format!("writing {SWITCHES}: {error}"))?;
+    println!("building {} with {} mutants", tree.display(), mutants.len());
     let out = Command::new(env!("CARGO"))
-        .args(["test", "--release", "--features", "sim", "--test", "sim", "--no-run"])
+        .args(["test", "--features", "sim", "--test", "sim", "--no-run"])
         .args(["--message-format", "json-render-diagnostics", "--target-dir"])
         .arg(work.join("target"))
-        // Enable debug assertions, as in the simulator's default build.
-        .env("CARGO_PROFILE_RELEASE_DEBUG_ASSERTIONS", "true")
-        // Link-time optimization takes longer than it saves here.
-        .env("CARGO_PROFILE_RELEASE_LTO", "off")
         .env_remove("RUSTFLAGS")
         .current_dir(&tree)
         .stderr(Stdio::inherit())
         .output()
         .map_err(|error| format!("cargo: {error}"))?;
     if !out.status.success() {
-        return Err("the copy does not build".into());
+        return Err("the mutated source does not build".into());
     }
-    program(&String::from_utf8_lossy(&out.stdout)).ok_or("cargo names no program".into())
+    program(&String::from_utf8_lossy(&out.stdout)).ok_or("cargo reported no executable".into())
 }
 
 /// Returns the last `"executable":"..."` path in cargo's JSON messages.
@@ -294,7 +309,7 @@ fn load(root: &Path) -> Result<BTreeMap<String, MutantResult>, String> {
     };
     text.lines()
         .filter(|text| !text.starts_with('#'))
-        .map(|text| line(text).ok_or_else(|| format!("found.txt: {text:?} is not understood")))
+        .map(|text| line(text).ok_or_else(|| format!("found.txt: {text:?} is malformed")))
         .collect()
 }
 
@@ -324,26 +339,26 @@ fn save(
 pub fn table(root: &Path) -> Result<String, String> {
     let (mutants, found) = (mutants(root)?, load(root)?);
     let mut text = String::from(
-        "| room | mistake | why it is nasty | seeds | seconds | seen by | should be |\n\
+        "| area | mutant | effect | seeds | seconds | detected by | expected |\n\
          |---|---|---|--:|--:|---|---|\n",
     );
-    for Mutant { name, room, why, by, lacks, .. } in &mutants {
+    for Mutant { name, area, why, by, lacks, .. } in &mutants {
         let (seeds, seconds, rule) = match found.get(name) {
             Some(MutantResult::Detected { seed, seconds, rule }) => {
                 (seed.to_string(), format!("{seconds:.1}"), format!("`{rule}`"))
             }
             Some(MutantResult::Undetected { seeds }) if lacks.is_empty() => {
-                (format!("over {seeds}"), String::new(), "not yet".into())
+                (format!("over {seeds}"), String::new(), "undetected".into())
             }
             Some(MutantResult::Undetected { seeds }) => {
-                (format!("over {seeds}"), String::new(), format!("not yet: {lacks}"))
+                (format!("over {seeds}"), String::new(), format!("undetected; needs {lacks}"))
             }
             None => ("not run".into(), String::new(), String::new()),
         };
         let by: Vec<String> = by.split_whitespace().map(|rule| format!("`{rule}`")).collect();
         writeln!(
             text,
-            "| {room} | {name} | {why} | {seeds} | {seconds} | {rule} | {} |",
+            "| {area} | {name} | {why} | {seeds} | {seconds} | {rule} | {} |",
             by.join(" ")
         )
         .expect("writing to a string cannot fail");
