@@ -33,7 +33,13 @@ impl Apply {
     }
 
     /// Emits as many committed entries as `Bounds::apply_bytes_max` allows.
-    pub fn pump(&mut self, log: &Log, commit: LogIndex, bounds: &Bounds, fx: &mut Effects) {
+    pub fn emit_committed(
+        &mut self,
+        log: &Log,
+        commit: LogIndex,
+        bounds: &Bounds,
+        fx: &mut Effects,
+    ) {
         while !self.reading && self.handed_out < commit && self.out.bytes < bounds.apply_bytes_max {
             let bytes_left = bounds.apply_bytes_max - self.out.bytes;
             let from = self.handed_out.next();
@@ -57,7 +63,7 @@ impl Apply {
 
     /// Passes entries that were read back from the WAL to the state machine. Committed entries
     /// never change, so the result of the read is valid unless the read failed or a snapshot was
-    /// installed meanwhile. In those cases the next `pump` reads again.
+    /// installed meanwhile. In those cases the next `emit_committed` reads again.
     pub fn entries_read(
         &mut self,
         from: LogIndex,
@@ -127,16 +133,16 @@ mod tests {
         let (log, mut fx) = (log(10), Effects::new());
         let bounds = Bounds { apply_bytes_max: 250, ..Bounds::default() };
         let mut apply = Apply::new(LogIndex(0));
-        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        apply.emit_committed(&log, LogIndex(5), &bounds, &mut fx);
         assert_eq!(
             handed_out(&mut fx),
             [1, 2, 3],
             "the third goes over the bound, and is the last"
         );
-        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        apply.emit_committed(&log, LogIndex(5), &bounds, &mut fx);
         assert!(handed_out(&mut fx).is_empty());
         assert!(apply.advance(LogIndex(2)) && !apply.advance(LogIndex(1)));
-        apply.pump(&log, LogIndex(5), &bounds, &mut fx);
+        apply.emit_committed(&log, LogIndex(5), &bounds, &mut fx);
         assert_eq!(handed_out(&mut fx), [4, 5], "never beyond the commit index");
     }
 
@@ -145,13 +151,13 @@ mod tests {
         let (mut log, mut fx) = (log(4), Effects::new());
         log.release_memory();
         let mut apply = Apply::new(LogIndex(1));
-        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
-        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
         assert_eq!(fx.len(), 1, "one read at a time");
         fx.drain();
-        // The reply does not match the request, so the next `pump` repeats the read.
+        // The reply does not match the request, so the next `emit_committed` repeats the read.
         apply.entries_read(LogIndex(1), Vec::new(), &log, LogIndex(4), &mut fx);
-        apply.pump(&log, LogIndex(4), &Bounds::default(), &mut fx);
+        apply.emit_committed(&log, LogIndex(4), &Bounds::default(), &mut fx);
         let purpose = ReadFor::Apply;
         let (from, to) = (LogIndex(2), LogIndex(4));
         let bytes_max = Bounds::default().apply_bytes_max;

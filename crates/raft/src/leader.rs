@@ -48,7 +48,7 @@ pub struct Leader {
 
 /// When to send a message to a follower although there are no entries to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Empty {
+pub(super) enum SendEmpty {
     Never,
     /// Send a message only if it gives the follower a newer commit index.
     ForCommit,
@@ -85,7 +85,7 @@ impl Leader {
         let bytes: usize = entries.iter().map(Entry::cost).sum();
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
-        self.replicate_to_all(common, Empty::Never, fx);
+        self.replicate_to_all(common, SendEmpty::Never, fx);
         // An append also serves as a heartbeat, so postpone the next one. Do this only if no
         // earlier append is in flight to any follower, because the new append might be stuck in a
         // queue behind it.
@@ -184,7 +184,7 @@ impl Leader {
         // A quorum of the new configuration may already hold entries past the commit index, and new
         // members need a first probe.
         self.maybe_commit(common, fx);
-        self.replicate_to_all(common, Empty::ForCommit, fx);
+        self.replicate_to_all(common, SendEmpty::ForCommit, fx);
         if !common.is_voter(common.id()) {
             return Leadership::Ended("no longer a voter");
         }
@@ -283,7 +283,7 @@ impl Leader {
     /// notifies the followers if it did.
     pub(super) fn on_match(&mut self, common: &mut Common, fx: &mut Effects) {
         if self.maybe_commit(common, fx) {
-            self.replicate_to_all(common, Empty::ForCommit, fx);
+            self.replicate_to_all(common, SendEmpty::ForCommit, fx);
         }
     }
 
@@ -370,7 +370,7 @@ impl Leader {
             self.transfer = Some(Transfer { to, elapsed: 0, timeout_now_sent: false });
             self.send_timeout_now_if_ready(common, to, fx);
             if let Some(peer) = self.peers.get_mut(&to) {
-                Leader::replicate(peer, to, common, Empty::Never, fx);
+                Leader::replicate(peer, to, common, SendEmpty::Never, fx);
             }
             return;
         };

@@ -96,7 +96,7 @@ pub struct Log {
     conf_changes: VecDeque<LogIndex>,
     /// Entries up to this index were not loaded at startup, so any of them may be a configuration
     /// change.
-    unseen: LogIndex,
+    unloaded_through: LogIndex,
 }
 
 impl Log {
@@ -125,9 +125,9 @@ impl Log {
             persisted: last,
             writes: VecDeque::new(),
             conf_changes: VecDeque::new(),
-            unseen: tail.first().map_or(last, |entry| entry.index.prev()),
+            unloaded_through: tail.first().map_or(last, |entry| entry.index.prev()),
         };
-        let seen = log.unseen;
+        let seen = log.unloaded_through;
         for (entry, index) in tail.iter().zip(seen.0 + 1..) {
             assert_eq!(entry.index.0, index, "a gap in the log's tail");
             assert_eq!(log.term(entry.index), Some(entry.term), "the tail and the term runs");
@@ -309,7 +309,7 @@ impl Log {
         while self.conf_changes.back().is_some_and(|index| *index >= from) {
             self.conf_changes.pop_back();
         }
-        self.unseen = self.unseen.min(from.prev());
+        self.unloaded_through = self.unloaded_through.min(from.prev());
         self.last = from.prev();
         self.persisted = self.persisted.min(self.last);
     }
@@ -393,7 +393,7 @@ impl Log {
         self.cache.clear();
         self.cache_bytes = 0;
         self.conf_changes.clear();
-        self.unseen = LogIndex::ZERO;
+        self.unloaded_through = LogIndex::ZERO;
         // WAL writes from before the snapshot may still be reported as durable. Queue an empty
         // write after them as a barrier, so that those reports do not count for later entries with
         // the same index and term.
@@ -403,8 +403,8 @@ impl Log {
     /// Returns true if `after + 1 ..= through` may contain a configuration change that has not been
     /// applied or rejected yet.
     pub fn has_conf_change(&self, after: LogIndex, through: LogIndex) -> bool {
-        let unseen = after < self.unseen.min(through);
-        unseen || self.conf_changes.iter().any(|index| after < *index && *index <= through)
+        let is_unloaded = after < self.unloaded_through.min(through);
+        is_unloaded || self.conf_changes.iter().any(|index| after < *index && *index <= through)
     }
 
     /// Records that the configuration changes up to `index` have been applied or rejected.

@@ -110,7 +110,7 @@ impl Progress {
 
     /// Handles the rejection of an append whose previous index was `refused`, by probing from
     /// `hint`, where the logs may match. Returns false if the rejection is stale.
-    pub fn refuse(&mut self, refused: LogIndex, hint: LogIndex) -> bool {
+    pub fn on_rejected(&mut self, refused: LogIndex, hint: LogIndex) -> bool {
         let stale = match self.mode {
             // The rejection is stale if a later reply has shown that the logs match at this index.
             Mode::Replicate => refused <= self.matched,
@@ -240,17 +240,17 @@ mod tests {
     #[test]
     fn a_probe_is_moved_only_by_its_own_refusal() {
         let mut p = Progress::new(at(10), false);
-        assert!(!p.refuse(at(9), at(3)), "an older probe's refusal");
-        assert!(p.refuse(at(10), at(3)));
+        assert!(!p.on_rejected(at(9), at(3)), "an older probe's refusal");
+        assert!(p.on_rejected(at(10), at(3)));
         assert_eq!(p.next, at(4));
         // Even if the follower's hint is past the rejected index, the next probe does not move
         // forward.
-        assert!(p.refuse(at(3), at(90)));
+        assert!(p.on_rejected(at(3), at(90)));
         assert_eq!(p.next, at(3));
         // Even if the follower's hint is below the match index, the next probe starts after the
         // match index.
         p.accept(at(1));
-        assert!(p.refuse(at(2), at(0)));
+        assert!(p.on_rejected(at(2), at(0)));
         assert_eq!(p.next, at(2));
     }
 
@@ -260,8 +260,8 @@ mod tests {
         p.accept(at(10));
         p.replicate();
         p.sent_append(Some(at(12)), 100);
-        assert!(!p.refuse(at(10), at(2)));
-        assert!(p.refuse(at(12), at(2)));
+        assert!(!p.on_rejected(at(10), at(2)));
+        assert!(p.on_rejected(at(12), at(2)));
         assert_eq!((p.state(), p.next), (PeerState::Probe, at(11)));
     }
 
@@ -305,7 +305,7 @@ mod tests {
         let meta = SnapshotMeta { index: at(8), ..SnapshotMeta::default() };
         p.sent_snapshot(meta);
         assert_eq!(p.next, at(9));
-        assert!(p.is_paused() && !p.refuse(at(8), at(1)));
+        assert!(p.is_paused() && !p.on_rejected(at(8), at(1)));
         p.snapshot_failed();
         assert_eq!((p.next, p.mode), (at(1), Mode::Probe { paused: true }));
     }

@@ -4,23 +4,27 @@
 //! A step has three parts. First, if the input is a message, its term is compared with the
 //! replica's. Then the role's handler runs. Finally `finish` emits newly committed entries, saves a
 //! changed commit index, and reports a change of leader or role.
+//!
+//! `election` holds the changes of role, `status` the accessors, and `eviction` the compact form of
+//! an idle replica.
+
+mod election;
+mod eviction;
+mod status;
+
+pub use eviction::EvictedReplica;
 
 use crate::candidate::{self, Candidate};
 use crate::common::Common;
 use crate::follower::{self, Follower};
 use crate::leader::{Leader, Leadership};
-use crate::quorum::Tally;
 use crate::read_index::Read;
-use crate::types::{
-    ConfChange, ConfState, HardState, LogIndex, Message, MessageBody, NodeId, Term,
-};
+use crate::types::{ConfChange, LogIndex, Message, MessageBody, NodeId, Term};
 use crate::validate;
 use crate::validate::Ahead;
-use crate::{
-    Boot, Config, Dropped, Effect, Effects, Input, Note, ReadFor, Role, Status, conf_change,
-};
+use crate::{Boot, Config, Dropped, Effect, Effects, Input, Note, ReadFor, Role, conf_change};
 use bytes::Bytes;
-use std::sync::Arc;
+use election::Campaign;
 
 /// One node's replica of a Raft group. It performs no I/O: the host passes an `Input` to `step` and
 /// carries out the resulting `Effects`.
@@ -40,23 +44,6 @@ enum State {
     Leader(Box<Leader>),
 }
 
-/// The compact form of an idle replica that is evicted from memory, without its `Config`. The whole
-/// log is committed and applied, and if the replica is the leader, every member has all entries.
-#[derive(Debug)]
-pub struct EvictedReplica {
-    hard: HardState,
-    start: (LogIndex, Term),
-    terms: Box<[(LogIndex, Term)]>,
-    voters: Arc<[NodeId]>,
-    leader: NodeId,
-    election_timeout: u32,
-    /// Seed for the election timeouts that are drawn after the replica is loaded again.
-    seed: u32,
-    /// For a leader, the index of its term's first entry and the number of its newest round of
-    /// read-index heartbeats.
-    leader_state: (LogIndex, u64),
-}
-
 impl State {
     fn role(&self) -> Role {
         match self {
@@ -66,18 +53,6 @@ impl State {
             State::Leader(_) => Role::Leader,
         }
     }
-}
-
-/// The reason for starting a campaign, which decides whether it begins with a pre-vote.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Campaign {
-    /// An ordinary campaign, with a pre-vote if that is configured.
-    Usual,
-    /// The real election after a successful pre-vote.
-    AfterPreVote,
-    /// A leadership transfer. It skips the pre-vote, and peers vote even though they have recently
-    /// heard from the leader.
-    Forced,
 }
 
 /// Returns a reply that only informs a peer of our term, and acknowledges no entries.
@@ -115,7 +90,7 @@ impl Replica {
             Input::ReadIndex { context } => self.read_index(context, fx),
             Input::Transfer(to) => self.transfer(to, fx),
             Input::Campaign => self.campaign_soon(fx),
-            Input::Hurry { ticks } => self.hurry(ticks, fx),
+            Input::Hurry { ticks } => self.on_hurry(ticks, fx),
             Input::Persisted { term, index } => self.on_persisted(term, index, fx),
             Input::SnapshotInstalled { meta } => {
                 follower::on_snapshot_installed(&mut self.common, meta, fx);
@@ -161,7 +136,7 @@ impl Replica {
         let common = &mut self.common;
         if common.installing.is_none() {
             let commit = common.commit();
-            common.apply.pump(&common.log, commit, &common.config.bounds, fx);
+            common.apply.emit_committed(&common.log, commit, &common.config.bounds, fx);
         }
         common.save(fx);
         let now = (common.leader, self.state.role(), common.term());
@@ -417,151 +392,6 @@ impl Replica {
         }
     }
 
-    // ---- Elections ----
-
-    fn become_follower(&mut self, term: Term, leader: NodeId, fx: &mut Effects) {
-        // A newer term alone does not reset the election timer; only a message from a leader or a
-        // granted vote does (paper 5.2). Otherwise a candidate that cannot win would reset the
-        // timer with each new term, and delay a node that can win.
-        let leads = matches!(self.state, State::Leader(_));
-        let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
-        if term > self.common.term() {
-            self.common.set_term(term, fx);
-        }
-        assert_ne!(leader, self.common.id(), "following oneself");
-        self.switch_role(State::Follower(Follower::default()), leader, fx);
-        if !keeps_timer {
-            self.common.reset_election_timer();
-        }
-    }
-
-    /// Switches to the role `next` under `leader`, and drops the old role's pending reads.
-    fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
-        let me = self.common.id();
-        self.common.leader = leader;
-        self.common.campaign_wanted = false;
-        match std::mem::replace(&mut self.state, next) {
-            State::Leader(old) => {
-                for read in old.reads.into_unanswered() {
-                    if read.from == me {
-                        fx.push(Effect::ReadDropped { context: read.context });
-                    }
-                }
-            }
-            State::Follower(mut old) => {
-                old.forwarded.give_up_all(|context| fx.push(Effect::ReadDropped { context }));
-            }
-            State::PreCandidate(_) | State::Candidate(_) => {}
-        }
-    }
-
-    fn step_down(&mut self, why: &'static str, fx: &mut Effects) {
-        let term = self.common.term();
-        fx.push(Effect::Note(Note::SteppedDown { term, why }));
-        self.become_follower(term, NodeId::NONE, fx);
-    }
-
-    /// Campaigns now, or as soon as the committed entries that may hold a configuration change are
-    /// applied. Having to wait is usual at startup. A message from a leader cancels the pending
-    /// campaign.
-    fn campaign_soon(&mut self, fx: &mut Effects) {
-        self.campaign(Campaign::Usual, fx);
-        let common = &mut self.common;
-        let waits = common.is_voter(common.id()) && common.installing.is_none();
-        common.campaign_wanted = waits && self.state.role() == Role::Follower;
-    }
-
-    fn hurry(&mut self, ticks: u32, fx: &mut Effects) {
-        let common = &mut self.common;
-        // A candidate ignores `Input::Hurry`, because campaigning again would only restart its
-        // election in yet another term.
-        let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
-        if !waits || !common.leader.is_none() || !common.config.pre_vote {
-        } else if ticks == 0 {
-            self.campaign_soon(fx);
-        } else {
-            let soon = common.election_elapsed.saturating_add(ticks);
-            common.election_timeout = common.election_timeout.min(soon);
-        }
-    }
-
-    fn campaign(&mut self, how: Campaign, fx: &mut Effects) {
-        if let State::Leader(_) = self.state {
-            return;
-        }
-        if let Some(why) = self.common.campaign_obstacle() {
-            return fx.push(Effect::Note(Note::NoCampaign { why }));
-        }
-        if how == Campaign::Usual && self.common.config.pre_vote {
-            self.start_pre_vote(fx);
-        } else {
-            self.start_election(how == Campaign::Forced, fx);
-        }
-    }
-
-    fn start_pre_vote(&mut self, fx: &mut Effects) {
-        fx.push(Effect::Note(Note::Campaign { term: self.common.term().next(), pre: true }));
-        let mut candidate = Candidate::default();
-        let tally = candidate.record(&self.common, self.common.id(), true);
-        self.switch_role(State::PreCandidate(candidate), NodeId::NONE, fx);
-        self.common.reset_election_timer();
-        candidate::request_pre_votes(&self.common, fx);
-        if tally == Tally::Won {
-            self.campaign(Campaign::AfterPreVote, fx);
-        }
-    }
-
-    fn start_election(&mut self, forced: bool, fx: &mut Effects) {
-        let term = self.common.term().next();
-        fx.push(Effect::Note(Note::Campaign { term, pre: false }));
-        self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
-        self.common.set_term(term, fx);
-        self.common.vote_for(self.common.id(), fx);
-        self.common.reset_election_timer();
-        candidate::request_votes(&self.common, forced, fx);
-    }
-
-    fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool, fx: &mut Effects) {
-        let own = self.common.term();
-        let State::PreCandidate(candidate) = &mut self.state else { return };
-        // A granted pre-vote carries the term that we asked about, which is our next term. A
-        // rejection carries our current term. Any other reply is stale.
-        if granted != (term == own.next()) {
-            return;
-        }
-        match candidate.record(&self.common, from, granted) {
-            Tally::Won => self.campaign(Campaign::AfterPreVote, fx),
-            Tally::Lost => {
-                fx.push(Effect::Note(Note::CampaignLost { term: own.next(), pre: true }));
-                self.become_follower(own, NodeId::NONE, fx);
-            }
-            Tally::Pending => {}
-        }
-    }
-
-    fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
-        let term = self.common.term();
-        let State::Candidate(candidate) = &mut self.state else { return };
-        match candidate.record(&self.common, from, granted) {
-            Tally::Won => self.become_leader(fx),
-            Tally::Lost => {
-                fx.push(Effect::Note(Note::CampaignLost { term, pre: false }));
-                self.become_follower(term, NodeId::NONE, fx);
-            }
-            Tally::Pending => {}
-        }
-    }
-
-    fn become_leader(&mut self, fx: &mut Effects) {
-        let common = &mut self.common;
-        assert!(common.installing.is_none(), "a leader has its own state");
-        fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
-        common.reset_election_timer();
-        common.leader = common.id();
-        let leader = Leader::new(common, fx);
-        self.state = State::Leader(Box::new(leader));
-    }
-
     // ---- Requests from the host ----
 
     fn propose(&mut self, data: Vec<Bytes>, fx: &mut Effects) {
@@ -718,171 +548,6 @@ impl Replica {
         if common.installing.is_none() && common.log.trim(index.min(bound)) {
             let (index, term) = common.log.start();
             fx.push(Effect::Trim { index, term });
-        }
-    }
-
-    // ---- Accessors for the host ----
-
-    /// Returns true if this replica is the leader and the only voter.
-    pub fn leads_alone(&self) -> bool {
-        let conf = &self.common.conf;
-        self.role() == Role::Leader && conf.voters == [self.common.id()] && !conf.is_joint()
-    }
-
-    /// Returns the replica's current state, including the followers' progress if it is the leader.
-    pub fn status(&self) -> Status {
-        let common = &self.common;
-        let (transferee, progress) = match &self.state {
-            State::Leader(leader) => (leader.transferee(), leader.status(common)),
-            _ => (NodeId::NONE, Vec::new()),
-        };
-        Status {
-            id: common.id(),
-            term: common.term(),
-            vote: common.vote(),
-            role: self.state.role(),
-            leader: common.leader,
-            commit: common.commit(),
-            applied: common.apply.applied(),
-            start: common.log.start().0,
-            last: common.log.last(),
-            last_term: common.log.last_term(),
-            persisted: common.log.persisted(),
-            conf: common.conf.clone(),
-            transferee,
-            progress,
-        }
-    }
-
-    /// Returns the ID of this replica's node.
-    pub fn id(&self) -> NodeId {
-        self.common.id()
-    }
-    /// Returns the current term.
-    pub fn term(&self) -> Term {
-        self.common.term()
-    }
-    /// Returns the current role.
-    pub fn role(&self) -> Role {
-        self.state.role()
-    }
-    /// Returns the current leader, or `NodeId::NONE` if unknown.
-    pub fn leader(&self) -> NodeId {
-        self.common.leader
-    }
-    /// Returns the index of the first entry of this leader's term, or `None` if this replica is not
-    /// the leader. Earlier entries were appended in earlier terms.
-    pub fn leads_from(&self) -> Option<LogIndex> {
-        match &self.state {
-            State::Leader(leader) => Some(leader.first),
-            _ => None,
-        }
-    }
-    /// Returns true if this replica is a leader that is transferring leadership, and so rejects
-    /// proposals.
-    pub fn is_transferring_leadership(&self) -> bool {
-        matches!(&self.state, State::Leader(leader) if !leader.transferee().is_none())
-    }
-    /// Returns the index of the last entry known to be committed.
-    pub fn commit(&self) -> LogIndex {
-        self.common.commit()
-    }
-    /// Returns the index of the last entry that the state machine has applied.
-    pub fn applied(&self) -> LogIndex {
-        self.common.apply.applied()
-    }
-    /// Returns the index of the last entry in the log.
-    pub fn last(&self) -> LogIndex {
-        self.common.log.last()
-    }
-    /// Returns the index and term of the last trimmed entry.
-    pub fn log_start(&self) -> (LogIndex, Term) {
-        self.common.log.start()
-    }
-    /// Returns the term of the entry at `index`, which may be the last trimmed entry, or `None` if
-    /// the index is outside the log.
-    pub fn log_term(&self, index: LogIndex) -> Option<Term> {
-        self.common.log.term(index)
-    }
-
-    /// Returns the ticks since this follower last heard from its leader, or `None` if no leader is
-    /// known.
-    pub fn leader_silent_ticks(&self) -> Option<u32> {
-        (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
-    }
-
-    /// Returns true if no work is in progress, either locally or toward the members for which
-    /// `is_present` holds. The host may then stop ticking the replica, and must send `Input::Wake`
-    /// before the next tick.
-    pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
-        let common = &self.common;
-        let idle = common.apply.is_idle()
-            && common.apply.applied() == common.commit()
-            && common.commit() == common.log.last()
-            && common.installing.is_none()
-            && common.leap_wait == 0;
-        idle && match &self.state {
-            State::Leader(leader) => leader.is_quiet(common, is_present),
-            State::Follower(follower) => !common.leader.is_none() && follower.forwarded.len() == 0,
-            State::PreCandidate(_) | State::Candidate(_) => false,
-        }
-    }
-
-    /// Returns the compact form of this replica for eviction, or `None` if the replica has state
-    /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
-    ///
-    /// `voters` is the voter list of the previously evicted replica. If this replica has the same
-    /// voters, the result shares that list to save memory. Otherwise `voters` is replaced with this
-    /// replica's list.
-    pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
-        let common = &self.common;
-        let is_plain = self.is_quiet(|_| true)
-            && common.log.persisted() == common.log.last()
-            && common.conf.has_only_voters()
-            && !common.campaign_wanted
-            && !common.is_older_copy;
-        let leader_state = match &self.state {
-            _ if !is_plain => return None,
-            State::Leader(leader) => leader.evicted_state()?,
-            _ => Default::default(),
-        };
-        Some(EvictedReplica {
-            hard: self.hard_state(),
-            start: common.log.start(),
-            terms: common.log.runs().collect(),
-            voters: common.conf.shared_voters(voters),
-            leader: common.leader,
-            election_timeout: common.election_timeout,
-            seed: common.config.seed as u32,
-            leader_state,
-        })
-    }
-
-    /// Rebuilds an evicted replica from its compact form. `config.seed` is ignored.
-    pub fn load(config: Config, folded: &EvictedReplica) -> Replica {
-        let &EvictedReplica { hard, start, leader, election_timeout, seed, leader_state, .. } =
-            folded;
-        let (conf, terms) = (ConfState::of_voters(folded.voters.to_vec()), folded.terms.to_vec());
-        let (applied, last) = (hard.commit, hard.commit);
-        let boot = Boot { hard, conf, applied, start, last, terms, tail: Vec::new() };
-        // Mix the term into the seed, so that a replica that is evicted repeatedly still draws
-        // different timeouts in each term.
-        let mut common =
-            Common::new(Config { seed: hard.term.0 << 32 | u64::from(seed), ..config }, boot);
-        (common.leader, common.election_timeout) = (leader, election_timeout);
-        let state = match leader == common.id() {
-            true => State::Leader(Box::new(Leader::from_evicted_state(&common, leader_state))),
-            false => State::Follower(Follower::default()),
-        };
-        Replica { reported_soft_state: (leader, state.role(), hard.term), common, state }
-    }
-
-    /// Returns the current term, vote and commit index, which may not be durable yet.
-    pub fn hard_state(&self) -> HardState {
-        HardState {
-            term: self.common.term(),
-            vote: self.common.vote(),
-            commit: self.common.commit(),
         }
     }
 }

@@ -2,7 +2,7 @@
 //! one handler for each kind of reply.
 
 use crate::common::Common;
-use crate::leader::{Empty, Leader};
+use crate::leader::{Leader, SendEmpty};
 use crate::log::Found;
 use crate::progress::{Mode, Progress};
 use crate::types::message::{RejectHint, SnapshotMeta};
@@ -10,7 +10,7 @@ use crate::types::{Entry, LogIndex, MessageBody, NodeId};
 use crate::{Effect, Effects, Note, ReadFor};
 
 impl Leader {
-    pub(super) fn replicate_to_all(&mut self, common: &Common, empty: Empty, fx: &mut Effects) {
+    pub(super) fn replicate_to_all(&mut self, common: &Common, empty: SendEmpty, fx: &mut Effects) {
         for (&id, peer) in &mut self.peers {
             Leader::replicate(peer, id, common, empty, fx);
         }
@@ -23,7 +23,7 @@ impl Leader {
         peer: &mut Progress,
         id: NodeId,
         common: &Common,
-        mut empty: Empty,
+        mut empty: SendEmpty,
         fx: &mut Effects,
     ) {
         loop {
@@ -58,18 +58,19 @@ impl Leader {
             };
             let was_empty = entries.is_empty();
             let usable_commit = common.commit().min(from.prev());
-            let has_newer_commit = empty == Empty::ForCommit && usable_commit > peer.sent_commit;
+            let has_newer_commit =
+                empty == SendEmpty::ForCommit && usable_commit > peer.sent_commit;
             if was_empty && has_newer_commit && peer.mode == Mode::Replicate {
                 // Send only the commit index. An empty append would cause a useless reply.
                 peer.sent_commit = usable_commit;
                 common.send_commit(id, usable_commit, fx);
-            } else if !was_empty || has_newer_commit || empty == Empty::Always {
+            } else if !was_empty || has_newer_commit || empty == SendEmpty::Always {
                 Leader::send_append(peer, id, common, entries, fx);
             }
             if was_empty {
                 return;
             }
-            empty = Empty::Never;
+            empty = SendEmpty::Never;
         }
     }
 
@@ -109,12 +110,12 @@ impl Leader {
             Some(hint) => {
                 let (agree, _) = common.log.find_conflict_by_term(hint.index, hint.term);
                 let acked = peer.matched;
-                if !peer.refuse(index, agree) {
+                if !peer.on_rejected(index, agree) {
                     return;
                 }
                 if index > acked {
                     fx.push(Effect::Note(Note::Probing { peer: from, next: peer.next }));
-                    return Leader::replicate(peer, from, common, Empty::Always, fx);
+                    return Leader::replicate(peer, from, common, SendEmpty::Always, fx);
                 }
                 peer.mark_suspect();
             }
@@ -160,7 +161,7 @@ impl Leader {
             self.on_match(common, fx);
         }
         if let Some(peer) = self.peers.get_mut(&from) {
-            Leader::replicate(peer, from, common, Empty::ForCommit, fx);
+            Leader::replicate(peer, from, common, SendEmpty::ForCommit, fx);
         }
         self.send_timeout_now_if_ready(common, from, fx);
     }
@@ -188,7 +189,7 @@ impl Leader {
         // The follower may be missing entries. If there is nothing to send, or the window is full,
         // an empty append still detects whether earlier appends were lost.
         if peer.matched < common.log.last() || peer.mode != Mode::Replicate {
-            Leader::replicate(peer, from, common, Empty::Always, fx);
+            Leader::replicate(peer, from, common, SendEmpty::Always, fx);
         }
         if context > peer.context {
             peer.context = context;
@@ -218,7 +219,7 @@ impl Leader {
         if peer.next == from && !peer.is_paused() && common.log.contains_entries(from, &entries) {
             Leader::send_append(peer, id, common, entries, fx);
         }
-        Leader::replicate(peer, id, common, Empty::Never, fx);
+        Leader::replicate(peer, id, common, SendEmpty::Never, fx);
     }
 
     pub fn on_snapshot_ready(

@@ -1,0 +1,172 @@
+//! A replica's changes of role: campaigning, counting votes, becoming leader and stepping down.
+
+use super::{Replica, State};
+use crate::candidate::{self, Candidate};
+use crate::follower::Follower;
+use crate::leader::Leader;
+use crate::quorum::Tally;
+use crate::types::{NodeId, Term};
+use crate::{Effect, Effects, Note, Role};
+
+/// The reason for starting a campaign, which decides whether it begins with a pre-vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Campaign {
+    /// An ordinary campaign, with a pre-vote if that is configured.
+    Usual,
+    /// The real election after a successful pre-vote.
+    AfterPreVote,
+    /// A leadership transfer. It skips the pre-vote, and peers vote even though they have recently
+    /// heard from the leader.
+    Forced,
+}
+
+impl Replica {
+    pub(super) fn become_follower(&mut self, term: Term, leader: NodeId, fx: &mut Effects) {
+        // A newer term alone does not reset the election timer; only a message from a leader or a
+        // granted vote does (paper 5.2). Otherwise a candidate that cannot win would reset the
+        // timer with each new term, and delay a node that can win.
+        let leads = matches!(self.state, State::Leader(_));
+        let keeps_timer = term > self.common.term() && leader.is_none() && !leads;
+        if term > self.common.term() {
+            self.common.set_term(term, fx);
+        }
+        assert_ne!(leader, self.common.id(), "following oneself");
+        self.switch_role(State::Follower(Follower::default()), leader, fx);
+        if !keeps_timer {
+            self.common.reset_election_timer();
+        }
+    }
+
+    /// Switches to the role `next` under `leader`, and drops the old role's pending reads.
+    fn switch_role(&mut self, next: State, leader: NodeId, fx: &mut Effects) {
+        let me = self.common.id();
+        self.common.leader = leader;
+        self.common.campaign_wanted = false;
+        match std::mem::replace(&mut self.state, next) {
+            State::Leader(old) => {
+                for read in old.reads.into_unanswered() {
+                    if read.from == me {
+                        fx.push(Effect::ReadDropped { context: read.context });
+                    }
+                }
+            }
+            State::Follower(mut old) => {
+                old.forwarded.give_up_all(|context| fx.push(Effect::ReadDropped { context }));
+            }
+            State::PreCandidate(_) | State::Candidate(_) => {}
+        }
+    }
+
+    pub(super) fn step_down(&mut self, why: &'static str, fx: &mut Effects) {
+        let term = self.common.term();
+        fx.push(Effect::Note(Note::SteppedDown { term, why }));
+        self.become_follower(term, NodeId::NONE, fx);
+    }
+
+    /// Campaigns now, or as soon as the committed entries that may hold a configuration change are
+    /// applied. Having to wait is usual at startup. A message from a leader cancels the pending
+    /// campaign.
+    pub(super) fn campaign_soon(&mut self, fx: &mut Effects) {
+        self.campaign(Campaign::Usual, fx);
+        let common = &mut self.common;
+        let waits = common.is_voter(common.id()) && common.installing.is_none();
+        common.campaign_wanted = waits && self.state.role() == Role::Follower;
+    }
+
+    pub(super) fn on_hurry(&mut self, ticks: u32, fx: &mut Effects) {
+        let common = &mut self.common;
+        // A candidate ignores `Input::Hurry`, because campaigning again would only restart its
+        // election in yet another term.
+        let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
+        if !waits || !common.leader.is_none() || !common.config.pre_vote {
+        } else if ticks == 0 {
+            self.campaign_soon(fx);
+        } else {
+            let soon = common.election_elapsed.saturating_add(ticks);
+            common.election_timeout = common.election_timeout.min(soon);
+        }
+    }
+
+    pub(super) fn campaign(&mut self, how: Campaign, fx: &mut Effects) {
+        if let State::Leader(_) = self.state {
+            return;
+        }
+        if let Some(why) = self.common.campaign_obstacle() {
+            return fx.push(Effect::Note(Note::NoCampaign { why }));
+        }
+        if how == Campaign::Usual && self.common.config.pre_vote {
+            self.start_pre_vote(fx);
+        } else {
+            self.start_election(how == Campaign::Forced, fx);
+        }
+    }
+
+    fn start_pre_vote(&mut self, fx: &mut Effects) {
+        fx.push(Effect::Note(Note::Campaign { term: self.common.term().next(), pre: true }));
+        let mut candidate = Candidate::default();
+        let tally = candidate.record(&self.common, self.common.id(), true);
+        self.switch_role(State::PreCandidate(candidate), NodeId::NONE, fx);
+        self.common.reset_election_timer();
+        candidate::request_pre_votes(&self.common, fx);
+        if tally == Tally::Won {
+            self.campaign(Campaign::AfterPreVote, fx);
+        }
+    }
+
+    fn start_election(&mut self, forced: bool, fx: &mut Effects) {
+        let term = self.common.term().next();
+        fx.push(Effect::Note(Note::Campaign { term, pre: false }));
+        self.switch_role(State::Candidate(Candidate::default()), NodeId::NONE, fx);
+        self.common.set_term(term, fx);
+        self.common.vote_for(self.common.id(), fx);
+        self.common.reset_election_timer();
+        candidate::request_votes(&self.common, forced, fx);
+    }
+
+    pub(super) fn on_pre_vote_reply(
+        &mut self,
+        from: NodeId,
+        term: Term,
+        granted: bool,
+        fx: &mut Effects,
+    ) {
+        let own = self.common.term();
+        let State::PreCandidate(candidate) = &mut self.state else { return };
+        // A granted pre-vote carries the term that we asked about, which is our next term. A
+        // rejection carries our current term. Any other reply is stale.
+        if granted != (term == own.next()) {
+            return;
+        }
+        match candidate.record(&self.common, from, granted) {
+            Tally::Won => self.campaign(Campaign::AfterPreVote, fx),
+            Tally::Lost => {
+                fx.push(Effect::Note(Note::CampaignLost { term: own.next(), pre: true }));
+                self.become_follower(own, NodeId::NONE, fx);
+            }
+            Tally::Pending => {}
+        }
+    }
+
+    pub(super) fn on_vote_reply(&mut self, from: NodeId, granted: bool, fx: &mut Effects) {
+        let term = self.common.term();
+        let State::Candidate(candidate) = &mut self.state else { return };
+        match candidate.record(&self.common, from, granted) {
+            Tally::Won => self.become_leader(fx),
+            Tally::Lost => {
+                fx.push(Effect::Note(Note::CampaignLost { term, pre: false }));
+                self.become_follower(term, NodeId::NONE, fx);
+            }
+            Tally::Pending => {}
+        }
+    }
+
+    fn become_leader(&mut self, fx: &mut Effects) {
+        let common = &mut self.common;
+        assert!(common.installing.is_none(), "a leader has its own state");
+        fx.push(Effect::Note(Note::Elected { term: common.term(), last: common.log.last() }));
+        common.reset_election_timer();
+        common.leader = common.id();
+        let leader = Leader::new(common, fx);
+        self.state = State::Leader(Box::new(leader));
+    }
+}
