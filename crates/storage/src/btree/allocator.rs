@@ -21,11 +21,9 @@
 use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
 use super::pager::Pager;
-use super::store::StoreInner;
 use crate::types::StorageError;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, Weak};
+use std::sync::atomic::Ordering;
 
 /// Number of pages that one chunk of the free-space map covers, about 127 MiB.
 pub(super) const CHUNK_PAGES: u64 = ((PAGE_BYTES - HEADER_BYTES) * 8) as u64;
@@ -38,7 +36,7 @@ const HOLE_PAGES_MIN: u64 = 8;
 /// With more than this many free pages (256 MiB), even short runs of free pages are reused. Without
 /// this limit, a large file could grow until a quarter of it is free, and shrinking it again would
 /// mean moving that much data.
-const HOLES_PAGES_MAX: u64 = 1 << 16;
+const FREE_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
 const TAIL_PAGES_MIN: u64 = if cfg!(any(test, fuzzing)) { 4 } else { 256 };
@@ -79,7 +77,7 @@ impl Bits {
 }
 
 #[derive(Debug)]
-pub(super) struct Space {
+pub(super) struct Allocator {
     /// The meta pages of the newest and the previous checkpoint, which locate the free-space maps
     /// to read. `None` once the maps have been read.
     source: Option<(Meta, Option<Meta>)>,
@@ -94,7 +92,7 @@ pub(super) struct Space {
     next: u64,
     /// While the file is being shrunk (`Store::pack`), its target length in pages. All data beyond
     /// that must move to lower pages.
-    packed: Option<u64>,
+    shrink_target: Option<u64>,
     /// Set while the disk is short of space, so that even short runs of free pages are reused
     /// before the file grows.
     tight: bool,
@@ -108,7 +106,7 @@ pub(super) struct Space {
 }
 
 /// The encoded free-space map of one checkpoint.
-pub(super) struct Sealed {
+pub(super) struct EncodedFreeMap {
     /// The first page number and the encoded bytes of each part of the map that must be written.
     pub images: Vec<(u64, Vec<u8>)>,
     pub index: Option<PageRef>,
@@ -117,11 +115,11 @@ pub(super) struct Sealed {
     pub high: u64,
 }
 
-impl Space {
+impl Allocator {
     /// Returns an allocator for a file of `pages` pages. Its free-space map is read later, by
     /// `ensure_read`.
-    pub fn unread(newest: Meta, older: Option<Meta>, pages: u64) -> Space {
-        Space {
+    pub fn unread(newest: Meta, older: Option<Meta>, pages: u64) -> Allocator {
+        Allocator {
             source: Some((newest, older)),
             used: Bits::default(),
             held: Bits::default(),
@@ -129,7 +127,7 @@ impl Space {
             pages,
             free: 0,
             next: META_PAGES,
-            packed: None,
+            shrink_target: None,
             tight: false,
             deferred: VecDeque::new(),
             chunks: Vec::new(),
@@ -186,8 +184,8 @@ impl Space {
     /// Starts shrinking the file to `page` pages, or stops with `None`. While data beyond `page` is
     /// moved to lower pages, even short runs of free pages are reused, and any free pages at the
     /// end of the file are truncated.
-    pub fn pack(&mut self, page: Option<u64>) {
-        self.packed = page;
+    pub fn set_shrink_target(&mut self, page: Option<u64>) {
+        self.shrink_target = page;
     }
 
     /// Allocates `pages` contiguous pages, directly after the previous allocation if possible.
@@ -222,7 +220,7 @@ impl Space {
     /// Returns the length in pages that the file would have after allocating extents of these sizes
     /// in this order.
     pub fn forecast(&self, extents: impl Iterator<Item = u32>) -> u64 {
-        let mut copy = Space {
+        let mut copy = Allocator {
             source: None,
             used: self.used.clone(),
             held: self.held.clone(),
@@ -251,8 +249,8 @@ impl Space {
             return self.next;
         }
         let any = self.tight
-            || self.packed.is_some()
-            || self.free > (self.pages / 4).min(HOLES_PAGES_MAX);
+            || self.shrink_target.is_some()
+            || self.free > (self.pages / 4).min(FREE_PAGES_MAX);
         let hole = if any { want } else { want.max(HOLE_PAGES_MIN) };
         let mut page = self.next;
         while page < self.pages {
@@ -377,7 +375,7 @@ impl Space {
     /// is being shrunk or is mostly free. The next checkpoint moves the catalogue and the
     /// free-space map below that page.
     pub fn tail_start(&self) -> Option<u64> {
-        if let Some(page) = self.packed {
+        if let Some(page) = self.shrink_target {
             return (self.source.is_none() && page < self.pages).then_some(page);
         }
         let mostly_free = self.source.is_none() && self.free > self.pages / 2;
@@ -388,7 +386,7 @@ impl Space {
     /// pages, to which the caller must truncate the file.
     pub fn trim(&mut self) -> Option<u64> {
         let top = self.used.top().max(self.held.top()).max(META_PAGES);
-        let least = if self.packed.is_some() { 1 } else { TAIL_PAGES_MIN };
+        let least = if self.shrink_target.is_some() { 1 } else { TAIL_PAGES_MIN };
         if self.source.is_some() || self.pages < top + least {
             return None;
         }
@@ -399,7 +397,7 @@ impl Space {
 
     /// Encodes the changed chunks of the free-space map and their index for `checkpoint`, and
     /// allocates new pages for them.
-    pub fn seal(&mut self, checkpoint: u64) -> Sealed {
+    pub fn encode_free_map(&mut self, checkpoint: u64) -> EncodedFreeMap {
         let mut placed: BTreeMap<usize, u64> = BTreeMap::new();
         let mut index_at: Option<(u64, u32)> = None;
         if let Some(tail) = self.tail_start() {
@@ -435,7 +433,7 @@ impl Space {
                 .copied()
                 .collect();
             if self.dirty.is_empty() && self.index.is_some() {
-                return self.sealed(Vec::new());
+                return self.encoded_map(Vec::new());
             }
             let need = u32::try_from((HEADER_BYTES + PageRef::BYTES * count).div_ceil(PAGE_BYTES))
                 .expect("an index of 16 TiB");
@@ -480,10 +478,10 @@ impl Space {
         images.push((page, image));
         images.sort_by_key(|(page, _)| *page);
         self.dirty.clear();
-        self.sealed(images)
+        self.encoded_map(images)
     }
 
-    fn sealed(&self, images: Vec<(u64, Vec<u8>)>) -> Sealed {
+    fn encoded_map(&self, images: Vec<(u64, Vec<u8>)>) -> EncodedFreeMap {
         let (used, held) = (self.used.count(), self.held.count());
         // Every page is used, held (freed but not yet reusable) or free, and every held page is
         // listed in `deferred`, so it will be released.
@@ -497,7 +495,7 @@ impl Space {
             deferred.sum::<u64>(),
             "pages held, and those that a checkpoint did without"
         );
-        Sealed {
+        EncodedFreeMap {
             images,
             index: self.index,
             chunks: self.chunks.len() as u64,
@@ -606,41 +604,14 @@ impl StoredMap {
     }
 }
 
-/// The pages of a bulk-loaded tree that are not yet part of a checkpoint. If the tree and all its
-/// views are dropped before a checkpoint includes it, the pages are freed.
-#[derive(Debug)]
-pub(super) struct Loose {
-    pub store: Weak<StoreInner>,
-    pub extents: Mutex<Vec<(u64, u32)>>,
-    /// The root reference and level of the loaded tree, once loading has finished.
-    pub root: std::sync::OnceLock<(PageRef, u8)>,
-    pub owned: AtomicBool,
-}
-
-impl Loose {
-    pub fn is_owned(&self) -> bool {
-        self.owned.load(Ordering::Acquire)
-    }
-}
-
-impl Drop for Loose {
-    fn drop(&mut self) {
-        let Some(store) = self.store.upgrade().filter(|_| !self.is_owned()) else { return };
-        let mut space = store.space.lock().expect("no holder panics");
-        for (page, pages) in self.extents.get_mut().expect("no holder panics").drain(..) {
-            space.discard(page, pages);
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
     fn a_large_file_does_not_grow_while_much_of_it_is_free() {
-        let pages = 16 * HOLES_PAGES_MAX;
-        let mut space = Space::unread(Meta::empty(Default::default(), 1), None, pages);
+        let pages = 16 * FREE_PAGES_MAX;
+        let mut space = Allocator::unread(Meta::empty(Default::default(), 1), None, pages);
         space.source = None;
         let is_hole = |page| page % 16 == 8 || page % 16 == 9;
         (0..pages).filter(|page| !is_hole(*page)).for_each(|page| space.set_used(page, true));
@@ -654,7 +625,7 @@ mod tests {
     fn a_chunk_that_is_given_up_while_it_is_placed_has_no_page() {
         let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };
         let newest = Meta::empty(Default::default(), 1);
-        let mut space = Space::unread(newest, None, CHUNK_PAGES + 10);
+        let mut space = Allocator::unread(newest, None, CHUNK_PAGES + 10);
         space.source = None;
         space.free = CHUNK_PAGES + 10;
         let index = CHUNK_PAGES + 5;
@@ -664,11 +635,15 @@ mod tests {
         }
         space.next = 4;
         (space.chunks, space.index) = (vec![Some(at(2)), Some(at(3))], Some(at(index)));
-        let sealed = space.seal(2);
-        assert_eq!((sealed.chunks, sealed.images.len()), (1, 2), "one chunk, and the index");
+        let encoded_map = space.encode_free_map(2);
+        assert_eq!(
+            (encoded_map.chunks, encoded_map.images.len()),
+            (1, 2),
+            "one chunk, and the index"
+        );
         // The two meta pages, the new chunk and the new index are in use. The old map's pages are
         // not reusable yet, because the previous checkpoint needs them.
-        assert_eq!((sealed.used, sealed.high), (4, 7));
+        assert_eq!((encoded_map.used, encoded_map.high), (4, 7));
         space.release(2, u64::MAX);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);
     }

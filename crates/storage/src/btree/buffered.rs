@@ -15,7 +15,8 @@
 //! checkpoint. Readers cannot tell which values are buffered, and that may differ between members.
 
 use super::node::Item;
-use super::tree::{Tree, View};
+use super::tree::Tree;
+use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
 

@@ -1,11 +1,12 @@
 //! Bulk loading: building a tree from sorted entries, in bounded memory.
 
-use super::allocator::Loose;
+use super::catalogue::TreeKind;
 use super::insert::separator;
-use super::node::Root;
+use super::loose::BulkLoadedPages;
+use super::node::{Root, stored_root};
 use super::page::{ChildRecord, HEADER_BYTES, PageRef, Slotted};
-use super::store::{Store, stored_root};
-use super::tree::{Tree, TreeKind};
+use super::store::Store;
+use super::tree::Tree;
 use super::writer::RunWriter;
 use crate::types::{GroupId, StorageError};
 use std::sync::atomic::AtomicBool;
@@ -37,10 +38,16 @@ pub struct BulkLoader {
     live: u64,
     pages: i64,
     writer: RunWriter,
-    loose: Arc<Loose>,
+    loose: Arc<BulkLoadedPages>,
 }
 
 impl Store {
+    /// Returns a loader that builds a replacement for a tree from sorted entries. Use the `Tree`
+    /// that the loader returns instead of the one from `Store::tree`.
+    pub fn bulk_loader(&self, group: GroupId, kind: TreeKind) -> BulkLoader {
+        BulkLoader::new(self.clone(), group, kind)
+    }
+
     /// Copies a tree, which may belong to another store, into this store with fully packed pages.
     pub fn copy(&self, from: &Tree) -> Result<Tree, StorageError> {
         let mut loader = self.bulk_loader(from.group(), from.kind());
@@ -54,9 +61,9 @@ impl Store {
 }
 
 impl BulkLoader {
-    pub(super) fn new(store: Store, group: GroupId, kind: TreeKind) -> BulkLoader {
+    fn new(store: Store, group: GroupId, kind: TreeKind) -> BulkLoader {
         let checkpoint = store.checkpoint() + 1;
-        let loose = Arc::new(Loose {
+        let loose = Arc::new(BulkLoadedPages {
             store: Arc::downgrade(&store.0),
             extents: Mutex::default(),
             root: OnceLock::new(),

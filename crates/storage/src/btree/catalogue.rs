@@ -6,14 +6,16 @@
 //! kept in memory, since it grows with the number of groups and not with their data.
 
 use super::meta::Meta;
-use super::node::{Node, Root};
+use super::node::{Node, Root, stored_root};
 use super::page::{LEVEL_MAX, PageRef, u64_at};
 use super::pager::Pager;
-use super::store::stored_root;
-use super::tree::TreeKind;
 use crate::types::{GroupId, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
+
+/// Distinguishes the trees of one group. Higher layers define what the numbers mean.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct TreeKind(pub u8);
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Catalogue {

@@ -20,21 +20,21 @@
 //! A job that fails, or is dropped unfinished, poisons the store for further checkpoints, because
 //! the nodes that it has written would reference pages that no durable state owns.
 
-use super::allocator::Loose;
-use super::catalogue::{self, Catalogue};
+use super::catalogue::{self, Catalogue, TreeKind};
 use super::delete;
 use super::insert;
+use super::loose::BulkLoadedPages;
 use super::meta::Meta;
-use super::node::{Node, Root};
+use super::node::{Node, Root, stored_root};
 use super::page::{PAGE_BYTES, PageRef};
 use super::relocate;
-use super::store::{Store, StoreInner, stored_root};
-use super::tree::{TreeKind, View};
+use super::store::{Store, StoreInner};
+use super::view::View;
 use super::writer::{RunWriter, written_record};
 use crate::types::map::Set;
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -67,7 +67,7 @@ pub struct CheckpointJob {
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
     /// Bulk-loaded pages that this checkpoint takes ownership of.
-    loose: Vec<Arc<Loose>>,
+    loose: Vec<Arc<BulkLoadedPages>>,
     writer: RunWriter,
     unsynced: u64,
     bytes_per_sync: u64,
@@ -93,7 +93,7 @@ enum Phase {
     Tree(Changed, Walk),
     Freeing { then_catalogue: bool, diff: Diff },
     Catalogue(Walk, Root),
-    Seal,
+    FreeMap,
     Flush(VecDeque<(u64, Vec<u8>)>, Meta),
     Sync(Meta),
     WriteMeta(Meta),
@@ -126,8 +126,49 @@ impl CheckpointDone {
     }
 }
 
+impl Store {
+    /// Begins a checkpoint of `trees` and of each group's metadata in `metas`. Only one checkpoint
+    /// may run at a time.
+    ///
+    /// `trees` must hold a view of every tree that is to exist. Any tree that is not listed is
+    /// deleted, and its handle must not be used afterwards.
+    ///
+    /// Create the views immediately before this call; they must not be older than the start of the
+    /// previous checkpoint. The pages that this checkpoint frees are not reused until every view
+    /// created before this call has been dropped.
+    pub fn begin_checkpoint(
+        &self,
+        trees: Vec<(GroupId, TreeKind, View)>,
+        metas: BTreeMap<GroupId, Bytes>,
+    ) -> CheckpointJob {
+        self.0.state().part = None;
+        CheckpointJob::new(self.clone(), trees, metas)
+    }
+
+    /// Like `begin_checkpoint`, but only for the groups in `part`. All other groups stay unchanged
+    /// and add no cost.
+    pub fn begin_checkpoint_of(
+        &self,
+        part: BTreeSet<GroupId>,
+        trees: Vec<(GroupId, TreeKind, View)>,
+        metas: BTreeMap<GroupId, Bytes>,
+    ) -> CheckpointJob {
+        let mut listed = trees.iter().map(|tree| &tree.0).chain(metas.keys());
+        assert!(listed.all(|group| part.contains(group)), "a group is listed and passed over");
+        self.0.state().part = Some(part);
+        CheckpointJob::new(self.clone(), trees, metas)
+    }
+
+    /// Begins a checkpoint with the same contents as the newest one. It writes only a meta page, so
+    /// it needs no disk space. That page replaces the older checkpoint's, so the pages that only
+    /// the older checkpoint used become free.
+    pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
+        self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).into_empty()
+    }
+}
+
 impl CheckpointJob {
-    pub(super) fn new(
+    fn new(
         store: Store,
         trees: Vec<(GroupId, TreeKind, View)>,
         metas: BTreeMap<GroupId, Bytes>,
@@ -163,7 +204,7 @@ impl CheckpointJob {
 
     /// Turns this job into an empty checkpoint, which only writes a copy of the newest meta page
     /// under the next checkpoint number.
-    pub(super) fn repeating(mut self) -> CheckpointJob {
+    fn into_empty(mut self) -> CheckpointJob {
         let state = self.store.0.state();
         let meta = Meta { format: self.format, checkpoint: self.checkpoint, ..state.meta.clone() };
         self.catalogue.root = state.catalogue.root.clone();
@@ -295,7 +336,7 @@ impl CheckpointJob {
             Phase::Freeing { then_catalogue, mut diff } => {
                 match diff.advance(store, self.checkpoint)? {
                     Some(read) => Ok((Phase::Freeing { then_catalogue, diff }, read)),
-                    None if then_catalogue => Ok((Phase::Seal, false)),
+                    None if then_catalogue => Ok((Phase::FreeMap, false)),
                     None => Ok((Phase::NextTree, false)),
                 }
             }
@@ -311,7 +352,7 @@ impl CheckpointJob {
                 let diff = Diff { old, kept: walk.kept, new: self.catalogue.root.page() };
                 Ok((Phase::Freeing { then_catalogue: true, diff }, false))
             }
-            Phase::Seal => Ok((self.seal(store)?, false)),
+            Phase::FreeMap => Ok((self.finish_free_map(store)?, false)),
             Phase::Flush(mut images, meta) => {
                 if let Some((page, image)) = images.pop_front() {
                     self.writer.image(store, page, &image)?;
@@ -403,18 +444,18 @@ impl CheckpointJob {
         delete::remove(&store.pager, &mut self.catalogue.root, key).map(|_| ())
     }
 
-    fn seal(&mut self, store: &StoreInner) -> Result<Phase, StorageError> {
+    fn finish_free_map(&mut self, store: &StoreInner) -> Result<Phase, StorageError> {
         let mut space = store.space();
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // `Space::own` skips the bulk-loaded pages that the tree has replaced since the
+                // `Allocator::own` skips the bulk-loaded pages that the tree has replaced since the
                 // load, which are already freed.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
         }
-        let sealed = space.seal(self.checkpoint);
+        let encoded_map = space.encode_free_map(self.checkpoint);
         store.set_file_pages(space.pages());
         drop(space);
         let root = &self.catalogue.root;
@@ -425,12 +466,12 @@ impl CheckpointJob {
             catalogue: root.page(),
             catalogue_level: root.level,
             catalogue_entries: root.entries,
-            space: sealed.index,
-            chunks: sealed.chunks,
-            used: sealed.used,
-            high: sealed.high,
+            space: encoded_map.index,
+            chunks: encoded_map.chunks,
+            used: encoded_map.used,
+            high: encoded_map.high,
         };
-        Ok(Phase::Flush(sealed.images.into(), meta))
+        Ok(Phase::Flush(encoded_map.images.into(), meta))
     }
 
     /// Publishes the new checkpoint, whose meta page is durable.
@@ -503,12 +544,12 @@ impl Walk {
             }
             let i = *next;
             *next += 1;
-            let page = match node.kid(i) {
-                Some(kid) => match kid.written() {
+            let page = match node.child_in_memory(i) {
+                Some(child) => match child.written() {
                     Some(page) => page,
                     None => {
-                        let kid = Arc::clone(kid);
-                        self.stack.push((kid, 0));
+                        let child = Arc::clone(child);
+                        self.stack.push((child, 0));
                         continue;
                     }
                 },
@@ -537,9 +578,9 @@ fn write_node(
             body.set_record(i, &record);
         }
         let clean = Node::clean(node.level, body, at, &store.pager.counters);
-        store.pager.keep(at, Arc::new(clean));
+        store.pager.cache_node(at, Arc::new(clean));
     } else if caches_leaves {
-        store.pager.keep(at, Arc::clone(node));
+        store.pager.cache_node(at, Arc::clone(node));
     }
     Ok(())
 }

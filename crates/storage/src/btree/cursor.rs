@@ -1,8 +1,8 @@
 //! Iterating over a view (an immutable snapshot of a tree) in key order, in both directions.
 
-use super::lookup::Finder;
+use super::finder::Finder;
 use super::node::Node;
-use super::tree::View;
+use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -28,8 +28,22 @@ pub struct Cursor {
     buffer: Option<Box<Finder>>,
 }
 
+impl View {
+    /// Returns a cursor over this view. The cursor yields nothing until it is positioned with a
+    /// seek.
+    pub fn cursor(&self) -> Cursor {
+        Cursor::new(self.clone(), self.pager().walk_bytes())
+    }
+
+    /// Like `cursor`, but adds no leaves to the cache. Use it for a one-time full scan, so that
+    /// other readers' nodes are not evicted.
+    pub fn cursor_once(&self) -> Cursor {
+        Cursor::new(self.clone(), 0)
+    }
+}
+
 impl Cursor {
-    pub(super) fn new(view: View, bytes_left: usize) -> Cursor {
+    fn new(view: View, bytes_left: usize) -> Cursor {
         let buffer = view.buffer().map(|buffer| Box::new(Finder::new(buffer.clone(), bytes_left)));
         Cursor { view, path: Vec::new(), leaf: None, bytes_left, buffer }
     }

@@ -62,11 +62,11 @@ fn remove_at(
     }
     let i = slot.body.child_for(key);
     let node = pager.parent_mut(slot, i)?;
-    let kid = node.kids[i].as_mut().expect("the child is in memory");
-    remove_at(pager, kid, key, live, grown)?;
-    let (empty, used, level) = (kid.body.len() == 0, kid.body.used_bytes(), kid.level);
+    let child = node.children[i].as_mut().expect("the child is in memory");
+    remove_at(pager, child, key, live, grown)?;
+    let (empty, used, level) = (child.body.len() == 0, child.body.used_bytes(), child.level);
     if empty {
-        *grown -= i64::from(kid.body.pages());
+        *grown -= i64::from(child.body.pages());
         remove_child(node, i);
     } else {
         let mut record = node.body.record(i);
@@ -78,7 +78,7 @@ fn remove_at(
         }
     }
     *grown += i64::from(node.body.pages()) - before;
-    node.recharge();
+    node.update_dirty_bytes();
     Ok(())
 }
 
@@ -86,7 +86,7 @@ fn remove_at(
 /// cleared, because an inner node's first key is always empty.
 fn remove_child(node: &mut Node, i: usize) {
     node.body.remove(i);
-    node.kids.remove(i);
+    node.children.remove(i);
     if i == 0 && node.body.len() > 0 {
         let record = node.body.record(0);
         node.body.remove(0);
@@ -117,19 +117,19 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
         let key = if level > 0 && k == 0 { &separator[..] } else { b.body.key(k) };
         body.push(key, b.body.value(k), b.body.is_live(k));
     }
-    let mut kids = Vec::new();
+    let mut children = Vec::new();
     if level > 0 {
         for from in [&a, &b] {
-            kids.extend((0..from.body.len()).map(|k| from.kid(k).cloned()));
+            children.extend((0..from.body.len()).map(|k| from.child_in_memory(k).cloned()));
         }
     }
     *grown += i64::from(body.pages()) - i64::from(a.body.pages()) - i64::from(b.body.pages());
-    let joined = Arc::new(Node::dirty(level, body, kids, &pager.counters));
+    let joined = Arc::new(Node::dirty(level, body, children, &pager.counters));
     drop((a, b));
     let record: ChildRecord = joined.record();
-    node.kids[left] = Some(joined);
+    node.children[left] = Some(joined);
     node.body.set_record(left, &record);
     node.body.remove(right);
-    node.kids.remove(right);
+    node.children.remove(right);
     Ok(())
 }

@@ -2,7 +2,7 @@
 //! bytes.
 //!
 //! An input is one byte of flags followed by the file's pages. Each page is encoded as two lengths
-//! (u16) and the bytes at its start and end, with zeros implied in between. With the `RESEAL` flag,
+//! (u16) and the bytes at its start and end, with zeros implied in between. With the `RECOMPUTE_CHECKSUMS` flag,
 //! the checksums, page numbers and checkpoint numbers along every reference are corrected first.
 //! Otherwise no mutation would pass those checks, and the code behind them would never be tested.
 
@@ -17,7 +17,7 @@ use bytes::Bytes;
 use std::path::Path;
 use std::sync::Arc;
 
-const RESEAL: u8 = 1;
+const RECOMPUTE_CHECKSUMS: u8 = 1;
 /// Maximum number of pages in one input.
 const PAGES_MAX: usize = 64;
 /// Maximum number of entries read from one cursor. Repeated references to the same page can make a
@@ -25,12 +25,12 @@ const PAGES_MAX: usize = 64;
 const WALK_MAX: usize = 5_000;
 /// Maximum number of page references followed while correcting checksums, since many may lead to
 /// the same pages.
-const RESEAL_MAX: usize = 1_000;
+const RECOMPUTED_MAX: usize = 1_000;
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 16 << 10 };
 
 /// Encodes a store file as an input for `fuzz_open`.
-pub fn fuzz_input(reseal: bool, file: &[u8]) -> Vec<u8> {
-    let mut out = vec![if reseal { RESEAL } else { 0 }];
+pub fn fuzz_input(recompute_checksums: bool, file: &[u8]) -> Vec<u8> {
+    let mut out = vec![if recompute_checksums { RECOMPUTE_CHECKSUMS } else { 0 }];
     for page in file.chunks(PAGE_BYTES).take(PAGES_MAX) {
         // The longest run of zeros is left out.
         let (mut best, mut run) = (page.len()..page.len(), 0);
@@ -76,24 +76,30 @@ enum Target {
     Chunk,
 }
 
-fn reseal(file: &mut [u8]) {
-    let mut left = RESEAL_MAX;
+fn recompute_checksums(file: &mut [u8]) {
+    let mut left = RECOMPUTED_MAX;
     for page in 0..META_PAGES as usize {
         let at = page * PAGE_BYTES;
         let Some(bytes) = file.get_mut(at..at + PAGE_BYTES) else { return };
-        Meta::reseal(bytes);
+        Meta::recompute_checksums(bytes);
         let Ok(mut meta) = Meta::decode(bytes, page as u64) else { continue };
         let target = Target::Node { level: meta.catalogue_level, catalogue: true };
-        meta.catalogue = meta.catalogue.map(|at| reseal_at(file, at, target, &mut left));
+        meta.catalogue =
+            meta.catalogue.map(|at| recompute_checksums_at(file, at, target, &mut left));
         let target = Target::Index { chunks: meta.chunks };
-        meta.space = meta.space.map(|at| reseal_at(file, at, target, &mut left));
+        meta.space = meta.space.map(|at| recompute_checksums_at(file, at, target, &mut left));
         file[at..at + PAGE_BYTES].copy_from_slice(&meta.encode());
     }
 }
 
 /// Recomputes the checksums of the extent at `at` and of everything that it references. Returns
 /// `at` with the new checksum.
-fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> PageRef {
+fn recompute_checksums_at(
+    file: &mut [u8],
+    at: PageRef,
+    target: Target,
+    left: &mut usize,
+) -> PageRef {
     let pages = (file.len() / PAGE_BYTES) as u64;
     let end = at.page.saturating_add(u64::from(at.pages));
     if *left == 0 || at.page < META_PAGES || at.pages == 0 || end > pages {
@@ -132,7 +138,7 @@ fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> 
         Target::Chunk => {}
     }
     for (offset, page, target) in references {
-        let page = reseal_at(file, page, target, left);
+        let page = recompute_checksums_at(file, page, target, left);
         let slot = range.start + offset;
         page.encode(&mut file[slot..slot + PageRef::BYTES]);
     }
@@ -147,8 +153,8 @@ fn reseal_at(file: &mut [u8], at: PageRef, target: Target, left: &mut usize) -> 
 /// store that `verify` finds clean does not accept changes and checkpoints and reopen with them.
 pub fn fuzz_open(data: &[u8]) -> bool {
     let mut bytes = unpack(data);
-    if data.first().is_some_and(|flags| flags & RESEAL != 0) {
-        reseal(&mut bytes);
+    if data.first().is_some_and(|flags| flags & RECOMPUTE_CHECKSUMS != 0) {
+        recompute_checksums(&mut bytes);
     }
     let path = Path::new("/db");
     let disk = MemDisk::new(1);

@@ -120,7 +120,7 @@ impl Put<'_> {
         };
         let siblings = if fits { Vec::new() } else { self.split_leaf(node, found, max) };
         self.grown += grown(before, node, &siblings);
-        node.recharge();
+        node.update_dirty_bytes();
         siblings
     }
 
@@ -166,8 +166,8 @@ impl Put<'_> {
         let i = slot.body.child_for(self.key);
         let edge = edge && i + 1 == slot.body.len();
         let node = self.pager.parent_mut(slot, i)?;
-        let kid = node.kids[i].as_mut().expect("the child is in memory");
-        let siblings = self.put_at(kid, edge)?;
+        let child = node.children[i].as_mut().expect("the child is in memory");
+        let siblings = self.put_at(child, edge)?;
         if siblings.is_empty() {
             let (entries, live) = self.deltas();
             if (entries, live) != (0, 0) {
@@ -178,12 +178,12 @@ impl Put<'_> {
             }
             return Ok(Vec::new());
         }
-        let record = kid.record();
+        let record = child.record();
         let before = node.body.pages();
         node.body.set_record(i, &record);
         let above = self.adopt_siblings(node, i, siblings, edge);
         self.grown += grown(before, node, &above);
-        node.recharge();
+        node.update_dirty_bytes();
         Ok(above)
     }
 
@@ -212,7 +212,7 @@ impl Put<'_> {
             let limit = if within { max } else { usize::MAX };
             let inserted = node.body.try_insert(at, &sibling.separator, &record, false, limit);
             assert!(inserted, "a node without a limit is full");
-            node.kids.insert(at, Some(sibling.node));
+            node.children.insert(at, Some(sibling.node));
         }
         if fits { Vec::new() } else { vec![split_inner(self.pager, node)] }
     }
@@ -226,14 +226,14 @@ fn parent_of(
 ) -> Arc<Node> {
     let level = first.level + 1;
     let mut body = Slotted::with_capacity(256);
-    let mut kids = Vec::with_capacity(siblings.len() + 1);
+    let mut children = Vec::with_capacity(siblings.len() + 1);
     body.push(b"", &first.record().encode(), false);
-    kids.push(Some(first));
+    children.push(Some(first));
     for sibling in siblings {
         body.push(&sibling.separator, &sibling.node.record().encode(), false);
-        kids.push(Some(sibling.node));
+        children.push(Some(sibling.node));
     }
-    Arc::new(Node::dirty(level, body, kids, &pager.counters))
+    Arc::new(Node::dirty(level, body, children, &pager.counters))
 }
 
 /// Returns how many more pages `node` and its new siblings need than the `before` pages of the
@@ -261,10 +261,10 @@ fn split_inner(pager: &Pager, node: &mut Node) -> Sibling {
         let key = if i == cut { b"" } else { node.body.key(i) };
         body.push(key, node.body.value(i), false);
     }
-    let kids = node.kids.split_off(cut);
+    let children = node.children.split_off(cut);
     node.body = node.body.extract(0, cut, slack);
-    node.kids.shrink_to(cut + cut / 2);
-    let right = Arc::new(Node::dirty(node.level, body, kids, &pager.counters));
+    node.children.shrink_to(cut + cut / 2);
+    let right = Arc::new(Node::dirty(node.level, body, children, &pager.counters));
     Sibling { separator, node: right }
 }
 

@@ -108,12 +108,12 @@ impl Meta {
         if let Some(page) = self.space {
             page.encode(&mut out[120..144]);
         }
-        Meta::reseal(&mut out);
+        Meta::recompute_checksums(&mut out);
         out
     }
 
     /// Recomputes the CRC of an encoded meta page.
-    pub fn reseal(bytes: &mut [u8]) {
+    pub fn recompute_checksums(bytes: &mut [u8]) {
         let crc = crc32fast::hash(&bytes[..CRC_AT]);
         bytes[CRC_AT..META_BYTES].copy_from_slice(&crc.to_le_bytes());
     }

@@ -89,15 +89,17 @@
 //!
 //! Pages that a live view needs are protected by the view's epoch (`epoch`). Epochs exist only in
 //! memory, since a crash ends all views. Pages written by a bulk loader belong to no checkpoint
-//! until one includes the loaded tree (`allocator`), so after a crash before that they are free.
+//! until one includes the loaded tree (`loose`), so after a crash before that they are free.
 //!
 //! # Reading order
 //!
 //! - Nodes: `page` (their bytes) and `node` (their form in memory).
-//! - One tree: `lookup`, `insert`, `delete`, `cursor`, and `tree` (the writer and its views).
 //! - Loading nodes: `cache` and `pager`.
-//! - The file: `meta`, `catalogue`, `allocator`, `epoch`, `writer` and `checkpoint`.
-//! - Then `bulk`, `buffered`, `relocate`, `reserve`, `verify`, and `store` (the entry point).
+//! - The algorithms on one tree: `lookup`, `insert`, `delete`, `pack` and `relocate`.
+//! - The file: `meta`, `catalogue`, `allocator`, `epoch` and `store` (the entry point).
+//! - Reading: `view`, `finder` and `cursor`.
+//! - Writing: `tree`, `writer` and `checkpoint`.
+//! - Then `bulk`, `loose`, `buffered`, `reserve` and `verify`.
 //!
 //! # Rejected alternatives
 //!
@@ -120,10 +122,12 @@ mod checkpoint;
 mod cursor;
 mod delete;
 mod epoch;
+mod finder;
 #[cfg(any(test, feature = "inside"))]
 mod harness;
 mod insert;
 mod lookup;
+mod loose;
 mod meta;
 mod node;
 mod pack;
@@ -136,19 +140,22 @@ mod store;
 mod tests;
 mod tree;
 mod verify;
+mod view;
 mod writer;
 
 pub use buffered::Buffered;
 pub use bulk::BulkLoader;
+pub use catalogue::TreeKind;
 pub use checkpoint::{CheckpointDone, CheckpointJob, Step};
 pub use cursor::Cursor;
 pub use epoch::PageHold;
+pub use finder::Finder;
 #[cfg(any(test, feature = "inside"))]
 pub use harness::{fuzz_input, fuzz_open};
-pub use lookup::Finder;
 pub use meta::{FORMAT, StoreIdentity, format_of};
 pub use node::Item;
 pub use reserve::Reusable;
 pub use store::{Sizes, Store, StoreOptions};
-pub use tree::{Tree, TreeKind, View};
+pub use tree::Tree;
 pub use verify::{Problem, VerifyReport};
+pub use view::View;

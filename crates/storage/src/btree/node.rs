@@ -43,10 +43,10 @@ pub(super) struct Node {
     /// 0 for a leaf. The children of a node at level n are at level n - 1.
     pub level: u8,
     pub body: Slotted,
-    /// The children that are held in memory because they are or were dirty: `kids[i]` belongs to
+    /// The children that are held in memory because they are or were dirty: `children[i]` belongs to
     /// entry `i` of `body`. While a child is `Some`, the page reference in that entry is stale.
     /// Empty in leaves and in nodes read from the file.
-    pub kids: Vec<Option<Arc<Node>>>,
+    pub children: Vec<Option<Arc<Node>>>,
     /// The node's location in the file, once a checkpoint or bulk loader has assigned one.
     written: OnceLock<PageRef>,
     charged: u64,
@@ -57,34 +57,41 @@ impl Node {
     pub fn dirty(
         level: u8,
         body: Slotted,
-        kids: Vec<Option<Arc<Node>>>,
+        children: Vec<Option<Arc<Node>>>,
         counters: &Arc<Counters>,
     ) -> Node {
-        assert_eq!(kids.len(), if level == 0 { 0 } else { body.len() }, "children per entry");
+        assert_eq!(children.len(), if level == 0 { 0 } else { body.len() }, "children per entry");
         let mut node = Node {
             level,
             body,
-            kids,
+            children,
             written: OnceLock::new(),
             charged: 0,
             counters: Arc::clone(counters),
         };
-        node.recharge();
+        node.update_dirty_bytes();
         node
     }
 
     pub fn clean(level: u8, body: Slotted, at: PageRef, counters: &Arc<Counters>) -> Node {
         let written = OnceLock::from(at);
-        Node { level, body, kids: Vec::new(), written, charged: 0, counters: Arc::clone(counters) }
+        Node {
+            level,
+            body,
+            children: Vec::new(),
+            written,
+            charged: 0,
+            counters: Arc::clone(counters),
+        }
     }
 
     /// Returns a dirty copy for the writer. The children stay shared.
     fn copy(&self) -> Node {
-        let mut kids = self.kids.clone();
+        let mut children = self.children.clone();
         if self.level > 0 {
-            kids.resize(self.body.len(), None);
+            children.resize(self.body.len(), None);
         }
-        Node::dirty(self.level, self.body.unshared(), kids, &self.counters)
+        Node::dirty(self.level, self.body.unshared(), children, &self.counters)
     }
 
     pub fn is_leaf(&self) -> bool {
@@ -93,12 +100,12 @@ impl Node {
     pub fn written(&self) -> Option<PageRef> {
         self.written.get().copied()
     }
-    pub fn kid(&self, i: usize) -> Option<&Arc<Node>> {
-        self.kids.get(i).and_then(Option::as_ref)
+    pub fn child_in_memory(&self, i: usize) -> Option<&Arc<Node>> {
+        self.children.get(i).and_then(Option::as_ref)
     }
     /// Returns the memory used by this node, excluding its children.
     pub fn bytes(&self) -> usize {
-        self.body.buffer_bytes() + 8 * self.kids.capacity() + NODE_OVERHEAD_BYTES
+        self.body.buffer_bytes() + 8 * self.children.capacity() + NODE_OVERHEAD_BYTES
     }
 
     /// Returns the number of entries and of live entries in the subtree.
@@ -119,7 +126,7 @@ impl Node {
     }
 
     /// Updates the store's count of dirty bytes after this node's size has changed.
-    pub fn recharge(&mut self) {
+    pub fn update_dirty_bytes(&mut self) {
         assert!(self.written.get().is_none(), "a written node has changed");
         let bytes = self.bytes() as u64;
         if bytes == self.charged {
@@ -191,6 +198,16 @@ impl Root {
             None => None,
         }
     }
+}
+
+/// Returns the `Root` of a tree whose root node is stored at `page`.
+pub(super) fn stored_root(
+    page: PageRef,
+    level: u8,
+    (entries, live): (u64, u64),
+    pages: i64,
+) -> Root {
+    Root { child: Some(Child::Page(page)), level, entries, live, pages }
 }
 
 /// The value and live flag that a tree holds for a key.

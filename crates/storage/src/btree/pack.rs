@@ -26,11 +26,11 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
         return;
     }
     let range = slot.body.child_for(from)..slot.body.child_for(to) + 1;
-    let is_dirty = |kid: Option<&Arc<Node>>| kid.is_some_and(|kid| kid.written().is_none());
+    let is_dirty = |child: Option<&Arc<Node>>| child.is_some_and(|child| child.written().is_none());
     if slot.level > 1 {
-        for i in range.filter(|&i| is_dirty(slot.kid(i))).collect::<Vec<_>>() {
-            let kid = make_mut(slot).kids[i].as_mut().expect("a dirty child is in memory");
-            pack_below(pager, kid, from, to, grown);
+        for i in range.filter(|&i| is_dirty(slot.child_in_memory(i))).collect::<Vec<_>>() {
+            let child = make_mut(slot).children[i].as_mut().expect("a dirty child is in memory");
+            pack_below(pager, child, from, to, grown);
         }
         return;
     }
@@ -38,7 +38,8 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
     // the children after it.
     let mut end = range.end;
     while end > range.start {
-        let run = (range.start..end).rev().take_while(|&i| is_dirty(slot.kid(i))).count();
+        let run =
+            (range.start..end).rev().take_while(|&i| is_dirty(slot.child_in_memory(i))).count();
         if run > 1 {
             pack_run(pager, slot, end - run..end, grown);
         }
@@ -48,7 +49,8 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
 
 /// Repacks a run of adjacent leaves if their entries fit in fewer leaves.
 fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut i64) {
-    let leaves: Vec<_> = run.clone().map(|i| slot.kid(i).expect("it is dirty").clone()).collect();
+    let leaves: Vec<_> =
+        run.clone().map(|i| slot.child_in_memory(i).expect("it is dirty").clone()).collect();
     let max = pager.shape.max_bytes(0);
     let held: usize = leaves.iter().map(|leaf| leaf.body.used_bytes() - HEADER_BYTES).sum();
     if held > (leaves.len() - 1) * (max - HEADER_BYTES) {
@@ -80,8 +82,8 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
     *grown += pages(&packed) - pages(&leaves) + i64::from(body.pages()) - i64::from(old.pages());
     let node = make_mut(slot);
     node.body = body;
-    node.kids.splice(run, packed.into_iter().map(Some));
-    node.recharge();
+    node.children.splice(run, packed.into_iter().map(Some));
+    node.update_dirty_bytes();
 }
 
 /// Copies the entries of `leaves` into as few new leaves as possible.

@@ -35,8 +35,8 @@ impl Pager {
         self.cache.shrink(self.clean_limit());
     }
 
-    pub fn keep(&self, at: PageRef, node: Arc<Node>) {
-        debug_assert!(node.kids.is_empty(), "a cached node holds no subtree");
+    pub fn cache_node(&self, at: PageRef, node: Arc<Node>) {
+        debug_assert!(node.children.is_empty(), "a cached node holds no subtree");
         self.cache.insert(at, node, self.clean_limit());
     }
 
@@ -48,7 +48,7 @@ impl Pager {
             return Ok(node);
         }
         let node = Arc::new(self.read(at, level)?);
-        self.keep(*at, Arc::clone(&node));
+        self.cache_node(*at, Arc::clone(&node));
         Ok(node)
     }
 
@@ -106,8 +106,8 @@ impl Pager {
     /// Returns child `i` of an inner node.
     pub fn child(&self, node: &Node, i: usize) -> Result<Arc<Node>, StorageError> {
         assert!(node.level > 0, "a leaf has no children");
-        match node.kid(i) {
-            Some(kid) => Ok(Arc::clone(kid)),
+        match node.child_in_memory(i) {
+            Some(child) => Ok(Arc::clone(child)),
             None => self.load(&node.body.record(i).page, node.level - 1),
         }
     }
@@ -127,7 +127,7 @@ impl Pager {
         i: usize,
         bytes_left: &mut usize,
     ) -> Result<Arc<Node>, StorageError> {
-        if node.level != 1 || node.kid(i).is_some() {
+        if node.level != 1 || node.child_in_memory(i).is_some() {
             return self.child(node, i);
         }
         let at = node.body.record(i).page;
@@ -137,7 +137,7 @@ impl Pager {
         let leaf = Arc::new(self.read(&at, 0)?);
         if *bytes_left > 0 {
             *bytes_left = bytes_left.saturating_sub(leaf.bytes());
-            self.keep(at, Arc::clone(&leaf));
+            self.cache_node(at, Arc::clone(&leaf));
         }
         Ok(leaf)
     }
@@ -149,10 +149,11 @@ impl Pager {
         slot: &'a mut Arc<Node>,
         i: usize,
     ) -> Result<&'a mut Node, StorageError> {
-        let loaded = if slot.kid(i).is_none() { Some(self.child(slot, i)?) } else { None };
+        let loaded =
+            if slot.child_in_memory(i).is_none() { Some(self.child(slot, i)?) } else { None };
         let node = make_mut(slot);
         if loaded.is_some() {
-            node.kids[i] = loaded;
+            node.children[i] = loaded;
         }
         Ok(node)
     }

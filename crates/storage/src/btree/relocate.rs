@@ -11,7 +11,7 @@ use crate::types::StorageError;
 use std::sync::Arc;
 
 /// A node to move, identified by its level and a key in its range.
-struct Victim {
+struct NodeToMove {
     level: u8,
     key: Vec<u8>,
 }
@@ -22,7 +22,7 @@ struct Search<'a> {
     limit: u64,
     from: &'a [u8],
     budget: usize,
-    victims: Vec<Victim>,
+    victims: Vec<NodeToMove>,
 }
 
 /// Marks the nodes beyond page `limit` as dirty, examining about `budget` pages of nodes from key
@@ -39,7 +39,7 @@ pub(super) fn relocate(
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
     if node.written().is_some_and(|at| search.is_beyond(&at)) {
-        search.victims.push(Victim { level: node.level, key: from.to_vec() });
+        search.victims.push(NodeToMove { level: node.level, key: from.to_vec() });
     }
     let next = search.collect_victims(&node, b"")?;
     if !search.victims.is_empty() {
@@ -73,21 +73,21 @@ impl Search<'_> {
             if self.budget == 0 {
                 return Ok(Some(lower.to_vec()));
             }
-            let kid = node.kid(i);
-            let at = kid.map_or_else(|| Some(node.body.record(i).page), |kid| kid.written());
+            let child = node.child_in_memory(i);
+            let at = child.map_or_else(|| Some(node.body.record(i).page), |child| child.written());
             if at.is_some_and(|at| self.is_beyond(&at)) {
                 let key = if self.from > lower { self.from } else { lower };
-                self.victims.push(Victim { level: node.level - 1, key: key.to_vec() });
+                self.victims.push(NodeToMove { level: node.level - 1, key: key.to_vec() });
                 self.budget = self.budget.saturating_sub(at.map_or(1, |at| at.pages as usize));
             }
             if node.level > 1 {
                 self.budget = self.budget.saturating_sub(1);
-                let next = match (kid, at) {
-                    (Some(kid), _) => self.collect_victims(kid, lower)?,
+                let next = match (child, at) {
+                    (Some(child), _) => self.collect_victims(child, lower)?,
                     (None, at) => {
                         let at = at.expect("a child that is not in memory has a page");
-                        let kid = self.pager.load_once(&at, node.level - 1)?;
-                        self.collect_victims(&kid, lower)?
+                        let child = self.pager.load_once(&at, node.level - 1)?;
+                        self.collect_victims(&child, lower)?
                     }
                 };
                 if next.is_some() {
@@ -100,12 +100,12 @@ impl Search<'_> {
 }
 
 /// Marks a node and its ancestors as dirty.
-fn touch(pager: &Pager, slot: &mut Arc<Node>, victim: &Victim) -> Result<(), StorageError> {
+fn touch(pager: &Pager, slot: &mut Arc<Node>, victim: &NodeToMove) -> Result<(), StorageError> {
     if slot.level <= victim.level {
         make_mut(slot);
         return Ok(());
     }
     let i = slot.body.child_for(&victim.key);
     let node = pager.parent_mut(slot, i)?;
-    touch(pager, node.kids[i].as_mut().expect("the child is in memory"), victim)
+    touch(pager, node.children[i].as_mut().expect("the child is in memory"), victim)
 }

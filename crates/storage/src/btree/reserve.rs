@@ -8,14 +8,14 @@
 //! contents, and shrinks when a checkpoint finds no other space.
 
 use super::allocator::CHUNK_PAGES;
+use super::catalogue::TreeKind;
 use super::node::{Child, Node};
 use super::page::PAGE_BYTES;
-use super::store::{Store, StoreInner, read_metas, unsynced_marker_path};
-use super::tree::{TreeKind, View};
+use super::store::{Reserved, Store, read_metas, unsynced_marker_path};
+use super::view::View;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{GroupId, StorageError};
 use std::path::{Path, PathBuf};
-use std::sync::MutexGuard;
 
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Maximum number of pages that a B-tree node takes, unless it holds an oversized entry.
@@ -29,14 +29,6 @@ const CATALOGUE_NODES_MOVED: u64 = 272;
 /// memory, and write them when they finish.
 const LOADER_NODES: usize = 32;
 
-/// The disk space reserved for the next checkpoint and for bulk loaders. Each list holds the
-/// lengths in pages of the extents that will be written.
-#[derive(Debug, Default)]
-pub(super) struct Reserved {
-    pub checkpoint: Vec<u32>,
-    pub load: Vec<u32>,
-}
-
 /// Space inside the store file that can be reused for new pages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Reusable {
@@ -44,13 +36,6 @@ pub struct Reusable {
     pub free_bytes: u64,
     /// Bytes that become free with the next checkpoint, even an empty one.
     pub releasable_bytes: u64,
-}
-
-impl StoreInner {
-    /// Locks the reservations. This lock must be taken before `space`.
-    pub fn reserved(&self) -> MutexGuard<'_, Reserved> {
-        self.reserved.lock().expect("no holder panics")
-    }
 }
 
 impl Store {
@@ -232,7 +217,7 @@ fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageEr
 /// checkpoint writes them.
 fn dirty_extents(node: &Node, extents: &mut Vec<u32>) {
     if node.written().is_none() {
-        node.kids.iter().flatten().for_each(|kid| dirty_extents(kid, extents));
+        node.children.iter().flatten().for_each(|child| dirty_extents(child, extents));
         extents.push(node.body.pages());
     }
 }

@@ -1,18 +1,16 @@
-//! `Store`: creating and opening the file, and access to its trees and checkpoints.
+//! `Store`: creating and opening the file, and the state that its trees and checkpoints share.
+//!
+//! The methods that return a tree, a bulk loader, a checkpoint job or a verification report are in
+//! `tree`, `bulk`, `checkpoint` and `verify`.
 
-use super::allocator::Space;
-use super::bulk::BulkLoader;
+use super::allocator::Allocator;
 use super::cache::Cache;
-use super::catalogue::{self, Catalogue, OlderMetas};
-use super::checkpoint::CheckpointJob;
+use super::catalogue::{self, Catalogue, OlderMetas, TreeKind};
 use super::epoch::{Epochs, PageHold, Pin};
 use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
-use super::node::{Child, Counters, Root, Shape};
+use super::node::{Counters, Shape};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
-use super::reserve::Reserved;
-use super::tree::{Tree, TreeKind, View};
-use super::verify::{self, VerifyReport};
 use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
 use crate::types::{GroupId, limits};
@@ -59,7 +57,7 @@ pub(super) struct StoreInner {
     pub disk: Arc<dyn Disk>,
     pub pager: Pager,
     pub reserved: Mutex<Reserved>,
-    pub space: Mutex<Space>,
+    pub space: Mutex<Allocator>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
     /// Number of pages that the newest checkpoint uses, plus the trees' growth since then.
@@ -88,11 +86,23 @@ pub(super) struct State {
     pub part: Option<BTreeSet<GroupId>>,
 }
 
+/// The disk space reserved for the next checkpoint and for bulk loaders. Each list holds the
+/// lengths in pages of the extents that will be written.
+#[derive(Debug, Default)]
+pub(super) struct Reserved {
+    pub checkpoint: Vec<u32>,
+    pub load: Vec<u32>,
+}
+
 impl StoreInner {
     pub fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().expect("no holder panics")
     }
-    pub fn space(&self) -> MutexGuard<'_, Space> {
+    /// Locks the reservations. This lock must be taken before `space`.
+    pub fn reserved(&self) -> MutexGuard<'_, Reserved> {
+        self.reserved.lock().expect("no holder panics")
+    }
+    pub fn space(&self) -> MutexGuard<'_, Allocator> {
         self.space.lock().expect("no holder panics")
     }
     /// Creates an empty marker file which records that syncing the newest meta page has failed.
@@ -245,7 +255,7 @@ impl Store {
             epochs: Epochs::new(newest.checkpoint),
             in_use: AtomicI64::new(newest.used as i64),
             reserved: Mutex::default(),
-            space: Mutex::new(Space::unread(newest, older, pages)),
+            space: Mutex::new(Allocator::unread(newest, older, pages)),
             state: Mutex::new(state),
             busy: AtomicBool::new(false),
             poisoned: AtomicBool::new(false),
@@ -340,76 +350,12 @@ impl Store {
         self.0.state().catalogue.trees.keys().copied().collect()
     }
 
-    /// Returns the writer's handle for a tree as of the newest checkpoint. The tree is empty if the
-    /// checkpoint does not contain it. There must be only one handle per tree at a time.
-    ///
-    /// # Panics
-    ///
-    /// Panics if the tree is stored and a checkpoint of its group is running, since that checkpoint
-    /// may be about to free the tree's pages.
-    pub fn tree(&self, group: GroupId, kind: TreeKind) -> Tree {
-        let state = self.0.state();
-        let root = state.catalogue.trees.get(&(group, kind)).cloned();
-        let is_excluded = state.part.as_ref().is_some_and(|part| !part.contains(&group));
-        drop(state);
-        assert!(
-            root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
-            "a stored tree is opened while a checkpoint runs"
-        );
-        Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
-    }
-
-    /// Returns a loader that builds a replacement for a tree from sorted entries. Use the `Tree`
-    /// that the loader returns instead of the one from `Store::tree`.
-    pub fn bulk_loader(&self, group: GroupId, kind: TreeKind) -> BulkLoader {
-        BulkLoader::new(self.clone(), group, kind)
-    }
-
-    /// Begins a checkpoint of `trees` and of each group's metadata in `metas`. Only one checkpoint
-    /// may run at a time.
-    ///
-    /// `trees` must hold a view of every tree that is to exist. Any tree that is not listed is
-    /// deleted, and its handle must not be used afterwards.
-    ///
-    /// Create the views immediately before this call; they must not be older than the start of the
-    /// previous checkpoint. The pages that this checkpoint frees are not reused until every view
-    /// created before this call has been dropped.
-    pub fn begin_checkpoint(
-        &self,
-        trees: Vec<(GroupId, TreeKind, View)>,
-        metas: BTreeMap<GroupId, Bytes>,
-    ) -> CheckpointJob {
-        self.0.state().part = None;
-        CheckpointJob::new(self.clone(), trees, metas)
-    }
-
-    /// Like `begin_checkpoint`, but only for the groups in `part`. All other groups stay unchanged
-    /// and add no cost.
-    pub fn begin_checkpoint_of(
-        &self,
-        part: BTreeSet<GroupId>,
-        trees: Vec<(GroupId, TreeKind, View)>,
-        metas: BTreeMap<GroupId, Bytes>,
-    ) -> CheckpointJob {
-        let mut listed = trees.iter().map(|tree| &tree.0).chain(metas.keys());
-        assert!(listed.all(|group| part.contains(group)), "a group is listed and passed over");
-        self.0.state().part = Some(part);
-        CheckpointJob::new(self.clone(), trees, metas)
-    }
-
-    /// Begins a checkpoint with the same contents as the newest one. It writes only a meta page, so
-    /// it needs no disk space. That page replaces the older checkpoint's, so the pages that only
-    /// the older checkpoint used become free.
-    pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
-        self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).repeating()
-    }
-
     /// Starts shrinking the file towards `offset` bytes, or stops with `None`. Meanwhile,
     /// checkpoints reuse even short runs of free pages, move the catalogue and the free-space map
     /// below `offset`, and truncate any free pages at the end of the file. The trees' writers must
     /// move their own nodes with `Tree::relocate`.
     pub fn pack(&self, offset: Option<u64>) {
-        self.0.space().pack(offset.map(|offset| offset / PAGE_BYTES as u64));
+        self.0.space().set_shrink_target(offset.map(|offset| offset / PAGE_BYTES as u64));
     }
 
     /// Returns the free bytes of the file system that holds the store.
@@ -434,12 +380,6 @@ impl Store {
             dirty_bytes,
             cache_bytes: dirty_bytes + pager.cache.bytes(),
         }
-    }
-
-    /// Reads every page of the newest checkpoint and checks the structure for consistency.
-    /// Corruption is listed in the report; an error means that the disk failed.
-    pub fn verify(&self) -> Result<VerifyReport, StorageError> {
-        verify::verify(&self.0)
     }
 }
 
@@ -492,14 +432,4 @@ pub(super) fn read_metas(
             && older.high <= pages
     });
     Ok((newest, older))
-}
-
-/// Returns the `Root` of a tree whose root node is stored at `page`.
-pub(super) fn stored_root(
-    page: super::page::PageRef,
-    level: u8,
-    (entries, live): (u64, u64),
-    pages: i64,
-) -> Root {
-    Root { child: Some(Child::Page(page)), level, entries, live, pages }
 }

@@ -1,24 +1,18 @@
-//! One tree in memory: the writer's handle and the readers' views of it.
+//! `Tree`: the handle through which a tree's only writer changes it in memory.
 
-use super::allocator::Loose;
+use super::catalogue::TreeKind;
 use super::checkpoint::CheckpointDone;
-use super::cursor::Cursor;
-use super::epoch::Pin;
-use super::lookup::{self, Finder, ValueMode};
+use super::lookup::{self, ValueMode};
+use super::loose::BulkLoadedPages;
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::PAGE_BYTES;
-use super::pager::Pager;
 use super::store::Store;
+use super::view::View;
 use super::{delete, insert, pack, relocate};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
-use std::ops::Bound;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock};
-
-/// Distinguishes the trees of one group. Higher layers define what the numbers mean.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct TreeKind(pub u8);
 
 /// The handle of a tree's only writer. A change is visible to views created after it, and durable
 /// once such a view has been checkpointed.
@@ -31,7 +25,28 @@ pub struct Tree {
     kind: TreeKind,
     root: Root,
     /// Pages that a bulk loader wrote for this tree and that are not yet part of a checkpoint.
-    loose: Option<Arc<Loose>>,
+    loose: Option<Arc<BulkLoadedPages>>,
+}
+
+impl Store {
+    /// Returns the writer's handle for a tree as of the newest checkpoint. The tree is empty if the
+    /// checkpoint does not contain it. There must be only one handle per tree at a time.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the tree is stored and a checkpoint of its group is running, since that checkpoint
+    /// may be about to free the tree's pages.
+    pub fn tree(&self, group: GroupId, kind: TreeKind) -> Tree {
+        let state = self.0.state();
+        let root = state.catalogue.trees.get(&(group, kind)).cloned();
+        let is_excluded = state.part.as_ref().is_some_and(|part| !part.contains(&group));
+        drop(state);
+        assert!(
+            root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
+            "a stored tree is opened while a checkpoint runs"
+        );
+        Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
+    }
 }
 
 impl Tree {
@@ -40,7 +55,7 @@ impl Tree {
         group: GroupId,
         kind: TreeKind,
         root: Root,
-        loose: Option<Arc<Loose>>,
+        loose: Option<Arc<BulkLoadedPages>>,
     ) -> Tree {
         Tree { store, group, kind, root, loose }
     }
@@ -132,8 +147,7 @@ impl Tree {
     /// Returns a view in which the values in `buffer` override the tree's own; see `buffered`.
     pub(super) fn view_with_buffer(&self, buffer: Option<View>) -> View {
         let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
-        let (node, pin) = (OnceLock::new(), store.pin());
-        View(Arc::new(ViewInner { store, root, node, pin, loose, buffer }))
+        View::new(store, root, self.store.pin(), loose, buffer)
     }
 
     /// Marks the nodes beyond file offset `offset` as dirty, so that the next checkpoint rewrites
@@ -187,157 +201,23 @@ impl Tree {
 }
 
 fn adopt_below(slot: &mut Arc<Node>, upto: u64) {
-    let is_done = |kid: &Arc<Node>| kid.written().is_some_and(|page| page.checkpoint <= upto);
-    if slot.is_leaf() || !slot.kids.iter().flatten().any(|kid| is_done(kid) || !kid.is_leaf()) {
+    let is_done = |child: &Arc<Node>| child.written().is_some_and(|page| page.checkpoint <= upto);
+    if slot.is_leaf()
+        || !slot.children.iter().flatten().any(|child| is_done(child) || !child.is_leaf())
+    {
         return;
     }
     let node = make_mut(slot);
-    for i in 0..node.kids.len() {
-        let Some(kid) = &mut node.kids[i] else { continue };
-        if let Some(page) = kid.written().filter(|page| page.checkpoint <= upto) {
+    for i in 0..node.children.len() {
+        let Some(child) = &mut node.children[i] else { continue };
+        if let Some(page) = child.written().filter(|page| page.checkpoint <= upto) {
             let mut record = node.body.record(i);
             record.page = page;
             node.body.set_record(i, &record);
-            node.kids[i] = None;
-        } else if kid.written().is_none() {
-            adopt_below(kid, upto);
+            node.children[i] = None;
+        } else if child.written().is_none() {
+            adopt_below(child, upto);
         }
     }
-    node.recharge();
-}
-
-#[derive(Debug)]
-struct ViewInner {
-    store: Store,
-    root: Root,
-    /// The root node, kept after the first read because every lookup needs it.
-    node: OnceLock<Arc<Node>>,
-    /// Keeps the pages that this view can reach from being reused.
-    pin: Arc<Pin>,
-    loose: Option<Arc<Loose>>,
-    /// A view of the tree's overwrite buffer (see `buffered`), which readers check first. A
-    /// checkpoint ignores this field, because it receives the buffer as a separate tree.
-    buffer: Option<View>,
-}
-
-/// An immutable snapshot of a tree. It is cheap to clone and can be read from any thread.
-#[derive(Clone, Debug)]
-pub struct View(Arc<ViewInner>);
-
-impl View {
-    pub(super) fn new(store: Store, root: Root, pin: Arc<Pin>, loose: Option<Arc<Loose>>) -> View {
-        View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer: None }))
-    }
-
-    /// Returns the path of the store file that holds the tree.
-    pub fn store_path(&self) -> &std::path::Path {
-        self.0.store.path()
-    }
-
-    pub(super) fn pager(&self) -> &Pager {
-        self.0.store.pager()
-    }
-    pub(super) fn root(&self) -> &Root {
-        &self.0.root
-    }
-    pub(super) fn epoch(&self) -> u64 {
-        self.0.pin.epoch
-    }
-    pub(super) fn loose(&self) -> Option<&Arc<Loose>> {
-        self.0.loose.as_ref()
-    }
-
-    pub(super) fn buffer(&self) -> Option<&View> {
-        self.0.buffer.as_ref()
-    }
-    /// Looks up `key` in the overwrite buffer.
-    pub(super) fn buffered(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
-        self.buffer().map_or(Ok(None), |buffer| buffer.get(key))
-    }
-
-    /// Returns an empty view of the same store, which does not prevent any page from being reused.
-    pub fn emptied(&self) -> View {
-        View::new(self.0.store.clone(), Root::default(), Arc::new(Pin { epoch: u64::MAX }), None)
-    }
-
-    fn node(&self) -> Result<Option<&Arc<Node>>, StorageError> {
-        match &self.0.root.child {
-            None => Ok(None),
-            Some(Child::Mem(node)) => Ok(Some(node)),
-            Some(Child::Page(_)) => {
-                if self.0.node.get().is_none() {
-                    let node = self.pager().root(&self.0.root)?.expect("a root with a page");
-                    // Another thread may have set the same node first.
-                    let _ = self.0.node.set(node);
-                }
-                Ok(self.0.node.get())
-            }
-        }
-    }
-
-    pub(super) fn root_node(&self) -> Result<Option<Arc<Node>>, StorageError> {
-        Ok(self.node()?.cloned())
-    }
-
-    /// Looks up `key`.
-    pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
-        if let Some(buffered) = self.buffered(key)? {
-            return Ok(Some(buffered));
-        }
-        match self.node()? {
-            Some(node) => lookup::get(self.pager(), node, key, ValueMode::Slice),
-            None => Ok(None),
-        }
-    }
-    /// Returns the number of entries, whatever their `live` flag.
-    pub fn len(&self) -> u64 {
-        self.0.root.entries
-    }
-    /// Returns true if the view has no entries.
-    pub fn is_empty(&self) -> bool {
-        self.0.root.entries == 0
-    }
-    /// Returns the number of entries whose `live` flag is set (see `Tree::put`).
-    pub fn live(&self) -> u64 {
-        self.0.root.live
-    }
-
-    /// Counts the entries between the bounds whose `live` flag is set. This takes at most two
-    /// root-to-leaf descents, however large the range is.
-    pub fn count_live(
-        &self,
-        lower: Bound<&[u8]>,
-        upper: Bound<&[u8]>,
-    ) -> Result<u64, StorageError> {
-        let Some(node) = self.node()? else { return Ok(0) };
-        let below = |key, or_equal| lookup::live_below(self.pager(), node, key, or_equal);
-        let skipped = match lower {
-            Bound::Unbounded => 0,
-            Bound::Included(key) => below(key, false)?,
-            Bound::Excluded(key) => below(key, true)?,
-        };
-        let upto = match upper {
-            Bound::Unbounded => self.live(),
-            Bound::Included(key) => below(key, true)?,
-            Bound::Excluded(key) => below(key, false)?,
-        };
-        Ok(upto.saturating_sub(skipped))
-    }
-
-    /// Returns a `Finder`, which speeds up a series of lookups of nearby keys.
-    pub fn finder(&self) -> Finder {
-        Finder::new(self.clone(), self.pager().walk_bytes())
-    }
-
-    /// Returns a cursor over this view. The cursor yields nothing until it is positioned with a
-    /// seek.
-    pub fn cursor(&self) -> Cursor {
-        Cursor::new(self.clone(), self.pager().walk_bytes())
-    }
-
-    /// Like `cursor`, but adds no leaves to the cache. Use it for a one-time full scan, so that
-    /// other readers' nodes are not evicted.
-    pub fn cursor_once(&self) -> Cursor {
-        Cursor::new(self.clone(), 0)
-    }
+    node.update_dirty_bytes();
 }

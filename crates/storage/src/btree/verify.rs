@@ -11,7 +11,7 @@ use super::allocator::{Bits, StoredMap};
 use super::catalogue;
 use super::meta::{META_PAGES, Meta};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef};
-use super::store::StoreInner;
+use super::store::{Store, StoreInner};
 use crate::types::StorageError;
 use std::ops::Range;
 
@@ -82,7 +82,15 @@ struct Verifier<'a> {
     report: VerifyReport,
 }
 
-pub(super) fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
+impl Store {
+    /// Reads every page of the newest checkpoint and checks the structure for consistency.
+    /// Corruption is listed in the report; an error means that the disk failed.
+    pub fn verify(&self) -> Result<VerifyReport, StorageError> {
+        verify(&self.0)
+    }
+}
+
+fn verify(store: &StoreInner) -> Result<VerifyReport, StorageError> {
     // The pin keeps this checkpoint's pages from being reused during the walk.
     let (meta, stored, _pin) = {
         let state = store.state();

@@ -112,7 +112,7 @@ impl RunWriter {
 /// the child was written. Returns `None` if the child is not in memory. A child in memory must
 /// already have been written.
 pub(super) fn written_record(node: &Node, i: usize) -> Option<ChildRecord> {
-    let kid = node.kid(i)?;
-    let page = kid.written().expect("children are written before their parent");
+    let child = node.child_in_memory(i)?;
+    let page = child.written().expect("children are written before their parent");
     Some(ChildRecord { page, ..node.body.record(i) })
 }

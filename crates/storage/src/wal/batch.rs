@@ -4,7 +4,7 @@
 //! A batch consists of a head, records and a commit record. The head can be recognized at any
 //! 8-byte boundary, which lets recovery find batches after damaged data.
 
-use super::index::Slot;
+use super::location::EntryLocation;
 use super::record::{
     DecodedRecord, Kind, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
     put_run_table, record_head, u32_at, u64_at,
@@ -50,7 +50,7 @@ pub(super) struct BatchWriter {
     /// Running checksum over the checksums of all records so far.
     sum: Hasher,
     /// The locations of the entries that the last `put_run` added.
-    slots: Vec<Slot>,
+    slots: Vec<EntryLocation>,
 }
 
 impl BatchWriter {
@@ -103,7 +103,7 @@ impl BatchWriter {
 
     /// Adds one record for `run`, whose entries must be consecutive and have the same term. Returns
     /// their locations.
-    pub fn put_run(&mut self, kind: Kind, group: GroupId, run: &[Entry]) -> &[Slot] {
+    pub fn put_run(&mut self, kind: Kind, group: GroupId, run: &[Entry]) -> &[EntryLocation] {
         assert!(run.windows(2).all(|w| w[0].index.next() == w[1].index), "a run with a gap");
         assert!(run.windows(2).all(|w| w[0].term == w[1].term), "a run of two terms");
         let head_at = self.buffer.len();
@@ -121,7 +121,7 @@ impl BatchWriter {
             let crc = u32_at(&self.buffer, first_row_at + row * RUN_ROW_BYTES + 5);
             let data_at = self.at + self.bytes() as u64;
             let bytes = entry.data.len();
-            self.slots.push(Slot::new(self.sequence, data_at, bytes, entry.kind, crc));
+            self.slots.push(EntryLocation::new(self.sequence, data_at, bytes, entry.kind, crc));
             if bytes < GATHER_BYTES {
                 self.buffer.extend_from_slice(&entry.data);
             } else {
@@ -134,14 +134,14 @@ impl BatchWriter {
     }
 
     /// Adds the commit record and the padding, and fills in the head.
-    pub fn finish(mut self) -> SealedBatch {
+    pub fn finish(mut self) -> FinishedBatch {
         assert!(!self.is_empty(), "a batch without records");
         let sum = self.sum.clone().finalize();
         self.put_payload(Kind::Commit, GroupId(0), &sum.to_le_bytes());
         let bytes = self.bytes().next_multiple_of(ALIGN);
         self.buffer.resize(bytes - self.gathered_bytes, 0);
         self.buffer[..HEAD_BYTES].copy_from_slice(&head(self.seed, self.number, bytes as u64));
-        SealedBatch { buffer: self.buffer, gathered: self.gathered, bytes: bytes as u64 }
+        FinishedBatch { buffer: self.buffer, gathered: self.gathered, bytes: bytes as u64 }
     }
 }
 
@@ -161,13 +161,13 @@ pub(super) fn head_checksum(seed: u32, head: &[u8]) -> u32 {
 }
 
 /// A finished batch, ready to be written.
-pub(super) struct SealedBatch {
+pub(super) struct FinishedBatch {
     pub buffer: Vec<u8>,
     gathered: Vec<(usize, Bytes)>,
     pub bytes: u64,
 }
 
-impl SealedBatch {
+impl FinishedBatch {
     /// Returns the batch's buffers in order, for one vectored write.
     pub fn slices(&self) -> Vec<&[u8]> {
         let mut slices = Vec::with_capacity(self.gathered.len() * 2 + 1);
@@ -244,7 +244,7 @@ impl<'a> ValidBatch<'a> {
                     }
                     return Ok(ValidBatch { bytes, first, commit_at: next, seed, end });
                 }
-                DecodedRecord::Append { run, .. } | DecodedRecord::Kept { run, .. } => {
+                DecodedRecord::Append { run, .. } | DecodedRecord::Copied { run, .. } => {
                     run.check_data()
                         .map_err(|offset| invalid(offset, "an entry with a wrong checksum"))?;
                 }
@@ -329,7 +329,7 @@ mod tests {
         let records: Vec<_> = valid.records().map(|(_, logged)| logged).collect();
         assert_eq!(records.len(), 3);
         let DecodedRecord::Append { run, .. } = records[1] else { panic!("{:?}", records[1]) };
-        let slots: Vec<Slot> = run.slots(1).collect();
+        let slots: Vec<EntryLocation> = run.slots(1).collect();
         assert_eq!(slots.len(), 2);
         for (slot, data) in slots.iter().zip([&b"one"[..], &[7; 20_000]]) {
             assert_eq!(&bytes[slot.offset() as usize..slot.end() as usize], data);

@@ -26,7 +26,7 @@ use quorate_raft::types::variants::Numbered;
 use std::path::Path;
 use std::sync::Arc;
 
-const RESEAL: u8 = 1;
+const RECOMPUTE_CHECKSUMS: u8 = 1;
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 1024, spare_segments: 1 };
 
 /// Splits an input into files, each with its name and contents.
@@ -45,8 +45,8 @@ fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
         let (bytes, after) = more.split_at(length);
         let mut bytes = bytes.to_vec();
         bytes.resize(length + zeros, 0);
-        if flags & RESEAL != 0 && head[0].is_multiple_of(3) {
-            reseal(&mut bytes);
+        if flags & RECOMPUTE_CHECKSUMS != 0 && head[0].is_multiple_of(3) {
+            recompute_checksums(&mut bytes);
         }
         files.push((name, bytes));
         rest = after;
@@ -55,7 +55,7 @@ fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
 }
 
 /// Recomputes a segment's checksums, as far as its structure can be parsed.
-pub(super) fn reseal(bytes: &mut [u8]) {
+pub(super) fn recompute_checksums(bytes: &mut [u8]) {
     if bytes.len() < HEADER_FIXED_BYTES {
         return;
     }
@@ -76,13 +76,13 @@ pub(super) fn reseal(bytes: &mut [u8]) {
         if length < HEAD_BYTES || length > bytes.len() - at {
             return;
         }
-        reseal_records(&mut bytes[..at + length], at + HEAD_BYTES, seed);
+        recompute_record_checksums(&mut bytes[..at + length], at + HEAD_BYTES, seed);
         at += length;
     }
 }
 
 /// Recomputes the checksums of the records from `at` to the end of `bytes`.
-fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
+fn recompute_record_checksums(bytes: &mut [u8], mut at: usize, seed: u32) {
     let mut sum = Hasher::new_with_initial(seed);
     while bytes.len() - at >= RECORD_HEAD_BYTES {
         let payload_at = at + RECORD_HEAD_BYTES;
@@ -91,9 +91,9 @@ fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
             return;
         };
         let covered = match kind {
-            Kind::Append | Kind::Kept => {
+            Kind::Append | Kind::Copied => {
                 let Ok(covered) = run_covered_bytes(&bytes[payload_at..end]) else { return };
-                reseal_data(&mut bytes[payload_at..end], covered);
+                recompute_data_checksums(&mut bytes[payload_at..end], covered);
                 covered
             }
             Kind::Commit if end - payload_at == 4 => {
@@ -114,7 +114,7 @@ fn reseal_records(bytes: &mut [u8], mut at: usize, seed: u32) {
 
 /// Recomputes the entry checksums in `run`, the payload of a record of consecutive entries. The
 /// entries' data begins at `data_at`.
-fn reseal_data(run: &mut [u8], mut data_at: usize) {
+fn recompute_data_checksums(run: &mut [u8], mut data_at: usize) {
     for row in (RUN_FIXED_BYTES..data_at).step_by(RUN_ROW_BYTES) {
         let end = data_at.saturating_add(u32_at(run, row + 1) as usize);
         let Some(data) = run.get(data_at..end) else { return };
@@ -126,8 +126,8 @@ fn reseal_data(run: &mut [u8], mut data_at: usize) {
 
 /// Encodes the files of a WAL directory as an input for `fuzz_recover`. Files with more than 64 KiB
 /// of data or of trailing zeros are left out.
-pub fn fuzz_input(reseal: bool, files: &[(String, Vec<u8>)]) -> Vec<u8> {
-    let mut out = vec![if reseal { RESEAL } else { 0 }];
+pub fn fuzz_input(recompute_checksums: bool, files: &[(String, Vec<u8>)]) -> Vec<u8> {
+    let mut out = vec![if recompute_checksums { RECOMPUTE_CHECKSUMS } else { 0 }];
     for (name, bytes) in files {
         let used = bytes.iter().rposition(|b| *b != 0).map_or(0, |last| last + 1);
         let kind = match name.as_str() {

@@ -5,72 +5,21 @@
 //! error instead of asserting. The writer treats such an error as a caller's bug and panics, and
 //! recovery treats it as corruption.
 
+use super::location::EntryLocation;
 use super::record::ENTRY_OVERHEAD_MAX;
 use super::segment::GroupBounds;
-use crate::types::{Entry, EntryKind, GroupId, HardState, LogIndex, Term};
-use quorate_raft::types::variants::Numbered;
+use crate::types::{GroupId, HardState, LogIndex, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// The location and checksum of one entry's data, so that a read needs nothing else from the file.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Slot {
-    /// The low 32 bits of the segment's sequence number. `Live::sequence` restores the rest.
-    segment: u32,
-    offset: u32,
-    /// Length in the low 30 bits, kind in the high two.
-    bytes_and_kind: u32,
-    pub crc: u32,
-}
-
-const BYTES_MASK: u32 = (1 << 30) - 1;
-
-impl Slot {
-    pub fn new(sequence: u64, offset: u64, bytes: usize, kind: EntryKind, crc: u32) -> Slot {
-        let offset = u32::try_from(offset).expect("a segment is shorter than 4 GiB");
-        let bytes = u32::try_from(bytes).expect("an entry is shorter than 1 GiB");
-        assert!(bytes <= BYTES_MASK, "an entry of {bytes} bytes");
-        let kind = u32::from(kind.number());
-        Slot { segment: sequence as u32, offset, bytes_and_kind: bytes | kind << 30, crc }
-    }
-
-    pub fn offset(self) -> u64 {
-        u64::from(self.offset)
-    }
-
-    pub fn bytes(self) -> usize {
-        (self.bytes_and_kind & BYTES_MASK) as usize
-    }
-
-    pub fn end(self) -> u64 {
-        self.offset() + self.bytes() as u64
-    }
-
-    pub fn kind(self) -> EntryKind {
-        let kind = (self.bytes_and_kind >> 30) as u8;
-        EntryKind::of_number(kind).expect("a slot was made for a kind")
-    }
-
-    /// Returns the entry's size as `Entry::cost` measures it: its data plus a fixed overhead.
-    pub fn cost(self) -> usize {
-        let empty = Entry {
-            term: Term::ZERO,
-            index: LogIndex::ZERO,
-            kind: EntryKind::Empty,
-            data: bytes::Bytes::new(),
-        };
-        empty.cost() + self.bytes()
-    }
-
-    /// Returns the maximum bytes needed to rewrite the entry at the end of the WAL.
-    fn disk_bytes(self) -> u64 {
-        (self.bytes() + ENTRY_OVERHEAD_MAX) as u64
-    }
+/// Returns the maximum bytes needed to rewrite the entry at `slot` at the end of the WAL.
+fn disk_bytes(slot: EntryLocation) -> u64 {
+    (slot.bytes() + ENTRY_OVERHEAD_MAX) as u64
 }
 
 /// For each segment, the number and size of its live entries. An entry is live while it is still
 /// part of a Raft log.
 #[derive(Debug)]
-pub(super) struct Live {
+pub(super) struct LiveCounts {
     /// Sequence number of the segment that `counts[0]` describes.
     oldest: u64,
     counts: VecDeque<LiveCount>,
@@ -85,12 +34,12 @@ pub(super) struct LiveCount {
     pub bytes: u64,
 }
 
-impl Live {
+impl LiveCounts {
     /// Creates counters for the segments `oldest..=newest`, none of which has live entries yet.
-    pub fn new(oldest: u64, newest: u64) -> Live {
+    pub fn new(oldest: u64, newest: u64) -> LiveCounts {
         assert!(oldest <= newest, "segments {oldest}..={newest}");
         let count = usize::try_from(newest - oldest + 1).expect("as many as there are files");
-        Live { oldest, counts: VecDeque::from(vec![LiveCount::default(); count]) }
+        LiveCounts { oldest, counts: VecDeque::from(vec![LiveCount::default(); count]) }
     }
 
     pub fn oldest(&self) -> u64 {
@@ -111,9 +60,9 @@ impl Live {
         self.oldest += 1;
     }
 
-    /// Returns the sequence number of the segment that `slot` points into. A `Slot` stores only the
+    /// Returns the sequence number of the segment that `slot` points into. A `EntryLocation` stores only the
     /// low 32 bits, which is enough because far fewer than 2^32 segments exist at a time.
-    pub fn sequence(&self, slot: Slot) -> u64 {
+    pub fn sequence(&self, slot: EntryLocation) -> u64 {
         self.oldest + u64::from(slot.segment.wrapping_sub(self.oldest as u32))
     }
 
@@ -131,20 +80,20 @@ impl Live {
         (self.oldest + unneeded).min(self.newest())
     }
 
-    fn add(&mut self, slot: Slot) {
+    fn add(&mut self, slot: EntryLocation) {
         let at = (self.sequence(slot) - self.oldest) as usize;
         let count = &mut self.counts[at];
         count.entries += 1;
-        count.bytes += slot.disk_bytes();
+        count.bytes += disk_bytes(slot);
     }
 
-    fn remove(&mut self, slots: impl IntoIterator<Item = Slot>) {
+    fn remove(&mut self, slots: impl IntoIterator<Item = EntryLocation>) {
         for slot in slots {
             let at = (self.sequence(slot) - self.oldest) as usize;
             let count = &mut self.counts[at];
             assert!(count.entries > 0, "an entry goes from a segment that holds none");
             count.entries -= 1;
-            count.bytes -= slot.disk_bytes();
+            count.bytes -= disk_bytes(slot);
         }
     }
 }
@@ -154,20 +103,20 @@ impl Live {
 /// `start` is the index and term of the last trimmed entry. `slots` holds the locations of the
 /// entries after index `base`, and `terms` holds the first index of each run of equal terms among
 /// those entries. Normally `base == start.0`. During replay `base` may be higher, and the entries
-/// between the two are collected in `kept`.
+/// between the two are collected in `copied`.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     pub hard: HardState,
     start: (LogIndex, Term),
     base: LogIndex,
-    slots: VecDeque<Slot>,
+    slots: VecDeque<EntryLocation>,
     terms: VecDeque<(LogIndex, Term)>,
     /// During replay, the locations of the entries at or before `base`; empty otherwise.
     ///
     /// Replay starts from a segment header, which gives the log's first and last index but no entry
     /// locations. Those entries were in segments that are gone. Each one that is still needed was
     /// first copied to the end of the WAL, so replay finds its copy later and records it here.
-    kept: BTreeMap<LogIndex, (Term, Slot)>,
+    copied: BTreeMap<LogIndex, (Term, EntryLocation)>,
 }
 
 impl GroupIndex {
@@ -193,7 +142,7 @@ impl GroupIndex {
         LogIndex(self.base.0 + self.slots.len() as u64)
     }
 
-    pub fn slot(&self, index: LogIndex) -> Option<Slot> {
+    pub fn slot(&self, index: LogIndex) -> Option<EntryLocation> {
         let at = index.0.checked_sub(self.base.0 + 1)?;
         self.slots.get(usize::try_from(at).ok()?).copied()
     }
@@ -215,7 +164,7 @@ impl GroupIndex {
     }
 
     /// Returns the first and last index of each range of consecutive entries in segment `sequence`.
-    pub fn ranges_in(&self, sequence: u64, live: &Live) -> Vec<(LogIndex, LogIndex)> {
+    pub fn ranges_in(&self, sequence: u64, live: &LiveCounts) -> Vec<(LogIndex, LogIndex)> {
         let mut found: Vec<(LogIndex, LogIndex)> = Vec::new();
         for (at, slot) in self.slots.iter().enumerate() {
             if live.sequence(*slot) != sequence {
@@ -235,8 +184,8 @@ impl GroupIndex {
         &mut self,
         first: LogIndex,
         term: Term,
-        slots: impl Iterator<Item = Slot>,
-        live: &mut Live,
+        slots: impl Iterator<Item = EntryLocation>,
+        live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if self.last().0.checked_add(1) != Some(first.0) {
             return Err(
@@ -256,12 +205,12 @@ impl GroupIndex {
 
     /// Records the new location of an existing entry that was copied from an old segment to the end
     /// of the WAL.
-    pub fn keep(
+    pub fn copy_forward(
         &mut self,
         index: LogIndex,
         term: Term,
-        slot: Slot,
-        live: &mut Live,
+        slot: EntryLocation,
+        live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
             return Err(
@@ -271,7 +220,7 @@ impl GroupIndex {
         }
         live.add(slot);
         let old = if index <= self.base {
-            self.kept.insert(index, (term, slot)).map(|(_, old)| old)
+            self.copied.insert(index, (term, slot)).map(|(_, old)| old)
         } else {
             if self.term(index) != Some(term) {
                 return Err(
@@ -287,7 +236,7 @@ impl GroupIndex {
     }
 
     /// Removes the entries from `from` on.
-    pub fn truncate(&mut self, from: LogIndex, live: &mut Live) -> Result<(), &'static str> {
+    pub fn truncate(&mut self, from: LogIndex, live: &mut LiveCounts) -> Result<(), &'static str> {
         if from <= self.start.0 || from > self.last() {
             return Err("a truncation outside the Raft log");
         }
@@ -296,7 +245,7 @@ impl GroupIndex {
         while self.terms.back().is_some_and(|(first, _)| *first >= from) {
             self.terms.pop_back();
         }
-        live.remove(self.kept.split_off(&from).into_values().map(|(_, slot)| slot));
+        live.remove(self.copied.split_off(&from).into_values().map(|(_, slot)| slot));
         self.base = self.base.min(from.prev());
         Ok(())
     }
@@ -306,7 +255,7 @@ impl GroupIndex {
         &mut self,
         index: LogIndex,
         term: Term,
-        live: &mut Live,
+        live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if index <= self.start.0 || index > self.last() {
             return Err("a compaction outside the Raft log");
@@ -317,8 +266,8 @@ impl GroupIndex {
                  entry",
             );
         }
-        let needed = self.kept.split_off(&index.next());
-        let gone = std::mem::replace(&mut self.kept, needed);
+        let needed = self.copied.split_off(&index.next());
+        let gone = std::mem::replace(&mut self.copied, needed);
         live.remove(gone.into_values().map(|(_, slot)| slot));
         if index > self.base {
             live.remove(self.slots.drain(..(index.0 - self.base.0) as usize));
@@ -334,24 +283,24 @@ impl GroupIndex {
     }
 
     /// Empties the log, which then continues after `index`.
-    pub fn restart(&mut self, index: LogIndex, term: Term, live: &mut Live) {
+    pub fn restart(&mut self, index: LogIndex, term: Term, live: &mut LiveCounts) {
         self.clear(live);
         self.start = (index, term);
         self.base = index;
     }
 
     /// Removes all entries, for example when the group is dropped.
-    pub fn clear(&mut self, live: &mut Live) {
+    pub fn clear(&mut self, live: &mut LiveCounts) {
         live.remove(self.slots.drain(..));
-        live.remove(std::mem::take(&mut self.kept).into_values().map(|(_, slot)| slot));
+        live.remove(std::mem::take(&mut self.copied).into_values().map(|(_, slot)| slot));
         self.terms.clear();
     }
 
-    /// Finishes replay by moving the locations of the copied entries from `kept` to the front of
+    /// Finishes replay by moving the locations of the entries in `copied` to the front of
     /// `slots`. Fails with the index of the first log entry that replay did not find.
     pub fn finish(&mut self) -> Result<(), LogIndex> {
         let mut expected = self.start.0;
-        for index in self.kept.keys() {
+        for index in self.copied.keys() {
             if *index != expected.next() {
                 return Err(expected.next());
             }
@@ -360,7 +309,7 @@ impl GroupIndex {
         if expected != self.base {
             return Err(expected.next());
         }
-        for (index, (term, slot)) in std::mem::take(&mut self.kept).into_iter().rev() {
+        for (index, (term, slot)) in std::mem::take(&mut self.copied).into_iter().rev() {
             self.slots.push_front(slot);
             match self.terms.front_mut() {
                 Some((first, newest)) if *newest == term => *first = index,
@@ -388,36 +337,39 @@ impl GroupIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::types::EntryKind;
+    use crate::wal::location::BYTES_MASK;
 
-    fn slot(at: u64) -> Slot {
-        Slot::new(1, at, 8, EntryKind::Command, 0)
+    fn slot(at: u64) -> EntryLocation {
+        EntryLocation::new(1, at, 8, EntryKind::Command, 0)
     }
 
     /// Returns an index in which entries 5..=8 have no known location, and 9 and 10 have one.
-    fn with_a_hole() -> (GroupIndex, Live) {
+    fn with_a_hole() -> (GroupIndex, LiveCounts) {
         let bounds = GroupBounds {
             group: GroupId(1),
             hard: HardState::default(),
             start: (LogIndex(4), Term(1)),
             last: LogIndex(8),
         };
-        let (mut index, mut live) = (GroupIndex::of_bounds(&bounds), Live::new(1, 1));
+        let (mut index, mut live) = (GroupIndex::of_bounds(&bounds), LiveCounts::new(1, 1));
         let seen = [slot(900), slot(1000)].into_iter();
         index.append(LogIndex(9), Term(3), seen, &mut live).unwrap();
         (index, live)
     }
 
-    fn keep(index: &mut GroupIndex, live: &mut Live, at: u64, term: u64) {
-        index.keep(LogIndex(at), Term(term), slot(at * 100), live).unwrap();
+    fn copy_forward(index: &mut GroupIndex, live: &mut LiveCounts, at: u64, term: u64) {
+        index.copy_forward(LogIndex(at), Term(term), slot(at * 100), live).unwrap();
     }
 
     #[test]
     fn a_slot_is_small_and_keeps_what_it_is_told() {
-        assert_eq!(size_of::<Slot>(), 16);
+        assert_eq!(size_of::<EntryLocation>(), 16);
         for kind in [EntryKind::Empty, EntryKind::Command, EntryKind::ConfChange] {
-            let slot = Slot::new(u64::from(u32::MAX) + 7, 12, BYTES_MASK as usize, kind, 5);
+            let slot =
+                EntryLocation::new(u64::from(u32::MAX) + 7, 12, BYTES_MASK as usize, kind, 5);
             assert_eq!((slot.offset(), slot.bytes(), slot.kind()), (12, (1 << 30) - 1, kind));
-            let mut live = Live::new(u64::from(u32::MAX) - 3, u64::from(u32::MAX) + 9);
+            let mut live = LiveCounts::new(u64::from(u32::MAX) - 3, u64::from(u32::MAX) + 9);
             assert_eq!(live.sequence(slot), u64::from(u32::MAX) + 7);
             live.add(slot);
             assert_eq!(live.oldest_needed(), u64::from(u32::MAX) + 7);
@@ -428,7 +380,7 @@ mod tests {
     fn copies_fill_the_hole_in_any_order() {
         let (mut index, mut live) = with_a_hole();
         for (at, term) in [(7, 2), (8, 2), (5, 1), (6, 2)] {
-            keep(&mut index, &mut live, at, term);
+            copy_forward(&mut index, &mut live, at, term);
         }
         assert_eq!(index.finish(), Ok(()));
         let terms = [(5, 1), (6, 2), (9, 3)].map(|(i, t)| (LogIndex(i), Term(t)));
@@ -442,7 +394,7 @@ mod tests {
         for (missing, copied) in [(5, vec![6, 7, 8]), (7, vec![5, 6, 8]), (8, vec![5, 6, 7])] {
             let (mut index, mut live) = with_a_hole();
             for at in copied {
-                keep(&mut index, &mut live, at, 2);
+                copy_forward(&mut index, &mut live, at, 2);
             }
             assert_eq!(index.finish(), Err(LogIndex(missing)));
         }
@@ -451,8 +403,8 @@ mod tests {
     #[test]
     fn a_hole_is_trimmed_and_truncated_like_entries() {
         let (mut index, mut live) = with_a_hole();
-        keep(&mut index, &mut live, 5, 2);
-        keep(&mut index, &mut live, 7, 2);
+        copy_forward(&mut index, &mut live, 5, 2);
+        copy_forward(&mut index, &mut live, 7, 2);
         index.trim(LogIndex(6), Term(2), &mut live).unwrap();
         assert_eq!(live.count(1).entries, 3);
         index.truncate(LogIndex(8), &mut live).unwrap();
@@ -475,7 +427,7 @@ mod tests {
         assert!(index.trim(LogIndex(4), Term(1), live).is_err());
         assert!(index.trim(LogIndex(11), Term(3), live).is_err());
         assert!(index.trim(LogIndex(9), Term(2), live).is_err());
-        assert!(index.keep(LogIndex(4), Term(1), slot(1), live).is_err());
-        assert!(index.keep(LogIndex(10), Term(2), slot(1), live).is_err());
+        assert!(index.copy_forward(LogIndex(4), Term(1), slot(1), live).is_err());
+        assert!(index.copy_forward(LogIndex(10), Term(2), slot(1), live).is_err());
     }
 }

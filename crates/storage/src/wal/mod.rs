@@ -132,6 +132,7 @@ mod copy_forward;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;
 mod index;
+mod location;
 mod reader;
 mod record;
 mod recover;
@@ -159,7 +160,7 @@ use crate::types::{
     ClusterId, Entry, GroupId, HardState, Incarnation, LogIndex, NodeId, StorageError, Term,
 };
 use copy_forward::CopyJob;
-use index::{GroupIndex, Live};
+use index::{GroupIndex, LiveCounts};
 use recycle::Spares;
 use segment::Segment;
 use std::collections::{BTreeMap, VecDeque};
@@ -276,7 +277,7 @@ pub struct Wal {
     segments: VecDeque<Segment>,
     /// For each of `segments`, the number and size of its entries that are still part of a Raft
     /// log.
-    live: Live,
+    live: LiveCounts,
     groups: BTreeMap<GroupId, GroupIndex>,
     next_batch: u64,
     /// `Some` while a written batch awaits its sync. The value is the sequence number of the oldest

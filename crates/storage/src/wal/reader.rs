@@ -1,6 +1,7 @@
 //! Reading entries back from the WAL after the caller has evicted them from memory.
 
-use super::index::{GroupIndex, Slot};
+use super::index::GroupIndex;
+use super::location::EntryLocation;
 use super::segment::damage;
 use super::{GroupLog, Wal};
 use crate::types::limits::LOG_CACHE_BYTES_MAX;
@@ -53,8 +54,8 @@ impl Wal {
         to: LogIndex,
         bytes_max: usize,
         at_least_one: bool,
-    ) -> Vec<Slot> {
-        let mut span: Vec<Slot> = Vec::new();
+    ) -> Vec<EntryLocation> {
+        let mut span: Vec<EntryLocation> = Vec::new();
         let mut left = bytes_max;
         let mut next = from;
         while next <= to {
@@ -82,7 +83,7 @@ impl Wal {
         &self,
         index: &GroupIndex,
         from: LogIndex,
-        span: &[Slot],
+        span: &[EntryLocation],
         entries: &mut Vec<Entry>,
     ) -> Result<(), StorageError> {
         let (first, last) = (span[0], span[span.len() - 1]);

@@ -4,7 +4,7 @@
 //! record's checksum starts from its batch's seed, so the same bytes are invalid at another offset,
 //! in another batch or in another segment.
 
-use super::index::Slot;
+use super::location::EntryLocation;
 use crate::types::{EntryKind, GroupId, HardState, LogIndex, NodeId, Term};
 use crc32fast::Hasher;
 use quorate_raft::types::variants::{Numbered, numbered};
@@ -25,7 +25,7 @@ pub(super) const ENTRY_OVERHEAD_MAX: usize = RUN_HEAD_BYTES + RUN_ROW_BYTES;
 /// Maximum log index. No real log reaches it, and it leaves enough headroom that index arithmetic
 /// cannot overflow.
 pub(super) const INDEX_MAX: u64 = 1 << 60;
-/// Maximum size of an entry's data. A `Slot` stores the length in 30 bits and the kind in the other
+/// Maximum size of an entry's data. A `EntryLocation` stores the length in 30 bits and the kind in the other
 /// two.
 pub(super) const ENTRY_DATA_BYTES_MAX: usize = (1 << 30) - 1;
 
@@ -54,7 +54,7 @@ pub(super) enum Kind {
     /// Entries that continue the Raft log.
     Append,
     /// Copies of existing entries, moved forward from an old segment. Never truncates the Raft log.
-    Kept,
+    Copied,
     /// Removes the entries from the given index on.
     Truncate,
     LogStart,
@@ -71,7 +71,7 @@ pub(super) enum Kind {
 numbered!(Kind {
     1 => HardState,
     2 => Append,
-    3 => Kept,
+    3 => Copied,
     4 => Truncate,
     5 => LogStart,
     6 => Trim,
@@ -162,7 +162,7 @@ impl<'a> RawRecord<'a> {
         let group = GroupId(u64_at(bytes, at + 9));
         let payload = &bytes[payload_at..payload_at + length];
         let covered = match kind {
-            Kind::Append | Kind::Kept => run_covered_bytes(payload)?,
+            Kind::Append | Kind::Copied => run_covered_bytes(payload)?,
             _ => payload.len(),
         };
         let head = [&bytes[at..at + 4], &bytes[at + 8..payload_at], &payload[..covered]];
@@ -196,7 +196,7 @@ pub(super) fn run_covered_bytes(payload: &[u8]) -> Result<usize, &'static str> {
 pub(super) enum DecodedRecord<'a> {
     HardState { group: GroupId, hard: HardState },
     Append { group: GroupId, run: Run<'a> },
-    Kept { group: GroupId, run: Run<'a> },
+    Copied { group: GroupId, run: Run<'a> },
     Truncate { group: GroupId, from: LogIndex },
     LogStart { group: GroupId, index: LogIndex, term: Term },
     Trim { group: GroupId, index: LogIndex, term: Term },
@@ -223,7 +223,7 @@ impl<'a> DecodedRecord<'a> {
                 DecodedRecord::HardState { group, hard }
             }
             Kind::Append => DecodedRecord::Append { group, run: Run::decode(raw)? },
-            Kind::Kept => DecodedRecord::Kept { group, run: Run::decode(raw)? },
+            Kind::Copied => DecodedRecord::Copied { group, run: Run::decode(raw)? },
             Kind::Truncate => {
                 words(1)?;
                 DecodedRecord::Truncate { group, from: LogIndex(u64_at(payload, 0)) }
@@ -324,12 +324,12 @@ impl<'a> Run<'a> {
     }
 
     /// Returns the location of each entry, in order. `sequence` is the segment's sequence number.
-    pub fn slots(&self, sequence: u64) -> impl Iterator<Item = Slot> + use<'a> {
+    pub fn slots(&self, sequence: u64) -> impl Iterator<Item = EntryLocation> + use<'a> {
         let mut at = self.data_at;
         self.rows.iter().map(move |row| {
             let bytes = u32_at(row, 1) as usize;
             let kind = EntryKind::of_number(row[0]).expect("checked when the run was decoded");
-            let slot = Slot::new(sequence, at as u64, bytes, kind, u32_at(row, 5));
+            let slot = EntryLocation::new(sequence, at as u64, bytes, kind, u32_at(row, 5));
             at += bytes;
             slot
         })

@@ -11,7 +11,7 @@
 //! segment, syncs the copy and renames it over the original.
 
 use super::batch::{Invalid, ValidBatch, find_head};
-use super::index::{GroupIndex, Live};
+use super::index::{GroupIndex, LiveCounts};
 use super::record::DecodedRecord;
 use super::recycle::{Spares, fill};
 use super::segment::{
@@ -275,7 +275,7 @@ fn replace_with_copy(
     spares: &mut Spares,
 ) -> Result<Segment, StorageError> {
     let Loaded { segment, header, bytes } = tail;
-    let (temporary, file) = spares.unused(disk, segment.length).map_err(|error| {
+    let (temporary, file) = spares.spare_or_new(disk, segment.length).map_err(|error| {
         if !error.is_no_space() {
             return error;
         }
@@ -303,7 +303,7 @@ fn replace_with_copy(
 struct Replay {
     identity: WalIdentity,
     groups: BTreeMap<GroupId, GroupIndex>,
-    live: Live,
+    live: LiveCounts,
     segments: VecDeque<Segment>,
     next_batch: u64,
     /// Offset of the seal (the batch that ends a segment) in the last replayed segment, or `None`
@@ -319,7 +319,7 @@ impl Replay {
         Replay {
             identity: tail.header.identity,
             groups: BTreeMap::new(),
-            live: Live::new(oldest, tail.header.sequence),
+            live: LiveCounts::new(oldest, tail.header.sequence),
             segments: VecDeque::new(),
             next_batch: 1,
             previous_end: None,
@@ -469,11 +469,11 @@ impl Replay {
                 let log = self.groups.entry(group).or_default();
                 log.append(run.first, run.term, run.slots(sequence), live)?;
             }
-            DecodedRecord::Kept { group, run } => {
+            DecodedRecord::Copied { group, run } => {
                 let log = self.groups.get_mut(&group).ok_or(UNKNOWN)?;
                 let mut index = run.first;
                 for slot in run.slots(sequence) {
-                    log.keep(index, run.term, slot, live)?;
+                    log.copy_forward(index, run.term, slot, live)?;
                     index = index.next();
                 }
             }

@@ -2,7 +2,7 @@
 //! segment. A spare is either newly filled with zeros, or recycled from a segment that the WAL has
 //! released (no longer needs). Released segments that are not recycled are deleted.
 
-use super::index::Live;
+use super::index::LiveCounts;
 use super::segment::Segment;
 use super::{Wal, WalOptions};
 use crate::io::{Disk, File, OpenMode};
@@ -150,7 +150,7 @@ impl Spares {
         let is_best = length == self.options.segment_bytes && self.ready.is_empty();
         match self.preparing.take_if(|_| is_best) {
             Some((file, _)) => Ok((self.dir.join(PREPARING), file)),
-            None => self.unused(disk, length),
+            None => self.spare_or_new(disk, length),
         }
     }
 
@@ -215,7 +215,7 @@ impl Spares {
     ///
     /// Unlike `take`, this never recycles an old segment. Recovery calls it at a time when the
     /// record that marks that segment as unneeded may not be durable yet.
-    pub fn unused(
+    pub fn spare_or_new(
         &mut self,
         disk: &dyn Disk,
         length: u64,
@@ -306,7 +306,7 @@ impl Wal {
     /// because no segment in use was touched and the current one is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
-        if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_upkeep)? {
+        if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_maintenance)? {
             return Ok(true);
         }
         if !self.spares.wants_more() {
@@ -339,8 +339,8 @@ impl Wal {
     /// Writes and syncs a batch that only does maintenance: it marks old segments as unneeded, and
     /// copies entries from the oldest segment to the end of the WAL. Returns true if it wrote the
     /// batch. Does nothing if no maintenance is due or the previous batch is not synced yet.
-    pub(super) fn write_upkeep(&mut self) -> Result<bool, StorageError> {
-        let live: &Live = &self.live;
+    pub(super) fn write_maintenance(&mut self) -> Result<bool, StorageError> {
+        let live: &LiveCounts = &self.live;
         let due = live.oldest_needed() > live.oldest() || self.wants_copying();
         if !due || self.unsynced.is_some() {
             return Ok(false);

@@ -44,7 +44,7 @@ impl Wal {
             }
             // A maintenance batch may mark an old segment as unneeded, which frees space for a
             // second attempt.
-            Ok(wal.write_upkeep()? && wal.write_if_space(records)?)
+            Ok(wal.write_maintenance()? && wal.write_if_space(records)?)
         })
     }
 

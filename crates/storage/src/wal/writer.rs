@@ -1,7 +1,7 @@
 //! Writing the WAL: appending a batch, syncing it, and rotating to the next segment.
 
 use super::batch::{BatchWriter, FRAME_BYTES_MAX, SEAL_BATCH_BYTES};
-use super::index::{GroupIndex, Live};
+use super::index::{GroupIndex, LiveCounts};
 use super::record::{
     ENTRY_DATA_BYTES_MAX, INDEX_MAX, Kind, RECORD_HEAD_BYTES, RUN_HEAD_BYTES, RUN_ROW_BYTES,
 };
@@ -58,7 +58,7 @@ pub(super) fn create(
         identity,
         options,
         segments: VecDeque::from([segment]),
-        live: Live::new(1, 1),
+        live: LiveCounts::new(1, 1),
         groups: BTreeMap::new(),
         next_batch: 1,
         unsynced: None,
@@ -118,10 +118,10 @@ impl Wal {
     /// or a trim past the end.
     pub fn write(&mut self, batch: &Batch) -> Result<(), StorageError> {
         self.guarded(|wal| match &batch.records[..] {
-            // An empty batch writes nothing, even if maintenance is due. `write_upkeep` handles
+            // An empty batch writes nothing, even if maintenance is due. `write_maintenance` handles
             // that case.
             [] => Ok(()),
-            records => wal.write_with_upkeep(records),
+            records => wal.write_with_maintenance(records),
         })
     }
 
@@ -141,14 +141,17 @@ impl Wal {
 
     /// Writes `records` in one batch, together with any due maintenance: a record that releases old
     /// segments, and one chunk of entries copied forward from the oldest segment.
-    pub(super) fn write_with_upkeep(&mut self, records: &[Record]) -> Result<(), StorageError> {
+    pub(super) fn write_with_maintenance(
+        &mut self,
+        records: &[Record],
+    ) -> Result<(), StorageError> {
         // Invariant 1 in `wal/mod.rs`: at most one batch is not known to be durable.
         self.try_sync()?;
         let copies = self.next_copies()?;
         self.append(records, &copies)
     }
 
-    /// Like `write_with_upkeep`, but returns false and writes nothing if the disk is too full.
+    /// Like `write_with_maintenance`, but returns false and writes nothing if the disk is too full.
     pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
         self.try_sync()?;
         let mut copies = self.next_copies()?;
@@ -279,7 +282,7 @@ fn same_run(a: &Entry, b: &Entry) -> bool {
 struct Sink<'a> {
     out: BatchWriter,
     groups: &'a mut BTreeMap<GroupId, GroupIndex>,
-    live: &'a mut Live,
+    live: &'a mut LiveCounts,
 }
 
 impl Sink<'_> {
@@ -332,9 +335,12 @@ impl Sink<'_> {
     fn put_copies(&mut self, copied: &Copies) {
         let log = self.groups.get_mut(&copied.group).expect("its entries are live");
         for run in copied.entries.chunk_by(same_run) {
-            let slots = self.out.put_run(Kind::Kept, copied.group, run);
+            let slots = self.out.put_run(Kind::Copied, copied.group, run);
             for (entry, slot) in run.iter().zip(slots) {
-                expect_valid(copied.group, log.keep(entry.index, entry.term, *slot, self.live));
+                expect_valid(
+                    copied.group,
+                    log.copy_forward(entry.index, entry.term, *slot, self.live),
+                );
             }
         }
     }

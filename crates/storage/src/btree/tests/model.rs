@@ -54,8 +54,8 @@ fn pages(store: &Store, tree: &Tree) -> i64 {
     let mut pages = 0;
     while let Some(node) = below.pop() {
         pages += i64::from(node.body.pages());
-        let kids = if node.is_leaf() { 0 } else { node.body.len() };
-        below.extend((0..kids).map(|i| store.pager().child(&node, i).unwrap()));
+        let children = if node.is_leaf() { 0 } else { node.body.len() };
+        below.extend((0..children).map(|i| store.pager().child(&node, i).unwrap()));
     }
     pages
 }

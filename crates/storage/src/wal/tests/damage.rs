@@ -158,7 +158,7 @@ fn a_header_must_continue_the_segment_before() {
         let copy = disk.fork();
         let mut bytes = disk.contents(segment(2)).unwrap();
         bytes[word] ^= 1;
-        crate::wal::harness::reseal(&mut bytes);
+        crate::wal::harness::recompute_checksums(&mut bytes);
         copy.overwrite(segment(2), 0, &bytes);
         assert_eq!(corrupt(&copy), (segment(2), 0), "word at {word}");
     }

@@ -1,0 +1,144 @@
+//! `View`: an immutable snapshot of a tree, for readers and checkpoints.
+//!
+//! The methods that return a `Cursor` or a `Finder` are in `cursor` and `finder`.
+
+use super::epoch::Pin;
+use super::lookup::{self, ValueMode};
+use super::loose::BulkLoadedPages;
+use super::node::{Child, Item, Node, Root};
+use super::pager::Pager;
+use super::store::Store;
+use crate::types::StorageError;
+use std::ops::Bound;
+use std::sync::{Arc, OnceLock};
+
+#[derive(Debug)]
+struct ViewInner {
+    store: Store,
+    root: Root,
+    /// The root node, kept after the first read because every lookup needs it.
+    node: OnceLock<Arc<Node>>,
+    /// Keeps the pages that this view can reach from being reused.
+    pin: Arc<Pin>,
+    loose: Option<Arc<BulkLoadedPages>>,
+    /// A view of the tree's overwrite buffer (see `buffered`), which readers check first. A
+    /// checkpoint ignores this field, because it receives the buffer as a separate tree.
+    buffer: Option<View>,
+}
+
+/// An immutable snapshot of a tree. It is cheap to clone and can be read from any thread.
+#[derive(Clone, Debug)]
+pub struct View(Arc<ViewInner>);
+
+impl View {
+    pub(super) fn new(
+        store: Store,
+        root: Root,
+        pin: Arc<Pin>,
+        loose: Option<Arc<BulkLoadedPages>>,
+        buffer: Option<View>,
+    ) -> View {
+        View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer }))
+    }
+
+    /// Returns the path of the store file that holds the tree.
+    pub fn store_path(&self) -> &std::path::Path {
+        self.0.store.path()
+    }
+
+    pub(super) fn pager(&self) -> &Pager {
+        self.0.store.pager()
+    }
+    pub(super) fn root(&self) -> &Root {
+        &self.0.root
+    }
+    pub(super) fn epoch(&self) -> u64 {
+        self.0.pin.epoch
+    }
+    pub(super) fn loose(&self) -> Option<&Arc<BulkLoadedPages>> {
+        self.0.loose.as_ref()
+    }
+
+    pub(super) fn buffer(&self) -> Option<&View> {
+        self.0.buffer.as_ref()
+    }
+    /// Looks up `key` in the overwrite buffer.
+    pub(super) fn buffered(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        self.buffer().map_or(Ok(None), |buffer| buffer.get(key))
+    }
+
+    /// Returns an empty view of the same store, which does not prevent any page from being reused.
+    pub fn emptied(&self) -> View {
+        View::new(
+            self.0.store.clone(),
+            Root::default(),
+            Arc::new(Pin { epoch: u64::MAX }),
+            None,
+            None,
+        )
+    }
+
+    fn node(&self) -> Result<Option<&Arc<Node>>, StorageError> {
+        match &self.0.root.child {
+            None => Ok(None),
+            Some(Child::Mem(node)) => Ok(Some(node)),
+            Some(Child::Page(_)) => {
+                if self.0.node.get().is_none() {
+                    let node = self.pager().root(&self.0.root)?.expect("a root with a page");
+                    // Another thread may have set the same node first.
+                    let _ = self.0.node.set(node);
+                }
+                Ok(self.0.node.get())
+            }
+        }
+    }
+
+    pub(super) fn root_node(&self) -> Result<Option<Arc<Node>>, StorageError> {
+        Ok(self.node()?.cloned())
+    }
+
+    /// Looks up `key`.
+    pub fn get(&self, key: &[u8]) -> Result<Option<Item>, StorageError> {
+        if let Some(buffered) = self.buffered(key)? {
+            return Ok(Some(buffered));
+        }
+        match self.node()? {
+            Some(node) => lookup::get(self.pager(), node, key, ValueMode::Slice),
+            None => Ok(None),
+        }
+    }
+    /// Returns the number of entries, whatever their `live` flag.
+    pub fn len(&self) -> u64 {
+        self.0.root.entries
+    }
+    /// Returns true if the view has no entries.
+    pub fn is_empty(&self) -> bool {
+        self.0.root.entries == 0
+    }
+    /// Returns the number of entries whose `live` flag is set (see `Tree::put`).
+    pub fn live(&self) -> u64 {
+        self.0.root.live
+    }
+
+    /// Counts the entries between the bounds whose `live` flag is set. This takes at most two
+    /// root-to-leaf descents, however large the range is.
+    pub fn count_live(
+        &self,
+        lower: Bound<&[u8]>,
+        upper: Bound<&[u8]>,
+    ) -> Result<u64, StorageError> {
+        let Some(node) = self.node()? else { return Ok(0) };
+        let below = |key, or_equal| lookup::live_below(self.pager(), node, key, or_equal);
+        let skipped = match lower {
+            Bound::Unbounded => 0,
+            Bound::Included(key) => below(key, false)?,
+            Bound::Excluded(key) => below(key, true)?,
+        };
+        let upto = match upper {
+            Bound::Unbounded => self.live(),
+            Bound::Included(key) => below(key, true)?,
+            Bound::Excluded(key) => below(key, false)?,
+        };
+        Ok(upto.saturating_sub(skipped))
+    }
+}

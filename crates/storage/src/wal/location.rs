@@ -1,0 +1,61 @@
+//! `EntryLocation`: where an entry's data is in the WAL, packed into 16 bytes.
+
+use crate::types::{Entry, EntryKind, LogIndex, Term};
+use quorate_raft::types::variants::Numbered;
+
+/// The location and checksum of one entry's data, so that a read needs nothing else from the file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct EntryLocation {
+    /// The low 32 bits of the segment's sequence number. `LiveCounts::sequence` restores the rest.
+    pub segment: u32,
+    offset: u32,
+    /// Length in the low 30 bits, kind in the high two.
+    bytes_and_kind: u32,
+    pub crc: u32,
+}
+
+pub(super) const BYTES_MASK: u32 = (1 << 30) - 1;
+
+impl EntryLocation {
+    pub fn new(
+        sequence: u64,
+        offset: u64,
+        bytes: usize,
+        kind: EntryKind,
+        crc: u32,
+    ) -> EntryLocation {
+        let offset = u32::try_from(offset).expect("a segment is shorter than 4 GiB");
+        let bytes = u32::try_from(bytes).expect("an entry is shorter than 1 GiB");
+        assert!(bytes <= BYTES_MASK, "an entry of {bytes} bytes");
+        let kind = u32::from(kind.number());
+        EntryLocation { segment: sequence as u32, offset, bytes_and_kind: bytes | kind << 30, crc }
+    }
+
+    pub fn offset(self) -> u64 {
+        u64::from(self.offset)
+    }
+
+    pub fn bytes(self) -> usize {
+        (self.bytes_and_kind & BYTES_MASK) as usize
+    }
+
+    pub fn end(self) -> u64 {
+        self.offset() + self.bytes() as u64
+    }
+
+    pub fn kind(self) -> EntryKind {
+        let kind = (self.bytes_and_kind >> 30) as u8;
+        EntryKind::of_number(kind).expect("a slot was made for a kind")
+    }
+
+    /// Returns the entry's size as `Entry::cost` measures it: its data plus a fixed overhead.
+    pub fn cost(self) -> usize {
+        let empty = Entry {
+            term: Term::ZERO,
+            index: LogIndex::ZERO,
+            kind: EntryKind::Empty,
+            data: bytes::Bytes::new(),
+        };
+        empty.cost() + self.bytes()
+    }
+}
