@@ -62,6 +62,7 @@ mod plan;
 mod report;
 mod runner;
 mod simulation;
+mod spec;
 #[cfg(test)]
 mod tests;
 mod value;

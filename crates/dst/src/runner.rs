@@ -12,7 +12,7 @@ use crate::kit::shrink::{Shrinker, simpler};
 use crate::kit::tape::Tape;
 use crate::kit::trace::{html, text};
 use crate::plan::Plan;
-use crate::simulation::Spec;
+use crate::spec::Spec;
 use crate::world::{self, Outcome};
 use crate::{Failure, Machine, Summary};
 use std::ops::Range;

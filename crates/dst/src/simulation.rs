@@ -1,33 +1,16 @@
 //! The `Simulation` builder, which combines a workload with the checks to run on it.
 
-use crate::checkers::history::{self, Call};
-use crate::kit::linearizability::SearchResult;
+use crate::checkers::history;
 use crate::plan::{GROUPS_MAX, MEMBERS_MAX, Shape};
 use crate::runner;
+use crate::spec::Spec;
 use crate::value::Value;
-use crate::workload::Requests;
 use crate::{Failure, Fault, Machine, Summary, Workload};
-use quorate_engine::StateMachine;
 use std::fmt::Debug;
 use std::hash::Hash;
 use std::marker::PhantomData;
 use std::ops::Range;
 use std::time::Duration;
-
-type Observer<M> = Box<dyn Fn(&<M as StateMachine>::View) -> Value + Send + Sync>;
-type Predicate = Box<dyn Fn(&Value) -> bool + Send + Sync>;
-type Model<M> = Box<dyn Fn(&[&Call<M>]) -> SearchResult + Send + Sync>;
-
-/// The settings of a `Simulation`, with its state, query and answer types erased.
-pub(crate) struct Spec<M: Machine> {
-    pub requests: Requests<M>,
-    pub state: Observer<M>,
-    pub invariants: Vec<(String, Predicate)>,
-    pub model: Option<Model<M>>,
-    pub shape: Shape,
-    pub seeds: Range<u64>,
-    pub shrink_for: Duration,
-}
 
 /// A test of the state machine `M` on simulated clusters. `S` is its observable state, and `Q` and
 /// `A` are the queries and answers of its [`Workload`].

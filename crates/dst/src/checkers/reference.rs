@@ -7,10 +7,9 @@
 //! is not deterministic. If they agree with it, saving and reopening must have lost some state.
 
 use crate::Machine;
-use crate::kit::invariants::{Checked, Violation, ensure};
-use crate::simulation::Spec;
+use crate::kit::invariants::{Checked, Violation, catch_panic, ensure};
+use crate::spec::Spec;
 use crate::value::{Value, brief, contrast};
-use crate::world::catch_panic;
 use quorate_engine::apply::open_machine;
 use quorate_engine::types::LogIndex;
 use quorate_engine::{ApplyContext, GroupId, StorageError};
@@ -195,7 +194,7 @@ impl<'a, M: Machine> Reference<'a, M> {
     /// Checks whether a read's `answer` to `query` is stale. `floor` is the log index of the newest
     /// write that the read must reflect. Returns `None` if the state at `floor` or any later state
     /// gives that answer, and otherwise the answer at `floor`.
-    pub fn contradiction(
+    pub fn stale_read_expectation(
         &self,
         query: &Value,
         answer: &Value,

@@ -26,13 +26,13 @@ impl<E> EventQueue<E> {
     /// with rank 0 come first.
     pub fn push(&mut self, at_us: u64, rank: u8, event: E) {
         self.planned += 1;
-        let turn = u64::from(rank) << 63 | self.planned;
-        let place = self.free.pop().unwrap_or_else(|| {
+        let tiebreak = u64::from(rank) << 63 | self.planned;
+        let slot = self.free.pop().unwrap_or_else(|| {
             self.events.push(None);
             self.events.len() - 1
         });
-        self.events[place] = Some(event);
-        self.order.push(Reverse((u128::from(at_us) << 64 | u128::from(turn), place)));
+        self.events[slot] = Some(event);
+        self.order.push(Reverse((u128::from(at_us) << 64 | u128::from(tiebreak), slot)));
     }
 
     /// Returns the time of the next event.
@@ -43,8 +43,8 @@ impl<E> EventQueue<E> {
     /// Removes the next event, and returns it with its time.
     pub fn pop(&mut self) -> Option<(u64, E)> {
         let at_us = self.next_us()?;
-        let Reverse((_, place)) = self.order.pop()?;
-        self.free.push(place);
-        Some((at_us, self.events[place].take().expect("a queued event is stored")))
+        let Reverse((_, slot)) = self.order.pop()?;
+        self.free.push(slot);
+        Some((at_us, self.events[slot].take().expect("a queued event is stored")))
     }
 }

@@ -18,6 +18,14 @@ pub struct Violation {
 /// The result of a check.
 pub type Checked = Result<(), Violation>;
 
+/// Calls `run`, and returns its panic message if it panics.
+pub(crate) fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
+    std::panic::catch_unwind(std::panic::AssertUnwindSafe(run)).map_err(|payload| {
+        let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
+        text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default()
+    })
+}
+
 /// Returns a violation from the enclosing function, unless the condition holds or the invariant is
 /// disabled.
 macro_rules! ensure {

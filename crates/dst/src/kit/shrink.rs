@@ -32,14 +32,14 @@ const PARTS_MAX: usize = 16;
 
 /// A function that replays a recorded run. It returns the virtual time of the failure, in
 /// microseconds, if the run fails in the same way as the original.
-pub type Play<'a> = &'a (dyn Fn(&Tape) -> Option<u64> + Sync);
+pub type RunTape<'a> = &'a (dyn Fn(&Tape) -> Option<u64> + Sync);
 
 /// A function that returns simpler values to try for one of a run's parameters, like [`simpler`].
 pub type Simplify = fn(field: &str, value: &str, end_us: u64) -> Vec<String>;
 
 /// The search for a smaller recorded run (`Tape`) that fails in the same way as a given one.
 pub struct Shrinker<'a> {
-    play: Play<'a>,
+    run_tape: RunTape<'a>,
     simplify: Simplify,
     /// The smallest failing run found so far.
     pub best: Tape,
@@ -58,12 +58,12 @@ impl<'a> Shrinker<'a> {
     pub fn new(
         tape: Tape,
         end_us: u64,
-        play: Play<'a>,
+        run_tape: RunTape<'a>,
         simplify: Simplify,
         deadline: Instant,
     ) -> Shrinker<'a> {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
-        Shrinker { play, simplify, best: tape, end_us, deadline, workers, runs: 0, noises: 0 }
+        Shrinker { run_tape, simplify, best: tape, end_us, deadline, workers, runs: 0, noises: 0 }
     }
 
     fn is_past_deadline(&self) -> bool {
@@ -72,16 +72,16 @@ impl<'a> Shrinker<'a> {
 
     /// Runs the candidates. The first one that fails like the original run becomes `self.best`, and
     /// its index in `candidates` is returned.
-    fn take(&mut self, candidates: Vec<Tape>) -> Option<usize> {
+    fn accept_first_failing(&mut self, candidates: Vec<Tape>) -> Option<usize> {
         for (batch, tapes) in candidates.chunks(self.workers).enumerate() {
             if self.is_past_deadline() {
                 return None;
             }
             self.runs += tapes.len() as u64;
-            let play = self.play;
+            let run_tape = self.run_tape;
             let outcomes: Vec<Option<u64>> = std::thread::scope(|scope| {
                 let threads: Vec<_> =
-                    tapes.iter().map(|tape| scope.spawn(move || play(tape))).collect();
+                    tapes.iter().map(|tape| scope.spawn(move || run_tape(tape))).collect();
                 threads.into_iter().map(|t| t.join().expect("panics are caught inside")).collect()
             });
             let failure = outcomes.into_iter().enumerate().find_map(|(at, end)| Some((at, end?)));
@@ -133,7 +133,10 @@ impl<'a> Shrinker<'a> {
                 let less = self.without_events(&gone);
                 let noises = self.noises + 1..=self.noises + NOISES_PER_PART;
                 self.noises += NOISES_PER_PART;
-                if self.take(noises.map(|n| with_noise(&less, n)).collect()).is_some() {
+                if self
+                    .accept_first_failing(noises.map(|n| with_noise(&less, n)).collect())
+                    .is_some()
+                {
                     return true;
                 }
             }
@@ -157,7 +160,7 @@ impl<'a> Shrinker<'a> {
                     .map(|first| self.without_events(&[first, first + apart]))
                     .collect();
                 let tried = tapes.len();
-                match self.take(tapes) {
+                match self.accept_first_failing(tapes) {
                     Some(hit) => {
                         any = true;
                         first += hit;
@@ -198,7 +201,7 @@ impl<'a> Shrinker<'a> {
         let end = self.end_us;
         let cut = self.without(|d| time_of(d).is_some_and(|at| at > end));
         if cut != self.best {
-            self.take(vec![cut]);
+            self.accept_first_failing(vec![cut]);
         }
     }
 
@@ -211,7 +214,7 @@ impl<'a> Shrinker<'a> {
         for kind in kinds {
             let less = self.without(|d| kinds_of(d).contains(&kind));
             if less != self.best {
-                self.take(vec![less]);
+                self.accept_first_failing(vec![less]);
             }
         }
     }
@@ -236,7 +239,7 @@ impl<'a> Shrinker<'a> {
                 .filter(|simple| *simple != value)
                 .map(|value| self.with(at, Decision::Plan { field: field.clone(), value }))
                 .collect();
-            self.take(candidates);
+            self.accept_first_failing(candidates);
         }
     }
 
@@ -263,7 +266,7 @@ impl<'a> Shrinker<'a> {
                     })
                 });
                 let tapes = tapes.collect();
-                match self.take(tapes) {
+                match self.accept_first_failing(tapes) {
                     // Continue where the dropped chunk was. The failure needs the chunks before it,
                     // and the chunks after it are still untried.
                     Some(hit) => from = starts[hit],
@@ -282,7 +285,10 @@ impl<'a> Shrinker<'a> {
                 .into_iter()
                 .map(|decision| self.with(at, decision))
                 .collect();
-            if self.is_past_deadline() || candidates.is_empty() || self.take(candidates).is_none() {
+            if self.is_past_deadline()
+                || candidates.is_empty()
+                || self.accept_first_failing(candidates).is_none()
+            {
                 at += 1;
             }
         }

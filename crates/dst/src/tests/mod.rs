@@ -140,7 +140,8 @@ fn a_shrunk_failure_is_smaller_and_still_fails() {
 #[allow(clippy::disallowed_methods, reason = "the report names real files")]
 fn a_report_names_a_tape_that_fails_and_its_timeline() {
     let simulation = simulation(Bug::Overdraws);
-    let report = crate::world::catch_panic(|| simulation.run()).expect_err("the bug is found");
+    let report =
+        crate::kit::invariants::catch_panic(|| simulation.run()).expect_err("the bug is found");
     assert!(report.contains("QUORATE_SEED=0 cargo test"), "{report}");
     let read = |after: &str, before: &str| {
         let path = report.split_once(after).unwrap().1.split(before).next().unwrap();

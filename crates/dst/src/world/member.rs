@@ -1,7 +1,7 @@
 //! Starts and stops members, runs their cores, and performs the resulting effects.
 
 use super::messages::Frame;
-use super::{Event, Input, World};
+use super::{CLUSTER, Event, Input, World};
 use crate::kit::MS;
 use crate::kit::handshake::Endpoint;
 use crate::kit::invariants::{Checked, Violation, ensure};
@@ -24,7 +24,6 @@ use quorate_raft::{Note, Role};
 use quorate_storage::wal::{Record, Wal};
 use std::sync::Arc;
 
-pub const CLUSTER: ClusterId = ClusterId(0xc1);
 /// Time for a worker's result to reach the core's thread. It is constant, so that results arrive in
 /// order.
 pub const HAND_OVER_US: u64 = 20;

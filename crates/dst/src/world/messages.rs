@@ -1,7 +1,6 @@
 //! Connects members, and carries their messages over the simulated network.
 
-use super::member::CLUSTER;
-use super::{Event, Phase, World};
+use super::{CLUSTER, Event, Phase, World};
 use crate::kit::handshake::shake_hands;
 use crate::kit::invariants::{Checked, Violation, ensure};
 use crate::kit::trace::Fate;

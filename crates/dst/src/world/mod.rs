@@ -17,14 +17,14 @@ mod workers;
 
 use crate::checkers::reference::Reference;
 use crate::kit::event_queue::EventQueue;
-use crate::kit::invariants::{Checked, Violation};
+use crate::kit::invariants::{Checked, Violation, catch_panic};
 use crate::kit::net::Net;
 use crate::kit::raft::Safety;
 use crate::kit::seed;
 use crate::kit::tape::{Decision, Fates, Script, Tape};
 use crate::kit::trace::{Renderings, Trace};
 use crate::plan::{Act, Plan};
-use crate::simulation::Spec;
+use crate::spec::Spec;
 use crate::{Fault, Machine, Summary};
 use clients::{ClientEvent, Clients};
 use member::Member;
@@ -32,11 +32,14 @@ use messages::Frame;
 use operator::Operator;
 use quorate_engine::GroupId;
 use quorate_engine::core::action::Action;
+use quorate_engine::types::ClusterId;
 use quorate_raft::types::prng::Prng;
 use quorate_storage::btree::Store;
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use workers::Worker;
+
+/// The ID of the simulated cluster.
+const CLUSTER: ClusterId = ClusterId(0xc1);
 
 /// An event that one process of a member handles.
 enum Input<M: Machine> {
@@ -121,14 +124,6 @@ pub struct Outcome {
     /// The event log as text, if the run was traced.
     pub lines: Vec<String>,
     pub renderings: Renderings,
-}
-
-/// Calls `run`, and returns its panic message if it panics.
-pub fn catch_panic<T>(run: impl FnOnce() -> T) -> Result<T, String> {
-    catch_unwind(AssertUnwindSafe(run)).map_err(|payload| {
-        let text = payload.downcast_ref::<&str>().map(|text| (*text).to_owned());
-        text.or_else(|| payload.downcast_ref::<String>().cloned()).unwrap_or_default()
-    })
 }
 
 /// Performs one run with the parameters in `plan`. The faults and client calls are replayed from

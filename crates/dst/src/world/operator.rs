@@ -39,7 +39,7 @@ pub struct Operator {
     index: LogIndex,
     /// For each member, a log index of the root group by which the cluster had recorded the ID of
     /// the member's data directory (its incarnation).
-    bound_at: BTreeMap<NodeId, LogIndex>,
+    incarnation_recorded_at: BTreeMap<NodeId, LogIndex>,
     additions: usize,
     /// The members whose removal was ever requested. They stay in the set, because a request may
     /// commit long after it has timed out.
@@ -94,11 +94,15 @@ impl<M: Machine> World<'_, M> {
     /// quorum keeps its disks, and that every member has checkpointed the ID of the old data
     /// directory. The others then refuse the wiped member even after they restart.
     fn wipe(&mut self, m: usize, rng: &mut Prng) -> bool {
-        let Operator { has_reconfigured, has_wiped, bound_at, .. } = &self.operator;
-        let Some(&bound_at) = bound_at.get(&self.members[m].node) else { return false };
+        let Operator { has_reconfigured, has_wiped, incarnation_recorded_at, .. } = &self.operator;
+        let Some(&incarnation_recorded_at) = incarnation_recorded_at.get(&self.members[m].node)
+        else {
+            return false;
+        };
         let remembers = |member: &Member<M>| {
             let store = member.live.as_ref().map(|live| live.engine.state.applier.store());
-            store.is_some_and(|store| is_checkpointed(store, GroupId::ROOT, bound_at))
+            store
+                .is_some_and(|store| is_checkpointed(store, GroupId::ROOT, incarnation_recorded_at))
         };
         let is_safe = self.members.len() >= 3 && self.members.iter().all(remembers);
         if *has_reconfigured || *has_wiped || !is_safe {
@@ -131,7 +135,7 @@ impl<M: Machine> World<'_, M> {
         }
         for (&node, row) in &root.members {
             if row.incarnation.is_some() {
-                self.operator.bound_at.entry(node).or_insert(index);
+                self.operator.incarnation_recorded_at.entry(node).or_insert(index);
             }
             if self.index_of(node).is_none() {
                 let m = self.members.len();

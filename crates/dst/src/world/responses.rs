@@ -114,7 +114,7 @@ impl<M: Machine> World<'_, M> {
         let reference = &self.references[&group];
         reference.check_query(query)?;
         if let Some((floor, write)) = call.floor.filter(|(floor, _)| applied < *floor)
-            && let Some(expected) = reference.contradiction(query, &answer, floor)?
+            && let Some(expected) = reference.stale_read_expectation(query, &answer, floor)?
         {
             let cause = match requests.has_barrier {
                 true => "The read had passed a read barrier, so this is a bug in the engine.",

@@ -20,7 +20,7 @@ use super::seed::{self, Seed};
 use super::tape::{Decision, Fate, Fates, SendTime};
 use super::{MS, SECOND};
 use bytes::Bytes;
-use connections::Sessions;
+use connections::Connections;
 use frame_filter::{Class, OutboxBounds, Waiting};
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::{GroupId, MessageBody};
@@ -31,8 +31,8 @@ pub const SLOTS_MAX: usize = 12;
 /// Maximum delay that the `heavy-tail` fault gives a message.
 const HEAVY_US_MAX: u64 = 2 * SECOND;
 /// Maximum time between a member becoming leader and the arrival of a duplicate message that the
-/// `turn-replay` fault has held back for that moment.
-const TURN_US_MAX: u64 = 400 * MS;
+/// `leader_replay-replay` fault has held back for that moment.
+const LEADER_REPLAY_US_MAX: u64 = 400 * MS;
 
 /// Delays of one link, in microseconds.
 #[derive(Clone, Copy, Debug)]
@@ -121,14 +121,14 @@ impl<F: LinkFault> Link<F> {
 /// The simulated network: all links of a run. `F` is the simulator's fault enum.
 pub struct Net<F> {
     links: Vec<Link<F>>,
-    sessions: Sessions,
+    connections: Connections,
     delay: Delay,
     heavy_tail: bool,
     ordered: bool,
     drop_one_in: u64,
     duplicate_one_in: u64,
     replay_one_in: u64,
-    turn_one_in: u64,
+    leader_replay_one_in: u64,
     delays_key: u64,
     faults_key: u64,
     classes_key: u64,
@@ -139,17 +139,17 @@ pub struct Net<F> {
     drop_class: Option<(Class, u64)>,
     outbox: OutboxBounds,
     /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
-    calm: bool,
+    is_fault_free: bool,
 }
 
 /// A message in flight: the original, or a duplicate that a fault created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight<F> {
-    /// The arrival time. A duplicate from the `turn-replay` fault is an exception: it is held until
+    /// The arrival time. A duplicate from the `leader_replay-replay` fault is an exception: it is held until
     /// its receiver becomes leader, and then arrives after `arrives_us` minus its send time.
     pub arrives_us: u64,
     /// The fault that created this duplicate, or `None` for the original message. A duplicate from
-    /// `late-replay` or `turn-replay` is delivered even after its connection has closed.
+    /// `late-replay` or `leader_replay-replay` is delivered even after its connection has closed.
     pub copy: Option<F>,
     /// The number of the connection that carries the message. Pass it to `Net::arrives`.
     pub stream: u64,
@@ -172,7 +172,7 @@ impl<F: LinkFault> Net<F> {
             messages: [8, 100, 16_384][more.below(3) as usize],
             bytes: [1 << 10, 64 << 10, 32 << 20][more.below(3) as usize],
         };
-        let turn_one_in = match seed.stream("net-turns").below(3) {
+        let leader_replay_one_in = match seed.stream("net-turns").below(3) {
             _ if !is_on(F::TURN_REPLAY) => 0,
             0 => 3,
             1 => 20,
@@ -184,14 +184,14 @@ impl<F: LinkFault> Net<F> {
         };
         Net {
             links: vec![Link::OPEN; SLOTS_MAX * SLOTS_MAX],
-            sessions: Sessions::default(),
+            connections: Connections::default(),
             delay,
             heavy_tail: is_on(F::HEAVY_TAIL),
             ordered: !is_on(F::REORDER),
             drop_one_in: rate(F::DROP, &[5, 20, 100]),
             duplicate_one_in: rate(F::DUPLICATE, &[3, 20, 100]),
             replay_one_in: rate(F::LATE_REPLAY, &[8, 50, 200, 1_000]),
-            turn_one_in,
+            leader_replay_one_in,
             delays_key: seed.key("net-delays"),
             faults_key: seed.key("net-faults"),
             classes_key: seed.key("net-classes"),
@@ -199,7 +199,7 @@ impl<F: LinkFault> Net<F> {
             extension_group,
             drop_class: is_on(F::DROP_CLASS).then_some((class, class_one_in)),
             outbox,
-            calm: false,
+            is_fault_free: false,
         }
     }
 
@@ -257,13 +257,13 @@ impl<F: LinkFault> Net<F> {
     }
     /// Returns whether a fault-free phase is in progress.
     pub fn is_calm(&self) -> bool {
-        self.calm
+        self.is_fault_free
     }
     /// Starts or ends a fault-free phase, without loss, duplication or reordering. Starting one
     /// heals all links.
-    pub fn set_calm(&mut self, calm: bool) {
-        self.calm = calm;
-        if calm {
+    pub fn set_calm(&mut self, is_fault_free: bool) {
+        self.is_fault_free = is_fault_free;
+        if is_fault_free {
             self.heal();
         }
     }
@@ -292,7 +292,7 @@ impl<F: LinkFault> Net<F> {
         let base = delay.min_us + skewed;
         // Compute the heavy-tail delay without the factor of 20 for a slow link. Both together
         // would block an ordered link until long after the network heals.
-        let heavy = if self.heavy_tail && !self.calm {
+        let heavy = if self.heavy_tail && !self.is_fault_free {
             // Half of the messages keep their delay, a quarter take twice as long, an eighth four
             // times, and so on.
             (base << noise.next_u64().leading_zeros().min(9)).min(HEAVY_US_MAX)
@@ -304,14 +304,14 @@ impl<F: LinkFault> Net<F> {
 
     /// Returns the faults that affect one message. In a replay they come from the recorded run.
     /// Otherwise they are drawn from a generator seeded with the message's link and send time.
-    fn fates_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
-        if self.calm {
+    fn faults_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
+        if self.is_fault_free {
             return Vec::new();
         }
         if let Some(scripted) = self.fates.scripted((from, to), at) {
             return scripted;
         }
-        let mut rng = Prng::new(place(self.faults_key, from, to, at));
+        let mut rng = Prng::new(message_seed(self.faults_key, from, to, at));
         let mut roll = |one_in: u64| {
             // Always draw a number, so that disabling one fault does not change the numbers that
             // the other faults get.
@@ -327,8 +327,8 @@ impl<F: LinkFault> Net<F> {
         // link until long after the network heals.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
-        let turn = roll(self.turn_one_in);
-        fates.extend(turn.map(|draw| Fate::Turn(draw % TURN_US_MAX)));
+        let leader_replay = roll(self.leader_replay_one_in);
+        fates.extend(leader_replay.map(|draw| Fate::Turn(draw % LEADER_REPLAY_US_MAX)));
         for fate in &fates {
             self.fates.keep((from, to), at, *fate);
         }
@@ -360,13 +360,13 @@ impl<F: LinkFault> Net<F> {
         if link.clogged.is_some_and(|clog| clog.until_us <= now_us) {
             link.clogged = None;
         }
-        let class = self.drop_class.filter(|_| !self.calm);
+        let class = self.drop_class.filter(|_| !self.is_fault_free);
         let mut full = false;
         let kept = if link.groups_cut == 0 && link.clogged.is_none() && class.is_none() {
             Some(message)
         } else {
             let moment = (now_us, link.newest.1 + 1);
-            let mut draws = Prng::new(place(self.classes_key, from, to, moment));
+            let mut draws = Prng::new(message_seed(self.classes_key, from, to, moment));
             let bounds = self.outbox;
             frame_filter::sift(message, self.extension_group, |part| {
                 if part.group.is_some_and(|g| link.groups_cut >> (g.0 % 64) & 1 == 1) {
@@ -411,8 +411,8 @@ impl<F: LinkFault> Net<F> {
         let nth = if link.newest.0 == now_us { link.newest.1 + 1 } else { 0 };
         link.newest = (now_us, nth);
         let moment = link.newest;
-        let fates = self.fates_of(from, to, moment);
-        let mut noise = Prng::new(place(self.delays_key, from, to, moment));
+        let fates = self.faults_of(from, to, moment);
+        let mut noise = Prng::new(message_seed(self.delays_key, from, to, moment));
         let stream = self.links[at].stream;
         let repeatable = is_repeatable(message);
         let mut out = Vec::new();
@@ -427,7 +427,7 @@ impl<F: LinkFault> Net<F> {
             let late_us: u64 =
                 fates.iter().map(|f| if let Fate::Late(us) = f { *us } else { 0 }).sum();
             let mut arrives_us = now_us + self.usual_us(&mut noise, slow) + late_us;
-            if self.ordered || self.calm {
+            if self.ordered || self.is_fault_free {
                 arrives_us = arrives_us.max(self.links[at].busy_until_us);
             } else if arrives_us < self.links[at].busy_until_us {
                 counters.fired(F::REORDER);
@@ -502,7 +502,7 @@ fn is_for_leaders(message: &NodeMessage) -> bool {
 }
 
 /// Returns the seed for the random decisions about one message.
-fn place(key: u64, from: usize, to: usize, (at_us, nth): SendTime) -> u64 {
+fn message_seed(key: u64, from: usize, to: usize, (at_us, nth): SendTime) -> u64 {
     let link = (from * 64 + to) as u64;
     seed::at(seed::at(key, at_us), link << 32 | u64::from(nth))
 }

@@ -28,9 +28,9 @@ pub struct CommittedLog {
 impl CommittedLog {
     /// Returns the committed log of a new group. It ends at `BOOT_INDEX`, the index of an implicit
     /// initial entry that no member applies.
-    pub fn born() -> CommittedLog {
-        let born = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
-        CommittedLog { entries: vec![born; BOOT_INDEX.0 as usize] }
+    pub fn bootstrapped() -> CommittedLog {
+        let initial = Committed { term: BOOT_TERM, hash: 0, by: BOOT_TERM };
+        CommittedLog { entries: vec![initial; BOOT_INDEX.0 as usize] }
     }
 
     /// Returns the index of the last committed entry.
@@ -113,7 +113,7 @@ pub fn self_check() {
         data: bytes::Bytes::new(),
     };
     let (node, group) = (NodeId(1), GroupId(1));
-    let mut log = CommittedLog::born();
+    let mut log = CommittedLog::bootstrapped();
     let first = BOOT_INDEX.0 + 1;
     // The leader of term 5 commits an entry of term 2 and one of its own. A member in term 7
     // applies the first, and a member in term 5 the second. That shows that both were committed by

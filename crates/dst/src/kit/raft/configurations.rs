@@ -56,7 +56,7 @@ pub fn changed(conf: &ConfState, change: &ConfChange) -> ConfState {
 #[derive(Debug, Default)]
 struct Track {
     /// Each configuration with the index of the entry that produced it, in ascending order.
-    made: Vec<(LogIndex, ConfState)>,
+    history: Vec<(LogIndex, ConfState)>,
     /// Whether each committed change was accepted, and the first member that reported this.
     verdicts: BTreeMap<LogIndex, (bool, NodeId)>,
     /// Changes that are in some member's log and that no member has applied yet.
@@ -71,10 +71,10 @@ pub struct Confs {
 
 impl Confs {
     /// Creates the initial groups, each with the initial members as its voters.
-    pub fn new(groups: u64, founders: &[NodeId]) -> Confs {
+    pub fn new(groups: u64, initial_voters: &[NodeId]) -> Confs {
         let mut confs = Confs::default();
         for g in 1..=groups {
-            confs.begin(GroupId(g), BOOT_INDEX, founders.to_vec());
+            confs.begin(GroupId(g), BOOT_INDEX, initial_voters.to_vec());
         }
         confs
     }
@@ -87,26 +87,26 @@ impl Confs {
     /// Starts a new configuration history for the group, with `voters` as its configuration at
     /// `index`. Any earlier history is discarded.
     pub fn begin(&mut self, group: GroupId, index: LogIndex, voters: Vec<NodeId>) {
-        let made = vec![(index, ConfState::of_voters(voters))];
-        self.groups.insert(group, Track { made, ..Track::default() });
+        let history = vec![(index, ConfState::of_voters(voters))];
+        self.groups.insert(group, Track { history, ..Track::default() });
     }
 
     /// Returns the configuration after the latest applied entry.
     pub fn newest(&self, group: GroupId) -> &ConfState {
-        &self.groups[&group].made.last().expect("every group has an initial configuration").1
+        &self.groups[&group].history.last().expect("every group has an initial configuration").1
     }
 
     /// The configuration after the entry at `index`.
     pub fn at(&self, group: GroupId, index: LogIndex) -> Option<&ConfState> {
-        let made = &self.groups.get(&group)?.made;
-        made.iter().rev().find(|(at, _)| *at <= index).map(|(_, conf)| conf)
+        let history = &self.groups.get(&group)?.history;
+        history.iter().rev().find(|(at, _)| *at <= index).map(|(_, conf)| conf)
     }
 
     /// Returns whether member `id` once belonged to the group, but had left it before the entry at
     /// `index`.
     pub fn dropped(&self, group: GroupId, index: LogIndex, id: NodeId) -> bool {
-        let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
-        let before = made.iter().rev().filter(|(at, _)| *at < index);
+        let history = self.groups.get(&group).map_or(&[][..], |track| &track.history);
+        let before = history.iter().rev().filter(|(at, _)| *at < index);
         let mut had = before.map(|(_, conf)| conf.members().contains(&id));
         had.next() == Some(false) && had.any(|had| had)
     }
@@ -118,9 +118,9 @@ impl Confs {
 
     /// Returns the configuration that preceded `conf` in the group's history.
     pub fn before(&self, group: GroupId, conf: &ConfState) -> Option<&ConfState> {
-        let made = &self.groups.get(&group)?.made;
-        let at = made.iter().rposition(|(_, there)| there == conf)?;
-        Some(&made[at.checked_sub(1)?].1)
+        let history = &self.groups.get(&group)?.history;
+        let at = history.iter().rposition(|(_, there)| there == conf)?;
+        Some(&history[at.checked_sub(1)?].1)
     }
 
     /// Returns the configurations whose quorum may have committed the entry at `index`: the last
@@ -128,9 +128,9 @@ impl Confs {
     /// still use the configuration before it. It cannot be further behind, because it proposes a
     /// change only after applying the previous one.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
-        let made = self.groups.get(&group).map_or(&[][..], |track| &track.made);
-        let behind = made.partition_point(|(at, _)| *at < index);
-        made[behind.saturating_sub(2)..behind].iter().map(|(_, conf)| conf)
+        let history = self.groups.get(&group).map_or(&[][..], |track| &track.history);
+        let behind = history.partition_point(|(at, _)| *at < index);
+        history[behind.saturating_sub(2)..behind].iter().map(|(_, conf)| conf)
     }
 
     /// Returns every configuration that some member may use now, or once a pending change commits.
@@ -138,7 +138,7 @@ impl Confs {
         let track = &self.groups[&group];
         let newest = self.newest(group);
         let mut all: Vec<ConfState> =
-            track.made.iter().rev().take(2).map(|(_, conf)| conf.clone()).collect();
+            track.history.iter().rev().take(2).map(|(_, conf)| conf.clone()).collect();
         all.extend(track.pending.values().flatten().map(|change| changed(newest, change)));
         all
     }
@@ -184,10 +184,10 @@ impl Confs {
         track.verdicts.insert(index, (counts, node));
         track.pending = track.pending.split_off(&index.next());
         if let Some(change) = change
-            && let Some((_, newest)) = track.made.last()
+            && let Some((_, newest)) = track.history.last()
         {
             let next = changed(newest, change);
-            track.made.push((index, next));
+            track.history.push((index, next));
         }
         Ok(())
     }

@@ -113,16 +113,16 @@ pub struct Safety {
 }
 
 impl Safety {
-    /// Creates a checker for groups 1 to `groups`, whose initial voters are `founders`.
-    pub fn new(groups: u64, founders: &[NodeId]) -> Safety {
-        let committed = (1..=groups).map(|g| (GroupId(g), CommittedLog::born())).collect();
-        Safety { confs: Confs::new(groups, founders), committed, ..Safety::default() }
+    /// Creates a checker for groups 1 to `groups`, whose initial voters are `initial_voters`.
+    pub fn new(groups: u64, initial_voters: &[NodeId]) -> Safety {
+        let committed = (1..=groups).map(|g| (GroupId(g), CommittedLog::bootstrapped())).collect();
+        Safety { confs: Confs::new(groups, initial_voters), committed, ..Safety::default() }
     }
 
     /// Registers a new group with these voters.
     pub fn found(&mut self, group: GroupId, voters: Vec<NodeId>) {
         self.confs.begin(group, BOOT_INDEX, voters);
-        self.committed.insert(group, CommittedLog::born());
+        self.committed.insert(group, CommittedLog::bootstrapped());
     }
 
     /// Records that a group was destroyed.
@@ -189,10 +189,10 @@ impl Safety {
         );
         // When a leader advances its commit index, a quorum of its current configuration must have
         // synced that entry.
-        let reigned = seen.process == process && seen.leads && seen.term == raft_state.term;
+        let was_leader = seen.process == process && seen.leads && seen.term == raft_state.term;
         let lives = !self.destroyed.contains(&group);
         if raft_state.is_leader
-            && reigned
+            && was_leader
             && raft_state.commit > seen.commit
             && raft_state.conf == seen.conf
             && lives
@@ -431,12 +431,12 @@ impl Safety {
             // The member may restart from a fetched Raft snapshot that its WAL does not record yet.
             // If the old log has a different term at the snapshot's index, the entries after that
             // index were never committed, so they may be gone.
-            let parted = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
+            let has_diverged = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
                 ensure!(
                     *index <= has.start.0
-                        || parted
+                        || has_diverged
                         || has.terms.get(index) == Some(term)
                         || replaced
                             && (!has.terms.contains_key(index)

@@ -20,10 +20,10 @@ type Ballot = (GroupId, NodeId, NodeId, Term, bool);
 /// A summary of the vote requests that one voter received from one candidate for one group and
 /// term.
 #[derive(Clone, Copy, Debug)]
-struct Asked {
+struct VoteRequest {
     /// Whether the candidate's log was at least as up to date as the voter's in any of the
     /// requests.
-    fair: bool,
+    is_up_to_date: bool,
     announced: LogEnd,
     own: LogEnd,
 }
@@ -31,7 +31,7 @@ struct Asked {
 /// The vote requests that members have received.
 #[derive(Debug, Default)]
 pub struct Votes {
-    asked: BTreeMap<Ballot, Asked>,
+    requests: BTreeMap<Ballot, VoteRequest>,
 }
 
 impl Votes {
@@ -64,10 +64,11 @@ impl Votes {
             _ => return,
         };
         let ballot = (message.group, message.to, message.from, message.term, pre);
-        let fair = own.is_none_or(|own| own <= announced);
+        let is_up_to_date = own.is_none_or(|own| own <= announced);
         let own = own.unwrap_or_default();
-        let asked = self.asked.entry(ballot).or_insert(Asked { fair, announced, own });
-        asked.fair |= fair;
+        let request =
+            self.requests.entry(ballot).or_insert(VoteRequest { is_up_to_date, announced, own });
+        request.is_up_to_date |= is_up_to_date;
     }
 
     /// Checks that a granted vote or pre-vote went to a candidate with an up-to-date log.
@@ -78,9 +79,9 @@ impl Votes {
             _ => return Ok(()),
         };
         let ballot = (message.group, message.from, message.to, message.term, pre);
-        let Some(asked) = self.asked.get(&ballot) else { return Ok(()) };
+        let Some(request) = self.requests.get(&ballot) else { return Ok(()) };
         ensure!(
-            asked.fair,
+            request.is_up_to_date,
             "vote-for-an-older-log",
             "group {}: {} says yes to {} for term {} (pre-vote: {pre}), whose log ends at (term, \
              index) {:?}; its own ended at {:?}",
@@ -88,8 +89,8 @@ impl Votes {
             message.from,
             message.to,
             message.term,
-            asked.announced,
-            asked.own
+            request.announced,
+            request.own
         );
         Ok(())
     }

@@ -22,7 +22,7 @@ const BARS_MAX: usize = 5_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
     /// The frame was still in flight when the run ended.
-    Flying,
+    InFlight,
     /// The receiver got the frame.
     Arrived,
     /// The sender had no connection to the receiver.
@@ -41,9 +41,9 @@ pub enum Fate {
 
 impl Fate {
     /// Returns the reason why the frame has not arrived, or an empty string if it has.
-    pub fn words(self) -> &'static str {
+    pub fn reason(self) -> &'static str {
         match self {
-            Fate::Flying => "on its way",
+            Fate::InFlight => "on its way",
             Fate::Arrived => "",
             Fate::Unconnected => "no connection",
             Fate::Lost(fault) => fault,
@@ -275,7 +275,7 @@ pub struct EventLog {
     open_calls: BTreeMap<u64, u64>,
     working: BTreeMap<(usize, &'static str), VecDeque<u64>>,
     rows: BTreeMap<(usize, GroupId), Row>,
-    standing: BTreeMap<ActiveFault, u64>,
+    active_faults: BTreeMap<ActiveFault, u64>,
     /// Faults that have ended, with their start and end times in microseconds.
     bars: VecDeque<(ActiveFault, u64, u64)>,
 }
@@ -343,26 +343,28 @@ impl EventLog {
         self.push(now_us, EventKind::State { m, group, row: Box::new(row), is_key_event });
     }
 
-    pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
-        if self.standing.len() == now.len() && now.iter().all(|s| self.standing.contains_key(s)) {
+    pub fn set_active_faults(&mut self, now_us: u64, now: &[ActiveFault]) {
+        if self.active_faults.len() == now.len()
+            && now.iter().all(|s| self.active_faults.contains_key(s))
+        {
             return;
         }
         let over: Vec<ActiveFault> =
-            self.standing.keys().filter(|s| !now.contains(s)).copied().collect();
-        for standing in over {
-            let from_us = self.standing.remove(&standing).unwrap_or(now_us);
-            if standing.name == DOWN {
+            self.active_faults.keys().filter(|s| !now.contains(s)).copied().collect();
+        for fault in over {
+            let from_us = self.active_faults.remove(&fault).unwrap_or(now_us);
+            if fault.name == DOWN {
                 // The member's unfinished jobs and its Raft status were lost in the crash.
-                self.working.retain(|(m, _), _| *m != standing.from);
-                self.rows.retain(|(m, _), _| *m != standing.from);
+                self.working.retain(|(m, _), _| *m != fault.from);
+                self.rows.retain(|(m, _), _| *m != fault.from);
             }
             if self.bars.len() == BARS_MAX {
                 self.bars.pop_front();
             }
-            self.bars.push_back((standing, from_us, now_us));
+            self.bars.push_back((fault, from_us, now_us));
         }
-        for standing in now {
-            self.standing.entry(*standing).or_insert(now_us);
+        for fault in now {
+            self.active_faults.entry(*fault).or_insert(now_us);
         }
     }
 
@@ -377,7 +379,7 @@ impl EventLog {
     /// it is still active, its end time.
     pub fn bars(&self) -> impl Iterator<Item = (ActiveFault, u64, Option<u64>)> {
         let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
-        over.chain(self.standing.iter().map(|(s, from)| (*s, *from, None)))
+        over.chain(self.active_faults.iter().map(|(s, from)| (*s, *from, None)))
     }
 }
 

@@ -88,7 +88,7 @@ impl Trace {
         let Some(event_log) = &mut self.event_log else { return 0 };
         let copy = FrameCopy { from: way.0, to: way.1, fault: copy, what: what.clone() };
         event_log
-            .push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::Flying })
+            .push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::InFlight })
     }
 
     /// Records whether a frame arrived or was lost. `number` is the event number that `sent`
@@ -184,7 +184,7 @@ impl Trace {
     /// Records the set of faults that are currently active.
     pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
         if let Some(event_log) = &mut self.event_log {
-            event_log.standing(now_us, now);
+            event_log.set_active_faults(now_us, now);
         }
     }
 

@@ -39,7 +39,7 @@ fn role(role: Role) -> &'static str {
 }
 
 /// Describes a role in words.
-pub fn role_word(role: Role) -> &'static str {
+pub fn role_name(role: Role) -> &'static str {
     match role {
         Role::Follower => "follower",
         Role::PreCandidate => "asks for votes (pre)",
@@ -74,7 +74,7 @@ fn frame(
     // Show a delivered frame at its arrival time, which is when it takes effect.
     let when_us = if lost { at_us } else { until_us };
     let end = match (lost, copy.fault) {
-        (true, _) => format!("  x {}", fate.words()),
+        (true, _) => format!("  x {}", fate.reason()),
         (false, Some(fault)) => {
             format!("  ({fault}, {:.1} ms old)", (until_us - at_us) as f64 / 1e3)
         }
@@ -139,7 +139,7 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
                         true => "no leader".to_owned(),
                         false => format!("leader {}", row.leader),
                     };
-                    let what = format!("{}, {leader}", role_word(row.role));
+                    let what = format!("{}, {leader}", role_name(row.role));
                     let (who, group) = (m.to_string(), Some(*group));
                     all.push(Line {
                         at_us,
@@ -175,17 +175,17 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
 }
 
 fn columns(line: &Line, row: Option<&Row>) -> String {
-    let (role, term, place) = match row {
+    let (role, term, indexes) = match row {
         Some(row) => {
-            let place = format!("{}/{}/{}", row.last, row.commit, row.applied);
-            (role(row.role), format!("t{}", row.term), place)
+            let indexes = format!("{}/{}/{}", row.last, row.commit, row.applied);
+            (role(row.role), format!("t{}", row.term), indexes)
         }
         None => ("", line.term.clone(), String::new()),
     };
     let group = line.group.map_or(String::new(), |g| format!("g{g}"));
     let what: String = line.what.chars().take(WIDTH_MAX).collect();
     format!(
-        "{:>11.6}  {:<4} {role:<2} {group:<3} {term:<5} {place:>14}  {}",
+        "{:>11.6}  {:<4} {role:<2} {group:<3} {term:<5} {indexes:>14}  {}",
         line.at_us as f64 / 1e6,
         line.who,
         what.replace('\n', " ")

@@ -72,7 +72,7 @@ impl Encoder {
         match &event.what {
             EventKind::Note(text) => format!("[0,{at},{}]", self.text(text)),
             EventKind::Message { copy, until_us, fate } => {
-                let fate = self.text(fate.words());
+                let fate = self.text(fate.reason());
                 self.message(at, *until_us, copy, fate)
             }
             EventKind::Work { m, work, began_us, text } => {
@@ -143,7 +143,7 @@ impl Encoder {
     /// Encodes a Raft status as an array: role, term, vote, leader, start, last, persisted, commit,
     /// applied, configuration.
     fn row(&mut self, row: &Row) -> String {
-        let role = self.text(text::role_word(row.role));
+        let role = self.text(text::role_name(row.role));
         let (vote, leader) = (self.text(&id(row.vote)), self.text(&id(row.leader)));
         let conf = self.text(&conf(&row.conf));
         format!(
