@@ -85,7 +85,7 @@ impl<M: Machine> World<'_, M> {
         };
         let Some(action) = action else { return false };
         self.operator.has_reconfigured |= reconfigures;
-        self.note(|| format!("{to} is asked: {action:?}"));
+        self.note(|| format!("{to} receives the operator request {action:?}"));
         self.action_after(1, to, action);
         true
     }

@@ -204,7 +204,7 @@ impl<F: LinkFault> Net<F> {
     }
 
     fn at(&self, from: usize, to: usize) -> usize {
-        debug_assert!(from < SLOTS_MAX && to < SLOTS_MAX, "a slot without links");
+        debug_assert!(from < SLOTS_MAX && to < SLOTS_MAX, "a member number exceeds SLOTS_MAX");
         from * SLOTS_MAX + to
     }
 

@@ -56,7 +56,8 @@ impl CommittedLog {
             ensure!(
                 there.term == entry.term || entry.term < there.by,
                 "committed-immutable",
-                "group {group} index {}: {node} appends term {} over term {}, committed by term {}",
+                "group {group} index {}: member {node} appends an entry of term {} over an entry \
+                 of term {} that was committed in term {}",
                 entry.index,
                 entry.term,
                 there.term,
@@ -81,7 +82,8 @@ impl CommittedLog {
             ensure!(
                 there.term == entry.term && there.hash == hash,
                 "state-machine-safety",
-                "group {group} index {}: {node} applies term {} where term {} was applied",
+                "group {group} index {}: member {node} applies an entry of term {}, but a \
+                 different entry of term {} was already applied at that index",
                 entry.index,
                 entry.term,
                 there.term
@@ -91,7 +93,7 @@ impl CommittedLog {
         ensure!(
             at == self.entries.len() + 1,
             "commit-gap",
-            "group {group}: {node} applies {} but nobody has applied {}",
+            "group {group}: member {node} applies index {}, but no member has applied index {}",
             entry.index,
             self.entries.len() + 1
         );

@@ -177,7 +177,8 @@ impl Confs {
             ensure!(
                 *old == counts,
                 "conf-verdict",
-                "group {group} index {index}: {who} says {old}, {node} says {counts}"
+                "group {group} index {index}: members disagree on whether the configuration \
+                 change is accepted (member {who}: {old}, member {node}: {counts})"
             );
             return Ok(());
         }

@@ -162,14 +162,15 @@ impl Safety {
             ensure!(
                 raft_state.term >= seen.term,
                 "monotone-term",
-                "{node} group {group}: term {} after {}",
+                "group {group}: the term of member {node} went back to {} from {}",
                 raft_state.term,
                 seen.term
             );
             ensure!(
                 raft_state.commit >= seen.commit && raft_state.applied >= seen.applied,
                 "monotone-commit",
-                "{node} group {group}: commit {} applied {} after {} {}",
+                "group {group}: member {node} went back to commit {} applied {}, from commit {} \
+                 applied {}",
                 raft_state.commit,
                 raft_state.applied,
                 seen.commit,
@@ -182,7 +183,8 @@ impl Safety {
         ensure!(
             expected.is_none_or(|expected| *expected == raft_state.conf),
             "configuration",
-            "{node} group {group}: after {} it acts on {:?}, by the committed changes it is {:?}",
+            "group {group}: member {node} has applied {} and uses the configuration {:?}, but \
+             the committed changes give {:?}",
             raft_state.applied,
             raft_state.conf,
             expected
@@ -205,7 +207,8 @@ impl Safety {
             ensure!(
                 is_quorum(&raft_state.conf, has),
                 "committed-by-quorum",
-                "group {group}: {node} commits {} in term {}, which no quorum of {:?} has synced",
+                "group {group}: member {node} commits index {} in term {}, but no quorum of {:?} \
+                 has synced that entry",
                 raft_state.commit,
                 raft_state.term,
                 raft_state.conf
@@ -224,7 +227,7 @@ impl Safety {
             ensure!(
                 known.is_none_or(|k| k == node),
                 "election-safety",
-                "group {group} term {}: leaders {} and {node}",
+                "group {group}: term {} has two leaders, members {} and {node}",
                 raft_state.term,
                 known.unwrap_or_default()
             );
@@ -251,7 +254,8 @@ impl Safety {
                         || elects(&raft_state.conf)
                         || self.confs.before(group, &raft_state.conf).is_some_and(elects),
                     "election-quorum",
-                    "group {group}: {node} leads term {} without the votes of a quorum of {:?}",
+                    "group {group}: member {node} is the leader in term {} without the votes of \
+                     a quorum of {:?}",
                     raft_state.term,
                     raft_state.conf
                 );
@@ -260,7 +264,8 @@ impl Safety {
                 ensure!(
                     raft_state.last >= before,
                     "leader-completeness",
-                    "group {group}: {node} leads term {} with a log to {}, committed before is {}",
+                    "group {group}: member {node} is the leader in term {} with a log that ends \
+                     at {}, but index {} was committed in an earlier term",
                     raft_state.term,
                     raft_state.last,
                     before
@@ -286,7 +291,8 @@ impl Safety {
             ensure!(
                 old == hash,
                 "log-matching",
-                "group {group} index {} term {}: {node} appends other data",
+                "group {group} index {} term {}: member {node} appends an entry whose data \
+                 differs from that of an earlier entry with the same index and term",
                 entry.index,
                 entry.term
             );
@@ -318,7 +324,8 @@ impl Safety {
             ensure!(
                 own.is_some_and(|l| l.holds(entry.index, entry.term)),
                 "applied-is-durable-here",
-                "group {group} index {}: {node} applies what its own log could still lose",
+                "group {group} index {}: member {node} applies an entry that is not durable in \
+                 its own log",
                 entry.index
             );
             let log = self.committed.entry(group).or_default();
@@ -334,7 +341,8 @@ impl Safety {
                 self.destroyed.contains(&group)
                     || self.confs.deciding(group, entry.index).any(|conf| is_quorum(conf, has)),
                 "committed-is-durable",
-                "group {group} index {} term {}: applied by {node}, synced on no quorum of {:?}",
+                "group {group} index {} term {}: member {node} applies the entry, but no quorum \
+                 of {:?} has synced it",
                 entry.index,
                 entry.term,
                 self.confs.deciding(group, entry.index).collect::<Vec<_>>()
@@ -358,7 +366,8 @@ impl Safety {
         ensure!(
             old == hash,
             "state-equality",
-            "group {group} applied {index}: {node} has {hash:016x}, {who} has {old:016x}"
+            "group {group} index {index}: the state hash is {hash:016x} on member {node}, but \
+             {old:016x} on member {who}"
         );
         Ok(())
     }
@@ -410,7 +419,7 @@ impl Safety {
                     !intended.contains_key(group)
                         || had.hard.term == Term::ZERO && had.last() == LogIndex::ZERO,
                     "durable-after-restart",
-                    "{node} lost group {group}"
+                    "group {group}: member {node} no longer has the group's log after a restart"
                 );
                 continue;
             };
@@ -419,7 +428,8 @@ impl Safety {
                     || has.hard.term == had.hard.term
                         && (has.hard.vote == had.hard.vote || had.hard.vote.is_none()),
                 "durable-hard-state",
-                "{node} group {group}: synced term {} vote {}, found term {} vote {}",
+                "group {group}: member {node} had synced term {} and vote {}, but restarts with \
+                 term {} and vote {}",
                 had.hard.term,
                 had.hard.vote,
                 has.hard.term,
@@ -443,7 +453,9 @@ impl Safety {
                                 || has.terms.get(index)
                                     == intended.and_then(|w| w.terms.get(index))),
                     "durable-log",
-                    "{node} group {group}: synced entry {index} term {term} is gone: log {:?}..{} term there {:?}",
+                    "group {group}: member {node} had synced entry {index} of term {term}, but \
+                     restarts without it: its log is {:?}..{}, and the term at that index is \
+                     {:?}",
                     has.start,
                     has.last(),
                     has.terms.get(index)
@@ -467,7 +479,8 @@ impl Safety {
                     disk.hard.term > message.term
                         || disk.hard.term == message.term && disk.hard.vote == message.to,
                     "message-after-durable",
-                    "{node} group {}: vote for {} in term {} leaves, the disk has term {} vote {}",
+                    "group {}: member {node} sends its vote for {} in term {} before the vote is \
+                     durable; its disk has term {} and vote {}",
                     message.group,
                     message.to,
                     message.term,
@@ -484,7 +497,8 @@ impl Safety {
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),
                     "message-after-durable",
-                    "{node} group {}: acknowledges {index} in term {}, the disk has log {} term {}",
+                    "group {}: member {node} acknowledges index {index} in term {} before it is \
+                     durable; on its disk the log ends at {} and the term is {}",
                     message.group,
                     message.term,
                     disk.last(),

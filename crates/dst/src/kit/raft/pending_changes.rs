@@ -37,8 +37,9 @@ impl Changes {
             ensure!(
                 !is_new || !leads(entry.term) || open.is_none(),
                 "one-pending-change",
-                "group {group}: {node} proposes a change at {} in term {}, has applied {applied}, \
-                 and its log has another change at (index, term) {open:?}",
+                "group {group}: member {node} proposes a configuration change at index {} in \
+                 term {} while another is pending at (index, term) {open:?}; it has applied \
+                 {applied}",
                 entry.index,
                 entry.term
             );

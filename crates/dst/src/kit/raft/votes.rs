@@ -83,8 +83,9 @@ impl Votes {
         ensure!(
             request.is_up_to_date,
             "vote-for-an-older-log",
-            "group {}: {} says yes to {} for term {} (pre-vote: {pre}), whose log ends at (term, \
-             index) {:?}; its own ended at {:?}",
+            "group {}: member {} grants a vote to {} for term {} (pre-vote: {pre}), although the \
+             candidate's log is less up to date: it ends at (term, index) {:?}, and the voter's \
+             at {:?}",
             message.group,
             message.from,
             message.to,

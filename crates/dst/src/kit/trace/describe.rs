@@ -41,18 +41,18 @@ impl Describer {
     pub fn body(&self, body: &MessageBody) -> String {
         match body {
             MessageBody::PreVote { last_index, last_term } => {
-                format!("pre-vote? log ends {last_index}@{last_term}")
+                format!("pre-vote request, last entry {last_index}@{last_term}")
             }
             MessageBody::Vote { last_index, last_term, forced } => {
                 let forced = if *forced { ", forced" } else { "" };
-                format!("vote? log ends {last_index}@{last_term}{forced}")
+                format!("vote request, last entry {last_index}@{last_term}{forced}")
             }
-            MessageBody::PreVoteReply { granted } => format!("pre-vote {}", yes(*granted)),
-            MessageBody::VoteReply { granted } => format!("vote {}", yes(*granted)),
+            MessageBody::PreVoteReply { granted } => format!("pre-vote {}", outcome(*granted)),
+            MessageBody::VoteReply { granted } => format!("vote {}", outcome(*granted)),
             MessageBody::Append { prev_index, prev_term, commit, entries: some }
                 if some.is_empty() =>
             {
-                format!("append nothing after {prev_index}@{prev_term}, commit {commit}")
+                format!("empty append after {prev_index}@{prev_term}, commit {commit}")
             }
             MessageBody::Append { prev_index, prev_term, commit, entries: some } => {
                 format!(
@@ -60,9 +60,11 @@ impl Describer {
                     self.entries(some)
                 )
             }
-            MessageBody::AppendReply { index, reject: None } => format!("have {index}"),
+            MessageBody::AppendReply { index, reject: None } => {
+                format!("append accepted through {index}")
+            }
             MessageBody::AppendReply { index, reject: Some(hint) } => {
-                format!("refuse append after {index}, try {}@{}", hint.index, hint.term)
+                format!("append after {index} rejected, hint {}@{}", hint.index, hint.term)
             }
             MessageBody::Heartbeat { commit, context: 0 } => format!("heartbeat, commit {commit}"),
             MessageBody::Heartbeat { commit, context } => {
@@ -72,16 +74,18 @@ impl Describer {
             MessageBody::HeartbeatReply { context } => format!("heartbeat reply, read {context}"),
             MessageBody::Snapshot { meta } => format!("snapshot at {}@{}", meta.index, meta.term),
             MessageBody::Committed { index, term } => format!("{index}@{term} is committed"),
-            MessageBody::Forgotten { last } => format!("all after {last} is forgotten"),
+            MessageBody::Forgotten { last } => format!("log lost after {last}"),
             MessageBody::Propose { data: all } => {
                 let each: Vec<String> = all.iter().take(4).map(self.proposal).collect();
                 format!("propose {}", each.join("; "))
             }
-            MessageBody::ReadIndex { context } => format!("read index? {context}"),
-            MessageBody::ReadIndexReply { context, index } => format!("read {context} at {index}"),
+            MessageBody::ReadIndex { context } => format!("read index request {context}"),
+            MessageBody::ReadIndexReply { context, index } => {
+                format!("read index reply {context}: index {index}")
+            }
             MessageBody::SnapshotRefused { index } => format!("snapshot {index} refused"),
-            MessageBody::TimeoutNow => "campaign now".to_owned(),
-            #[allow(unreachable_patterns, reason = "messages to come")]
+            MessageBody::TimeoutNow => "timeout now (leadership transfer)".to_owned(),
+            #[allow(unreachable_patterns, reason = "covers message types that are added later")]
             other => format!("{other:?}"),
         }
     }
@@ -106,7 +110,7 @@ impl Describer {
                 c.group,
                 c.meta_index,
                 c.items.len(),
-                if c.last { ", the last" } else { "" }
+                if c.last { ", last chunk" } else { "" }
             ),
             other => format!("{other:?}"),
         }
@@ -119,7 +123,7 @@ impl Describer {
             .map(|record| match record {
                 Record::HardState { group, hard } => {
                     let vote = match hard.vote {
-                        NodeId::NONE => "nobody".to_owned(),
+                        NodeId::NONE => "none".to_owned(),
                         vote => vote.to_string(),
                     };
                     format!("g{group} term {} vote {vote} commit {}", hard.term, hard.commit)
@@ -138,8 +142,8 @@ fn last(entries: &[Entry]) -> LogIndex {
     entries.last().map_or(LogIndex::ZERO, |e| e.index)
 }
 
-fn yes(granted: bool) -> &'static str {
-    if granted { "yes" } else { "no" }
+fn outcome(granted: bool) -> &'static str {
+    if granted { "granted" } else { "rejected" }
 }
 
 /// Returns the first and last log index that a message refers to, or zeros if it refers to none.

@@ -43,11 +43,11 @@ impl Fate {
     /// Returns the reason why the frame has not arrived, or an empty string if it has.
     pub fn reason(self) -> &'static str {
         match self {
-            Fate::InFlight => "on its way",
+            Fate::InFlight => "in flight",
             Fate::Arrived => "",
             Fate::Unconnected => "no connection",
             Fate::Lost(fault) => fault,
-            Fate::Sifted => "group cut, class lost, or outbox full",
+            Fate::Sifted => "group partitioned, message class dropped, or outbox full",
             Fate::Down => "receiver is down",
             Fate::Reset => "receiver was restarted",
         }
@@ -96,7 +96,7 @@ pub struct CallResult {
 impl CallResult {
     /// Returns the result of a call whose client stopped waiting.
     pub fn given_up() -> CallResult {
-        let text = "gives up".to_owned();
+        let text = "client stopped waiting".to_owned();
         CallResult { text, ok: false, index: LogIndex::ZERO, revision: 0, debug: String::new() }
     }
 }

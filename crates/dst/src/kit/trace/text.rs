@@ -42,8 +42,8 @@ fn role(role: Role) -> &'static str {
 pub fn role_name(role: Role) -> &'static str {
     match role {
         Role::Follower => "follower",
-        Role::PreCandidate => "asks for votes (pre)",
-        Role::Candidate => "asks for votes",
+        Role::PreCandidate => "pre-candidate",
+        Role::Candidate => "candidate",
         Role::Leader => "leader",
     }
 }
@@ -128,7 +128,7 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
             }
             EventKind::Call(record) => call(at_us, record, &mut all),
             EventKind::Commit { m, group, at, text, .. } => {
-                let what = format!("applies {}@{} first: {text}", at.0, at.1);
+                let what = format!("first to apply {}@{}: {text}", at.0, at.1);
                 let (who, group) = (m.to_string(), Some(*group));
                 all.push(Line { at_us, who, group, what, is_key_event: true, ..Line::default() });
             }

@@ -52,7 +52,7 @@ function readEvent(e) {
       const fate = text(e[5]);
       return {
         k: "message", t: e[1], u: e[2], from: e[3], to: e[4], fate, copy: text(e[6]), parts,
-        lost: fate !== "" && fate !== "on its way", flying: fate === "on its way", debug: e[8],
+        lost: fate !== "" && fate !== "in flight", flying: fate === "in flight", debug: e[8],
       };
     }
     case 2: return { k: "work", t: e[1], u: e[2], m: e[3], work: text(e[4]), text: text(e[5]) };

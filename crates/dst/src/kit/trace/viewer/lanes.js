@@ -45,7 +45,7 @@ function drawFaults() {
 
 function roleColour(role) {
   if (role === "leader") return colours.leader;
-  return role.startsWith("asks") ? colours.candidate : colours.follower;
+  return role.endsWith("candidate") ? colours.candidate : colours.follower;
 }
 
 function drawBands() {

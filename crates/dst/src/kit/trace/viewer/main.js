@@ -84,7 +84,7 @@ function filtersChanged() {
 function switches(id, all, set, names) {
   all.forEach((value, i) => {
     const b = make("button", "on", names ? names[i] : String(value));
-    b.title = "click: on or off; shift and click: only this, or all";
+    b.title = "click: show or hide; shift and click: show only this one, or all";
     b.onclick = (ev) => {
       const s = view[set];
       if (ev.shiftKey) {
@@ -227,13 +227,13 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => { re
 
 function legend() {
   const rows = [
-    ["band:leader", "leader, with its term"], ["band:candidate", "asks for votes"], ["band:follower", "follower"],
-    ["line:vote", "votes, transfer"], ["line:append", "append (carries entries)"], ["line:ack", "acknowledgement, or refusal"], ["line:heartbeat", "heartbeat (key h)"], ["line:propose", "forwarded proposal"], ["line:read", "read index"], ["line:snapshot", "snapshot"],
-    ["dash:append", "dashed: a duplicate, a late replay, or still on its way"], ["word:✗", "lost: by a fault, or nobody was there"],
-    ["band:write", "log write (thin, above), sync (below, ends in a bar)"], ["band:apply", "apply"], ["band:background", "checkpoint, compaction"],
-    ["word:◆", "first apply of an entry anywhere: from here on it is history; coloured by term"], ["word:❘", "in a band: the commit index moved"],
-    ["band:ok", "client's write; the dot: when it took effect; red frame: the answer that is wrong; orange: the earlier answer it contradicts"], ["band:read-ok", "client's read; the dot: its revision became true"], ["band:no", "failed or given up"],
-    ["line:vote", "upright, in a band: the configuration changed"], ["band:fault", "a fault, from its start to its healing; a thin edge in the lanes it touches"], ["word:////", "hatched lane: down (dense) or paused (wide)"],
+    ["band:leader", "leader, with its term"], ["band:candidate", "candidate or pre-candidate"], ["band:follower", "follower"],
+    ["line:vote", "vote or leadership transfer"], ["line:append", "append (carries entries)"], ["line:ack", "append accepted or rejected"], ["line:heartbeat", "heartbeat (key h)"], ["line:propose", "forwarded proposal"], ["line:read", "read index"], ["line:snapshot", "snapshot"],
+    ["dash:append", "dashed: a duplicate, a late replay, or still in flight"], ["word:✗", "lost: dropped by a fault, or the receiver was unreachable"],
+    ["band:write", "WAL write (thin, above) and sync (below, ends in a bar)"], ["band:apply", "apply"], ["band:background", "checkpoint, compaction"],
+    ["word:◆", "the first time that any member applies an entry, coloured by term"], ["word:❘", "in a band: the commit index advanced"],
+    ["band:ok", "a client's write; the dot marks when it took effect, a red frame the wrong response, and an orange frame the earlier response that it contradicts"], ["band:read-ok", "a client's read; the dot marks when the revision that it returned was first applied"], ["band:no", "the call failed, or the client stopped waiting"],
+    ["line:vote", "vertical line in a band: the configuration changed"], ["band:fault", "a fault, from its start to its end; a thin edge marks the rows of the affected members"], ["word:////", "hatched row: the member is down (dense) or paused (wide)"],
     ["word:g1 9/7/7", "last / commit / applied at the cursor"], ["word:9@4", "entry 9 of term 4"],
   ];
   const dl = make("dl");
@@ -247,7 +247,7 @@ function legend() {
     dt.append(s);
     dl.append(dt, make("dd", "", words));
   }
-  element("legend").append(make("h3", "", "Legend"), dl, make("p", "dim", "Where nothing is shown, time is squeezed (key t): a grey stripe says how long it was. Keys: arrows move and step through the lines, + and − zoom, f the end, s the story, a all, h heartbeats, / search, n next hit, Esc nothing chosen."));
+  element("legend").append(make("h3", "", "Legend"), dl, make("p", "dim", "Periods in which nothing is shown are collapsed (key t) into a grey stripe that gives their length. Keys: the arrows pan and step through the lines, + and − zoom, f shows the end, s the key events, a the whole run, h toggles heartbeats, / searches, n goes to the next match, and Esc clears the selection."));
   element("legend-button").onclick = () => { element("legend").hidden = !element("legend").hidden; };
 }
 
@@ -263,7 +263,7 @@ function begin() {
     element("detail").textContent = `seed ${head.seed} passed`;
   }
   document.title = `seed ${head.seed}${head.violation ? ": " + head.violation.rule : ""} - Quorate`;
-  element("seed").textContent = `seed ${head.seed} · ${events.length} events${raw.leftOut ? `, ${raw.leftOut} older ones left out` : ""}`;
+  element("seed").textContent = `seed ${head.seed} · ${events.length} events${raw.leftOut ? `, ${raw.leftOut} older events omitted` : ""}`;
   element("seed").title = `${head.plan}\n${head.replay}`;
   switches("groups", GROUPS, "groups");
   switches("members", [...NODES.keys()], "members");

@@ -26,14 +26,14 @@ function groupOf(e) {
 function wordsOf(e) {
   switch (e.k) {
     case "message": {
-      const end = e.lost ? `  ✗ ${e.fate}` : e.flying ? "  on its way" : e.copy ? `  (${e.copy}, ${span(e.u - e.t)} old)` : "";
+      const end = e.lost ? `  ✗ ${e.fate}` : e.flying ? "  in flight" : e.copy ? `  (${e.copy}, ${span(e.u - e.t)} old)` : "";
       return e.parts.map((p) => `${e.parts.length > 1 && p.g ? "g" + p.g + " " : ""}${p.term ? "t" + p.term + " " : ""}${p.text}`).join("; ") + end;
     }
     case "work": return `${e.work}${e.text ? ": " + e.text : ""}${e.u > e.t ? ` (${span(e.u - e.t)})` : ""}`;
     case "call": return `${e.text}${e.heard ? " → " + e.heard : ""}`;
-    case "commit": return `applies ${e.index}@${e.term} first: ${e.text}`;
+    case "commit": return `first to apply ${e.index}@${e.term}: ${e.text}`;
     case "state": return `t${e.row.term} ${e.row.role}${e.row.leader ? ", leader " + nameOf(e.row.leader) : ""}  ${e.row.last}/${e.row.commit}/${e.row.applied}`;
-    case "fault": return `${e.text}, for ${span(e.u - e.t)}${e.standing ? " (still)" : ""}`;
+    case "fault": return `${e.text}, for ${span(e.u - e.t)}${e.standing ? " (still active)" : ""}`;
     default: return e.text;
   }
 }
@@ -75,22 +75,22 @@ function storyLines() {
     const rows = e.k === "state" && e.turn && rowsOf.get(e.m + "/" + e.g);
     const old = rows && rows[rows.indexOf(e) - 1];
     if (old && old.row.conf !== e.row.conf && shows(e)) add(e.t, e, `configuration ${confWords(old.row.conf)} → ${confWords(e.row.conf)}`);
-    if (e.k === "state" && e.turn && shows(e) && e.row.role !== "follower") add(e.t, e, `${e.row.role === "candidate" ? "asks for votes" : e.row.role} in term ${e.row.term}: log ends ${e.row.last}, commit ${e.row.commit}`);
+    if (e.k === "state" && e.turn && shows(e) && e.row.role !== "follower") add(e.t, e, `${e.row.role} in term ${e.row.term}: last index ${e.row.last}, commit ${e.row.commit}`);
     else if (e.k === "note" && e.m >= 0 && shows(e) && /^vote for \w+ in term \d+ granted/.test(e.text)) {
       const own = rowAt(e.m, e.g, e.t);
-      add(e.t, e, `VOTES for ${nameOf(e.text.split(" ")[2])} in term ${e.text.split(" ")[5]}${own ? `: own log ends ${own.last}` : ""}`);
+      add(e.t, e, `VOTES for ${nameOf(e.text.split(" ")[2])} in term ${e.text.split(" ")[5]}${own ? `: own last index ${own.last}` : ""}`);
     } else if (e.k === "note" && shows(e) && /elected|stepped down|truncat|snapshot|crash|stops|boots|loses|refuses|configuration|power|heals|phase/.test(e.text)) add(e.t, e, e.text);
     else if (follows()) {
       if (e.k === "work" && e.work === "write") {
         const w = workEntries(e).find((r) => r.g === g && r.from <= view.index && view.index <= r.to);
         if (w) { add(e.u, e, `writes ${view.index}@${w.term} into its log`); syncs.set(e.m, [e, w.term]); }
       } else if (e.k === "work" && e.work === "sync" && syncs.has(e.m) && e.u > syncs.get(e.m)[0].u) {
-        add(e.u, e, `${view.index}@${syncs.get(e.m)[1]} is synced here`);
+        add(e.u, e, `${view.index}@${syncs.get(e.m)[1]} is synced on this member`);
         syncs.delete(e.m);
-      } else if (e.k === "commit" && followed(e)) add(e.t, e, `APPLIES ${e.index}@${e.term} first: ${e.text}`);
-      else if (e.k === "call" && followed(e)) { add(e.t, e, `asks: ${e.text}`); if (!e.open) add(e.u, e, `hears: ${e.heard}`); }
+      } else if (e.k === "commit" && followed(e)) add(e.t, e, `FIRST TO APPLY ${e.index}@${e.term}: ${e.text}`);
+      else if (e.k === "call" && followed(e)) { add(e.t, e, `request: ${e.text}`); if (!e.open) add(e.u, e, `response: ${e.heard}`); }
     }
-    if (!follows() && view.key && e.k === "call" && hasKey(e) && shows(e) && e !== about.call && e !== about.witness) { add(e.t, e, `asks: ${e.text}`); if (!e.open) add(e.u, e, `hears: ${e.heard}`); }
+    if (!follows() && view.key && e.k === "call" && hasKey(e) && shows(e) && e !== about.call && e !== about.witness) { add(e.t, e, `request: ${e.text}`); if (!e.open) add(e.u, e, `response: ${e.heard}`); }
     if (!follows() && view.key && e.k === "commit" && hasKey(e) && shows(e)) add(e.t, e, wordsOf(e));
   }
   for (const bar of bars) {
@@ -100,10 +100,10 @@ function storyLines() {
   }
   if (about.witness) {
     const w = about.witness;
-    add(w.u, w, `HEARS: ${w.text} → ${w.heard}: what comes later must not be older`);
-    if (w.point) add(w.point.t, w.point, `applies ${w.point.index}@${w.point.term} first: ${w.point.text}`);
+    add(w.u, w, `RESPONSE: ${w.text} → ${w.heard}: no later response may be older than this one`);
+    if (w.point) add(w.point.t, w.point, `first to apply ${w.point.index}@${w.point.term}: ${w.point.text}`);
   }
-  if (about.call) { add(about.call.t, about.call, `ASKS: ${about.call.text}`); add(about.call.u, about.call, `HEARS: ${about.call.heard}`); }
+  if (about.call) { add(about.call.t, about.call, `REQUEST: ${about.call.text}`); add(about.call.u, about.call, `RESPONSE: ${about.call.heard}`); }
   if (violation) add(END, violation, violation.text);
   return out.sort((a, b) => a.t - b.t);
 }
@@ -163,17 +163,17 @@ function showChosen() {
   const box = element("chosen"), e = view.chosen;
   if (!e) return;
   box.textContent = "";
-  box.append(make("h4", "", `${{ message: "message", work: "disk and lanes", call: "client call", commit: "first apply", state: "state", fault: "fault", note: "note", mark: "mark", violation: "violation" }[e.k]} ${whoOf(e)} ${groupOf(e)}`));
+  box.append(make("h4", "", `${{ message: "message", work: "disk and workers", call: "client call", commit: "first apply", state: "state", fault: "fault", note: "note", mark: "mark", violation: "violation" }[e.k]} ${whoOf(e)} ${groupOf(e)}`));
   const facts = [];
   facts.push(e.u > e.t ? `${seconds(e.t)} to ${seconds(e.u)} (${span(e.u - e.t)})` : seconds(e.t));
   if (END > e.u) facts.push(`${span(END - e.u)} before the end`);
-  if (e.k === "message") facts.push(e.lost ? `LOST: ${e.fate}` : e.flying ? "on its way when the run ended" : "arrived", ...(e.copy ? [`a copy: ${e.copy}`] : []));
+  if (e.k === "message") facts.push(e.lost ? `LOST: ${e.fate}` : e.flying ? "in flight when the run ended" : "arrived", ...(e.copy ? [`duplicate from the fault ${e.copy}`] : []));
   if (e.k === "call") {
     facts.push(`call ${e.id} of group ${e.g} to member ${e.m}`);
-    if (e.arrived >= 0) facts.push(`reached it at ${seconds(e.arrived)}`);
-    if (e.answered >= 0) facts.push(`answered there at ${seconds(e.answered)}`);
-    facts.push(e.open ? "no answer when the run ended" : e.ok ? "answered" : "failed, or given up");
-    if (e.point) facts.push(`happened at log ${e.point.index}@${e.point.term}, first applied ${seconds(e.point.t)}`);
+    if (e.arrived >= 0) facts.push(`reached the member at ${seconds(e.arrived)}`);
+    if (e.answered >= 0) facts.push(`the member responded at ${seconds(e.answered)}`);
+    facts.push(e.open ? "no response when the run ended" : e.ok ? "answered" : "failed, or the client stopped waiting");
+    if (e.point) facts.push(`took effect at entry ${e.point.index}@${e.point.term}, first applied ${seconds(e.point.t)}`);
   }
   if (e.k === "state") for (const [k, v] of Object.entries(e.row)) facts.push(`${k} ${v || "-"}`);
   if (e.k === "fault") facts.push(`touches ${[...e.touched].join(" ")}`);
@@ -281,7 +281,7 @@ function showLogs() {
     table.append(tr);
   };
   for (const r of all) line(`member ${r[0]}`, r[5], r[3] ? readRow(r[3]).commit : 0);
-  line("applied by any", common, common[2]);
+  line("applied by any member", common, common[2]);
   box.append(table);
 }
 
@@ -300,7 +300,7 @@ function showAnswer() {
   const m = /\n\s*(?:with|answered|has)\s+([\s\S]*?)\n\s*expected ([\s\S]*)$/.exec(d);
   if (!m) return;
   const [from, end] = middles(m[1], m[2]);
-  box.append(make("h3", "", "What was answered, and what should have been"));
+  box.append(make("h3", "", "Actual and expected response"));
   for (const [name, t] of [["answered", m[1]], ["expected", m[2]]]) {
     const pre = make("pre", "", name + "  ");
     const start = Math.max(0, from - 160);
