@@ -1,5 +1,6 @@
 //! The results of applying a batch of entries.
 
+use super::reports::Pressure;
 use crate::StateMachine;
 use crate::cluster::state::ClusterState;
 use crate::extension::{ChangesOf, ErrorOf, ResponseOf};
@@ -49,24 +50,6 @@ pub enum Outcome<R> {
     /// A notice that the reply will follow when a compaction finishes, so the request must not time
     /// out.
     Compacting,
-}
-
-/// Disk and memory usage, which drives checkpoints, the quota and backpressure.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pressure {
-    /// Entry bytes of all groups that are applied but not yet checkpointed.
-    pub unsaved_bytes: u64,
-    /// Length of the store file.
-    pub file_bytes: u64,
-    /// Size of all trees, whether or not they are written yet. The quota applies to this.
-    pub in_use_bytes: u64,
-    /// Size of the modified tree nodes that are only in memory.
-    pub dirty_bytes: u64,
-    /// Size of all tree nodes in memory, clean and dirty.
-    pub cache_bytes: u64,
-    /// Bytes available to the store as of the last check: free disk space, free pages, and the
-    /// reserve file, which sets disk space aside for checkpoints.
-    pub free_bytes: u64,
 }
 
 /// The result of one apply job. Publish `view` to readers before notifying the core

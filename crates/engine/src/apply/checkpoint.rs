@@ -11,75 +11,22 @@
 //! turns out to be damaged, the older one and the WAL still yield the whole state.
 
 use super::meta::GroupMeta;
+pub use super::policy::CheckpointPolicy;
+pub use super::reports::Causes;
 use super::{Applier, GroupState, Pressure, adopt_checkpoint, flushed_trees};
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
 use crate::types::version::ClusterVersion;
-use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term, limits};
+use crate::types::{ConfState, GroupId, LogIndex, NodeId, StorageError, Term};
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Thresholds for checkpoints, defragmentation and eviction.
-#[derive(Clone, Copy, Debug)]
-pub struct CheckpointPolicy {
-    /// A checkpoint is due when this many entry bytes are applied but not yet checkpointed.
-    pub tail_bytes: u64,
-    /// A checkpoint is due when this many entries are applied but not yet checkpointed. Tests and
-    /// simulations use small values.
-    pub tail_entries: u64,
-    /// Bytes of tolerated waste. The store file is defragmented once it is longer than 1.25 times
-    /// its contents plus this amount.
-    pub slack_bytes: u64,
-    /// A checkpointed group is evicted after this many milliseconds without use.
-    pub fold_ms: u64,
-    /// Maximum bytes of overwrites that a large group buffers before merging them into its tree
-    /// (`btree::Buffered`).
-    pub buffer_bytes: u64,
-}
-
-impl Default for CheckpointPolicy {
-    fn default() -> CheckpointPolicy {
-        CheckpointPolicy {
-            tail_bytes: limits::WAL_TAIL_BYTES,
-            tail_entries: limits::WAL_TAIL_ENTRIES,
-            slack_bytes: limits::STORE_SLACK_BYTES,
-            fold_ms: 5_000,
-            buffer_bytes: limits::buffer_bytes(limits::CACHE_BYTES_DEFAULT),
-        }
-    }
-}
-
 /// Bytes that a checkpoint may always write and still count as cheap (`is_checkpoint_cheap`).
 const CHEAP_BYTES: u64 = 1 << 20;
 /// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
-
-/// A number of store bytes, split by the kind of work that dirtied their pages.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Causes {
-    /// Bytes changed by applying entries.
-    pub requests: u64,
-    /// Bytes changed by background compaction.
-    pub compaction: u64,
-    /// Bytes moved by defragmentation.
-    pub defragmentation: u64,
-}
-
-impl Causes {
-    pub(super) fn background_bytes(&self) -> u64 {
-        self.compaction + self.defragmentation
-    }
-
-    /// Splits `bytes` among the causes, in the same proportions as `self`.
-    fn share(&self, bytes: u64) -> Causes {
-        let all = u128::from(self.requests + self.background_bytes()).max(1);
-        let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
-        let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
-        Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
-    }
-}
 
 /// The state of the checkpoint in progress.
 #[derive(Debug, Default)]

@@ -16,6 +16,7 @@
 //! A file that is much larger than its contents is defragmented automatically.
 
 use super::Applier;
+pub use super::reports::Defragmented;
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
@@ -35,17 +36,6 @@ const ROUNDS_MAX: u32 = 4;
 /// Defragmentation ends once a pass over the trees shrinks the file by at most 1/`GAIN_DIVISOR`, or
 /// once at most 1/`GAIN_DIVISOR` of the file is free.
 const GAIN_DIVISOR: u64 = 16;
-
-/// The result of a finished defragmentation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Defragmented {
-    /// The store's sizes when the defragmentation began.
-    pub before: Sizes,
-    /// The store's sizes when the defragmentation ended.
-    pub after: Sizes,
-    /// Whether a client requested the defragmentation, as opposed to an automatic one.
-    pub asked: bool,
-}
 
 /// The state of the defragmentation in progress.
 #[derive(Debug)]

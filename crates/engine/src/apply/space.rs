@@ -10,6 +10,8 @@
 //!    accepting entries that add data (`core::full_disk`).
 
 use super::Applier;
+pub use super::policy::SpacePolicy;
+pub use super::reports::StoreSpace;
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
@@ -18,27 +20,6 @@ use std::collections::BTreeMap;
 
 /// `StoreSpace::reserved_bytes` is rounded down to a multiple of this, so that it rarely changes.
 const RESERVED_STEP_BYTES: u64 = 256 << 10;
-
-/// The disk space that the store needs in addition to its current usage (`Pressure`).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct StoreSpace {
-    /// Disk space that the state machines may need without warning (`ApplyHooks::reserved_bytes`).
-    pub reserved_bytes: u64,
-    /// Additional bytes of disk space that a postponed checkpoint needs, or 0 if none is postponed.
-    pub missing_bytes: u64,
-}
-
-/// The disk space settings that the core passes to the applier.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SpacePolicy {
-    /// Bytes of disk space to keep free (`CoreConfig::disk_reserve_bytes`). The applier sets a
-    /// quarter of them aside by allocating a placeholder, the reserve file. It shrinks that file
-    /// when a checkpoint needs the space.
-    pub reserve_bytes: u64,
-    /// Whether the store or the WAL is short of disk space. If so, checkpoints run early and free
-    /// as much space as they can.
-    pub is_short: bool,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Space {

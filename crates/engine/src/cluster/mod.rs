@@ -3,6 +3,14 @@
 
 pub mod catalogue;
 pub mod change;
+mod group_commands;
 pub mod membership;
 pub mod placement;
 pub mod state;
+
+/// Returns the key of a record in the root group's cluster tree: a tag and a big-endian ID.
+fn row(tag: u8, id: u64) -> [u8; 9] {
+    let mut key = [tag; 9];
+    key[1..].copy_from_slice(&id.to_be_bytes());
+    key
+}

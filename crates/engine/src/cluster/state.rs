@@ -17,6 +17,7 @@
 
 use super::catalogue::Catalogue;
 use super::change::{RootChange, decode_context, encode_context};
+use super::row;
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
 use crate::types::ClusterReply;
@@ -516,12 +517,6 @@ const REMOVED: u8 = b'r';
 const DEPARTING: u8 = b'd';
 const DOWNGRADE: u8 = b'v';
 const VERSION: u8 = b'V';
-
-pub(super) fn row(tag: u8, id: u64) -> [u8; 9] {
-    let mut key = [tag; 9];
-    key[1..].copy_from_slice(&id.to_be_bytes());
-    key
-}
 
 impl AsRef<BTreeMap<NodeId, Member>> for ClusterState {
     fn as_ref(&self) -> &BTreeMap<NodeId, Member> {

@@ -1,11 +1,10 @@
 //! The core's inputs (`Action`) and its responses to requests (`Answer`). Its outputs are in
 //! `super::effect`. Times are in milliseconds on the process's monotonic clock.
 
-pub use super::hash_check::Difference;
-use super::upgrade::UpgradeStatus;
+pub use super::events::Difference;
 use crate::StateMachine;
-use crate::apply::snapshots::ChunkInstalled;
-use crate::apply::space::StoreSpace;
+use crate::apply::reports::StoreSpace;
+use crate::apply::snapshot_steps::ChunkInstalled;
 use crate::apply::{AppliedBatch, AppliedEntry, Pressure};
 use crate::cluster::membership::MembershipChange;
 use crate::extension::{ActionOf, ErrorOf, QueryAnswerOf, ResponseOf};
@@ -17,6 +16,7 @@ use crate::types::{
 };
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::wal::WalSpace;
+use std::collections::BTreeMap;
 
 /// Identifies a client request on this member. The caller chooses the token and gets it back with
 /// the response. The token is also the request's sequence number in the Raft log
@@ -327,3 +327,44 @@ pub type Answer<M> = AnswerOf<ResponseOf<M>, QueryAnswerOf<M>>;
 
 /// The response to a request, or its error, for state machine `M`.
 pub type RequestResult<M> = Result<Answer<M>, ErrorOf<M>>;
+
+/// The state of the upgrade as one member sees it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UpgradeStatus {
+    /// The cluster version in force.
+    pub cluster_version: ClusterVersion,
+    /// What this member knows of each member's version.
+    pub members: BTreeMap<NodeId, MemberVersion>,
+    /// Milliseconds until the upgrade is finalized automatically. `None` if there is nothing to
+    /// finalize, a member lacks the new release, or a member has set `UpgradeConfig::hold`.
+    pub finalizes_in_ms: Option<u64>,
+}
+
+/// One member's upgrade state, as seen by this member.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct MemberVersion {
+    /// Whether the member is currently reachable.
+    pub is_connected: bool,
+    /// The newest cluster version that the member supports, as of its last connection. `None` if it
+    /// has not connected since this member started.
+    pub supported: Option<ClusterVersion>,
+    /// The member's last version report. Members send reports only while they support a version
+    /// newer than the cluster's.
+    pub report: Option<VersionReport>,
+}
+
+impl MemberVersion {
+    fn supports(&self, version: ClusterVersion) -> bool {
+        self.supported.is_some_and(|supported| supported >= version)
+    }
+    fn has_prepared(&self, version: ClusterVersion) -> bool {
+        self.report.is_some_and(|report| report.prepared >= version)
+    }
+}
+
+/// First sequence number of the core's internal requests; lower numbers belong to clients. A client
+/// request's sequence number is its `Token`, so the apply worker can answer the client without
+/// asking the core.
+pub(super) const INTERNAL_SEQ: u64 = 1 << 63;

@@ -3,10 +3,9 @@
 //! Times are in milliseconds. The values are fixed while the process runs. They are validated by
 //! `cli::config`, not here.
 
-use super::quiescence::QuiescenceConfig;
-use super::upgrade::UpgradeConfig;
 use crate::codec::raft::encode_conf_change;
 use crate::multiraft::host::TrimPolicy;
+use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 use quorate_raft::types::prng::Prng;
 
@@ -138,5 +137,40 @@ impl CoreConfig {
     /// Returns the request timeout in milliseconds: as in etcd, 5 s plus two election timeouts.
     pub fn request_ms(&self) -> u64 {
         5_000 + 2 * self.election_ms()
+    }
+}
+
+/// Settings for quiescing and waking groups.
+#[derive(Clone, Copy, Debug)]
+pub struct QuiescenceConfig {
+    /// Number of idle ticks after which a group quiesces.
+    pub after_ticks: u32,
+    /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
+    /// simultaneous elections would delay the heartbeats of busy groups.
+    pub woken_per_tick: usize,
+}
+
+impl Default for QuiescenceConfig {
+    fn default() -> QuiescenceConfig {
+        QuiescenceConfig { after_ticks: 5, woken_per_tick: 512 }
+    }
+}
+
+/// How this member takes part in upgrades.
+#[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
+pub struct UpgradeConfig {
+    /// The newest cluster version that this member supports. Only the simulator lowers it.
+    pub supported: ClusterVersion,
+    /// Never finalize without the operator's command.
+    pub hold: bool,
+    /// How long all members must have supported a version before it is finalized automatically.
+    pub finalize_after_ms: u64,
+}
+
+impl Default for UpgradeConfig {
+    fn default() -> UpgradeConfig {
+        let finalize_after_ms = 24 * 60 * 60 * 1000;
+        UpgradeConfig { supported: ClusterVersion::LATEST, hold: false, finalize_after_ms }
     }
 }

@@ -11,22 +11,20 @@
 //! Effects must be executed in the order in which they are returned. This module defines that order
 //! for both drivers: the server's threads and the simulator's event loop.
 
-use super::action::{Action, AnswerOf, Difference, NotAdmitted, RequestResult, StopReason, Token};
-use super::events::ClusterEvent;
-use super::full_disk::DiskReport;
-use super::requests::INTERNAL_SEQ;
+use super::action::{
+    Action, AnswerOf, INTERNAL_SEQ, NotAdmitted, RequestResult, StopReason, Token,
+};
+use super::disk_report::DiskReport;
+use super::events::{ClusterEvent, Difference};
 use crate::StateMachine;
-use crate::apply::checkpoint::Causes;
-use crate::apply::defragment::Defragmented;
+use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::cluster::state::ClusterState;
 use crate::extension::{ApplyHooks, EffectOf};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{GroupId, LogIndex, NodeId};
-use crate::workers::apply::{Compacted, StateJob};
-use crate::workers::store::StoreJob;
-use crate::workers::wal::WalJob;
+use crate::workers::jobs::{StateJob, StoreJob, WalJob};
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::Sizes;
 use std::collections::BTreeMap;

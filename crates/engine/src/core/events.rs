@@ -4,21 +4,11 @@
 //! Each member reports an event when it has applied the change or its Raft replica has observed it.
 //! No logic depends on these events.
 
-use super::Core;
-use super::effect::{Effect, LogEvent};
-use crate::StateMachine;
 use crate::cluster::state::ClusterState;
-use crate::multiraft::output::SoftState;
 use crate::types::placement::{Members, Reason};
 use crate::types::version::ClusterVersion;
-use crate::types::{AlarmKind, GroupId, Member, NodeId, Term};
+use crate::types::{AlarmKind, GroupId, LogIndex, Member, NodeId, Term};
 use std::collections::BTreeSet;
-
-/// Number of election timeouts without a leader before a warning is logged. The warning is repeated
-/// each time the outage has doubled in length.
-const LEADERLESS_TIMEOUTS: u64 = 3;
-/// Maximum interval between repeated warnings about a missing leader.
-const LEADERLESS_REPEAT_MS_MAX: u64 = 60_000;
 
 /// A cluster event that is worth logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -143,13 +133,6 @@ pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Cluster
     news.collect()
 }
 
-/// When a group lost its leader, and when to log the next warning about that.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Leaderless {
-    since_ms: u64,
-    report_at_ms: u64,
-}
-
 /// Returns the events for the membership and version changes between two cluster states.
 pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<ClusterEvent> {
     let mut news = Vec::new();
@@ -203,41 +186,15 @@ pub(super) fn of_alarms(
     raised.chain(disarmed).collect()
 }
 
-impl<M: StateMachine> Core<M> {
-    pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
-        let SoftState { group, leader, term, .. } = soft;
-        if before != leader {
-            let news = ClusterEvent::Leader { group, term, leader, before };
-            self.out.push(Effect::Report(LogEvent::Cluster(news)));
-        }
-        if !leader.is_none() {
-            self.group_mut(group).leaderless = None;
-        }
-    }
-
-    /// Reports a group that has been without a leader for too long. Called on every tick.
-    pub(super) fn report_leaderless(&mut self, group: GroupId) {
-        let (now, node, peers) = (self.now_ms, self.config.node, &self.peers);
-        let entry =
-            self.groups.get_mut(&group).expect("every group of the host is known to the core");
-        if !entry.soft.leader.is_none() || self.shutdown.is_removed() {
-            return;
-        }
-        let delay_ms = LEADERLESS_TIMEOUTS * self.config.election_ms();
-        let begins = Leaderless { since_ms: now, report_at_ms: now + delay_ms };
-        let waiting = entry.leaderless.get_or_insert(begins);
-        if now < waiting.report_at_ms {
-            return;
-        }
-        let for_ms = now - waiting.since_ms;
-        waiting.report_at_ms = now + for_ms.min(LEADERLESS_REPEAT_MS_MAX);
-        let voters: BTreeSet<NodeId> =
-            entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
-        let is_unreachable = |id: &NodeId| *id != node && peers.connected_since(*id).is_none();
-        let away = voters.into_iter().filter(is_unreachable).collect();
-        let news = ClusterEvent::NoLeader { group, term: entry.soft.term, for_ms, away };
-        self.out.push(Effect::Report(LogEvent::Cluster(news)));
-    }
+/// A hash mismatch between the replicas of one group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Difference {
+    /// The log index at which the hashes were compared.
+    pub index: LogIndex,
+    /// The members that were compared, each with its hash at `index`.
+    pub hashes: Vec<(NodeId, u64)>,
+    /// The members whose hash differs from the majority's. Empty if there is no majority.
+    pub wrong: BTreeSet<NodeId>,
 }
 
 #[cfg(test)]

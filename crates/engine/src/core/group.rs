@@ -1,8 +1,8 @@
 //! The core's state for one Raft group.
 
 use super::action::Token;
-use super::events::Leaderless;
 use super::hash_check::{Agreement, HashHistory};
+use super::leaderless::Leaderless;
 use super::reads::Reads;
 use super::replica_moves::Mover;
 use super::snapshot_fetch::Fetch;

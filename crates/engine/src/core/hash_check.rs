@@ -19,6 +19,7 @@
 
 use super::Core;
 use super::effect::{Effect, LogEvent};
+use super::events::Difference;
 use crate::StateMachine;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, GroupId, LogIndex, NodeId};
@@ -81,17 +82,6 @@ impl HashHistory {
             .filter(|(index, _)| *index > LogIndex::ZERO)
             .find_map(|(index, hash)| Some((index, other.at(index)? == hash)))
     }
-}
-
-/// A hash mismatch between the replicas of one group.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
-    /// The log index at which the hashes were compared.
-    pub index: LogIndex,
-    /// The members that were compared, each with its hash at `index`.
-    pub hashes: Vec<(NodeId, u64)>,
-    /// The members whose hash differs from the majority's. Empty if there is no majority.
-    pub wrong: BTreeSet<NodeId>,
 }
 
 /// The hashes that a leader has received from the other replicas.

@@ -25,8 +25,7 @@ use crate::multiraft::output::{BOOT_TERM, hard_state_at};
 use crate::types::{
     ClusterCommand, ConfChange, ConfChangeKind, ConfState, Error, GroupId, LogIndex, NodeId, Phase,
 };
-use crate::workers::apply::StateJob;
-use crate::workers::wal::WalJob;
+use crate::workers::jobs::{StateJob, WalJob};
 use quorate_raft::{Input, quorum};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -13,15 +13,18 @@
 //! Start with [`action`] and [`effect`], the core's inputs and outputs.
 
 pub mod action;
+mod admission;
 mod applied;
 mod backpressure;
 pub mod config;
+mod disk_report;
 pub mod effect;
 pub mod events;
 pub mod full_disk;
 mod group;
 mod hash_check;
 mod leader_balance;
+mod leaderless;
 mod leadership;
 mod lifecycle;
 mod membership;
@@ -40,8 +43,10 @@ mod trim;
 pub mod upgrade;
 mod weights;
 
+use crate::workers::jobs::{StateJob, WalJob};
+pub use admission::Admission;
 pub use group::Group;
-pub use requests::{Admission, PendingQuery};
+pub use requests::PendingQuery;
 pub use tick::SCAN_MS;
 
 use crate::StateMachine;
@@ -54,8 +59,6 @@ use crate::multiraft::outbox::Outbox;
 use crate::multiraft::output::SoftState;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, HardState, LogIndex};
-use crate::workers::apply::StateJob;
-use crate::workers::wal::WalJob;
 use action::{Action, Answer, AnswerOf, RequestResult, Token};
 use backpressure::Backpressure;
 use config::CoreConfig;

@@ -7,7 +7,7 @@ use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::multiraft::wire::{EXTENSION_TAGS, NodeMessage};
 use crate::types::{Incarnation, MessageBody, NodeId};
-use crate::workers::store::StoreJob;
+use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
 use quorate_raft::Input;
 use std::collections::BTreeMap;

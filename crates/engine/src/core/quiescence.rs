@@ -25,6 +25,7 @@
 //! quiesced groups. Any resulting proposal wakes the group.
 
 use super::Core;
+pub use super::config::QuiescenceConfig;
 use super::group::Group;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
@@ -33,22 +34,6 @@ use crate::types::{GroupId, NodeId};
 use quorate_raft::types::prng::Prng;
 use quorate_raft::{Input, quorum};
 use std::collections::BTreeSet;
-
-/// Settings for quiescing and waking groups.
-#[derive(Clone, Copy, Debug)]
-pub struct QuiescenceConfig {
-    /// Number of idle ticks after which a group quiesces.
-    pub after_ticks: u32,
-    /// Maximum number of groups that wake per tick after a peer has left or returned. Thousands of
-    /// simultaneous elections would delay the heartbeats of busy groups.
-    pub woken_per_tick: usize,
-}
-
-impl Default for QuiescenceConfig {
-    fn default() -> QuiescenceConfig {
-        QuiescenceConfig { after_ticks: 5, woken_per_tick: 512 }
-    }
-}
 
 /// Tracks the quiesced groups that must wake soon or that have timers to run.
 #[derive(Debug, Default)]

@@ -19,7 +19,7 @@ use super::effect::{Effect, LogEvent};
 use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::types::{AlarmKind, Error, GroupId, NodeId};
-use crate::workers::apply::StateJob;
+use crate::workers::jobs::StateJob;
 
 /// Time after which a proposed NOSPACE alarm that has not been applied is proposed again.
 const ALARM_RETRY_MS: u64 = 1_000;

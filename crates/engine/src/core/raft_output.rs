@@ -8,8 +8,7 @@ use crate::core::reads::Reader;
 use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
 use crate::types::{Error, GroupId};
-use crate::workers::apply::StateJob;
-use crate::workers::wal::WalJob;
+use crate::workers::jobs::{StateJob, WalJob};
 use quorate_raft::{Input, Role};
 impl<M: StateMachine> Core<M> {
     /// Passes the queued proposals and reads to their Raft groups.

@@ -12,7 +12,8 @@ mod timeouts;
 pub use queries::PendingQuery;
 
 use super::Core;
-use super::action::{Answer, AnswerOf, Token};
+use super::action::{Answer, AnswerOf, INTERNAL_SEQ, Token};
+use super::admission::Admission;
 use super::effect::{Effect, LogEvent};
 use super::events::ClusterEvent;
 use crate::StateMachine;
@@ -29,11 +30,6 @@ use bytes::Bytes;
 use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
 use std::collections::{BTreeMap, VecDeque};
-
-/// First sequence number of the core's internal requests; lower numbers belong to clients. A client
-/// request's sequence number is its `Token`, so the apply worker can answer the client without
-/// asking the core.
-pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
 
 /// A request that has not been answered yet.
 #[derive(Debug)]
@@ -68,35 +64,6 @@ pub(super) enum RequestKind<M: StateMachine> {
     /// An applied compaction request that is waiting for the data to be physically removed. The
     /// core does not time it out; only the client's own deadline applies.
     Compacting,
-}
-
-/// The result of an extension's checks on a command, before the command is proposed.
-#[derive(Debug)]
-pub struct Admission<E> {
-    /// Estimated bytes that the command adds to the store.
-    pub growth: u64,
-    /// The error to refuse the command with, if any. If the command is also too large,
-    /// `RequestTooLarge` takes precedence.
-    pub refusal: Option<E>,
-    /// Whether the command adds data that no quota counts. It is refused on an exhausted disk.
-    pub adds_metadata: bool,
-    /// Whether the command may exceed `CoreConfig::request_bytes_max`.
-    pub may_be_oversized: bool,
-    /// Whether the encoded command is certain to decode, so that the core can skip its trial
-    /// decoding.
-    pub is_decodable: bool,
-}
-
-impl<E> Default for Admission<E> {
-    fn default() -> Admission<E> {
-        Admission {
-            growth: 0,
-            refusal: None,
-            adds_metadata: false,
-            may_be_oversized: false,
-            is_decodable: false,
-        }
-    }
 }
 
 /// The pending requests of all groups, other than reads, by sequence number.

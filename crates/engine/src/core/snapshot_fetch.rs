@@ -8,7 +8,7 @@ use crate::apply::snapshots::{ChunkInstalled, InstallStep};
 use crate::multiraft::output::InstallWanted;
 use crate::multiraft::wire::{NodeMessage, SnapshotChunk, SnapshotFetch};
 use crate::types::{GroupId, LogIndex, NodeId};
-use crate::workers::store::StoreJob;
+use crate::workers::jobs::StoreJob;
 use bytes::Bytes;
 use quorate_raft::Input;
 use quorate_raft::types::message::SnapshotMeta;

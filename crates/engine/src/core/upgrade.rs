@@ -27,13 +27,15 @@
 
 use super::Core;
 use super::action::{AnswerOf, Token};
+pub use super::action::{MemberVersion, UpgradeStatus};
+pub use super::config::UpgradeConfig;
 use super::effect::Effect;
 use super::requests::RequestKind;
 use crate::StateMachine;
 use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Error, GroupId, NodeId};
-use crate::workers::apply::StateJob;
+use crate::workers::jobs::StateJob;
 use std::collections::BTreeMap;
 
 /// Maximum number of pending requests to finalize.
@@ -41,61 +43,6 @@ const WAITING_MAX: usize = 64;
 /// Number of election timeouts without a `VersionReport` after which a member counts as
 /// unresponsive. During an upgrade, members send one per election timeout.
 const SILENT_ELECTIONS: u64 = 3;
-
-/// How this member takes part in upgrades.
-#[derive(Clone, Copy, Debug)]
-#[non_exhaustive]
-pub struct UpgradeConfig {
-    /// The newest cluster version that this member supports. Only the simulator lowers it.
-    pub supported: ClusterVersion,
-    /// Never finalize without the operator's command.
-    pub hold: bool,
-    /// How long all members must have supported a version before it is finalized automatically.
-    pub finalize_after_ms: u64,
-}
-
-impl Default for UpgradeConfig {
-    fn default() -> UpgradeConfig {
-        let finalize_after_ms = 24 * 60 * 60 * 1000;
-        UpgradeConfig { supported: ClusterVersion::LATEST, hold: false, finalize_after_ms }
-    }
-}
-
-/// The state of the upgrade as one member sees it.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct UpgradeStatus {
-    /// The cluster version in force.
-    pub cluster_version: ClusterVersion,
-    /// What this member knows of each member's version.
-    pub members: BTreeMap<NodeId, MemberVersion>,
-    /// Milliseconds until the upgrade is finalized automatically. `None` if there is nothing to
-    /// finalize, a member lacks the new release, or a member has set `UpgradeConfig::hold`.
-    pub finalizes_in_ms: Option<u64>,
-}
-
-/// One member's upgrade state, as seen by this member.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct MemberVersion {
-    /// Whether the member is currently reachable.
-    pub is_connected: bool,
-    /// The newest cluster version that the member supports, as of its last connection. `None` if it
-    /// has not connected since this member started.
-    pub supported: Option<ClusterVersion>,
-    /// The member's last version report. Members send reports only while they support a version
-    /// newer than the cluster's.
-    pub report: Option<VersionReport>,
-}
-
-impl MemberVersion {
-    fn supports(&self, version: ClusterVersion) -> bool {
-        self.supported.is_some_and(|supported| supported >= version)
-    }
-    fn has_prepared(&self, version: ClusterVersion) -> bool {
-        self.report.is_some_and(|report| report.prepared >= version)
-    }
-}
 
 #[derive(Debug)]
 pub(super) struct Upgrade {

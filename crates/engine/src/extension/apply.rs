@@ -1,7 +1,7 @@
 //! The hooks that run on the apply worker.
 
 use crate::StateMachine;
-use crate::apply::checkpoint::CheckpointPolicy;
+use crate::apply::policy::CheckpointPolicy;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
 use crate::core::effect::Effect;

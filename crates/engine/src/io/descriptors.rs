@@ -5,7 +5,7 @@
 //! other.
 
 use super::LogLimiter;
-use super::sockets::Origin;
+use super::net::Origin;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 

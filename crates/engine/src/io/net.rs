@@ -5,7 +5,7 @@
 
 use super::{BoxFuture, BoxFutureRef};
 use bytes::{Bytes, BytesMut};
-use core::net::IpAddr;
+use core::net::{IpAddr, SocketAddr};
 use std::io;
 
 /// A network on which to listen and dial.
@@ -60,4 +60,33 @@ pub trait WriteHalf: Send {
     fn write_all(&mut self, bytes: Bytes) -> BoxFutureRef<'_, io::Result<()>>;
     /// Signals the end of the stream to the remote side.
     fn shutdown(&mut self) -> BoxFutureRef<'_, io::Result<()>>;
+}
+
+/// The remote end of an accepted connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Origin {
+    /// A TCP peer at this address.
+    Tcp(SocketAddr),
+    /// A local process, connected through a Unix socket.
+    Unix,
+}
+
+impl Origin {
+    /// Returns the remote IP address, or `None` for a Unix socket.
+    pub fn ip(&self) -> Option<IpAddr> {
+        match self {
+            Origin::Tcp(address) => Some(address.ip()),
+            Origin::Unix => None,
+        }
+    }
+}
+
+impl std::fmt::Display for Origin {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self {
+            Origin::Tcp(address) => address.fmt(f),
+            // Go prints the address of an unnamed Unix socket as "@".
+            Origin::Unix => f.write_str("@"),
+        }
+    }
 }

@@ -14,6 +14,7 @@
 )]
 
 use super::descriptors::{ConnectionLimit, ConnectionPermit};
+pub use super::net::Origin;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs as _};
@@ -206,35 +207,6 @@ fn prepare(socket: &TcpStream) {
     let _ = sockopt::set_tcp_keepintvl(socket, KEEPALIVE_INTERVAL);
     let _ = sockopt::set_tcp_keepcnt(socket, KEEPALIVE_PROBES);
     let _ = sockopt::set_tcp_user_timeout(socket, USER_TIMEOUT.as_millis() as u32);
-}
-
-/// The remote end of an accepted connection.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Origin {
-    /// A TCP peer at this address.
-    Tcp(SocketAddr),
-    /// A local process, connected through a Unix socket.
-    Unix,
-}
-
-impl Origin {
-    /// Returns the remote IP address, or `None` for a Unix socket.
-    pub fn ip(&self) -> Option<IpAddr> {
-        match self {
-            Origin::Tcp(address) => Some(address.ip()),
-            Origin::Unix => None,
-        }
-    }
-}
-
-impl std::fmt::Display for Origin {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            Origin::Tcp(address) => address.fmt(f),
-            // Go prints the address of an unnamed Unix socket as "@".
-            Origin::Unix => f.write_str("@"),
-        }
-    }
 }
 
 /// An accepted connection that is not registered with a Tokio runtime, so it can move to another

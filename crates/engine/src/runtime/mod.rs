@@ -4,7 +4,12 @@
 //! This code reaches the operating system only through the traits in [`crate::io`], so it can run
 //! in a simulator too. Most applications use it through [`crate::Node`]. One that needs its own
 //! per-group state or metrics implements [`Frontend`], and calls [`start`].
+//!
+//! `frontend`, `shared`, `slots` and `peers` import each other, because their types are mutually
+//! recursive: `Shared<F>` holds the slots and the peer streams, which call the frontend's hooks,
+//! and the hooks receive `Shared<F>`.
 
+mod catch_up;
 mod clean_shutdown;
 mod frontend;
 pub mod mailbox;
@@ -18,3 +23,11 @@ pub mod wake_queue;
 
 pub use frontend::{Frontend, Observation, ViewOf};
 pub use start::{OpenError, PeerConfig, start};
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
+/// inconsistent.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -4,6 +4,7 @@
 //! many read. Locks are held only briefly. This module makes no decisions.
 
 use super::Frontend;
+pub use super::lock;
 use super::mailbox::Mailbox;
 use super::peers::Streams;
 use super::readiness::Readiness;
@@ -20,14 +21,8 @@ use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
 use crate::workers::apply::StateJob;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, oneshot};
-
-/// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
-/// inconsistent.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
 /// with registering new requests.

@@ -25,7 +25,7 @@ use super::mailbox::Mailbox;
 use super::peers::Streams;
 use super::shared::{ExitReason, Shared, lock};
 use super::wake_queue::WakeBatch;
-use super::{Frontend, Observation, readiness};
+use super::{Frontend, Observation, catch_up};
 use crate::boot::engine::Engine;
 use crate::core::Core;
 use crate::core::action::{Action, StopReason};
@@ -133,7 +133,7 @@ pub fn spawn<F: Frontend>(
     tasks.push(spawner.spawn(
         "readiness",
         TaskKind::Shared,
-        Box::pin(readiness::run(shared.clone())),
+        Box::pin(catch_up::run(shared.clone())),
     ));
     Running { shared, tasks, streams, log_ends, marker: None, _lock: lock }
 }

@@ -3,16 +3,16 @@
 
 use super::TlsOptions;
 use super::certificate::{CertificateSummary, RejectReason};
-use super::files::{Files, Material};
+pub use super::files::ActiveConfig;
+use super::files::Files;
 use super::stream::{AcceptedConnection, Peekable, Secure, Stream, with_go_wording};
-use super::verify::{Rejection, Rules, Verifier};
+use super::verify::{Rejection, Verifier};
 use super::x509::Usage;
 use super::{ReverseDns, peer_address, suites};
 use crate::io::LogLimiter;
 use crate::io::sockets::{Origin, Socket};
-use rustls::crypto::{CryptoProvider, ring};
+use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{ServerName, UnixTime};
-use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use rustls::sign::SingleCertAndKey;
 use rustls::{ClientConfig, ServerConfig, SupportedProtocolVersion};
 use std::io;
@@ -22,8 +22,6 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-/// Size of the session cache, for clients that do not support session tickets.
-const SESSIONS_MAX: usize = 1024;
 /// Maximum number of bytes to drain from a rejected client before closing. Closing with unread data
 /// would reset the connection and could discard the error sent to the client.
 const LINGER_BYTES: usize = 64 << 10;
@@ -36,32 +34,6 @@ pub enum Port {
     Clients,
     /// A port for other members.
     Peers,
-}
-
-/// The TLS state built from one version of the certificate files. A reload replaces it.
-#[derive(Debug)]
-pub struct ActiveConfig {
-    /// The certificates and the rules for verifying the other end.
-    pub rules: Arc<Rules>,
-    /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
-    tickets: Option<Arc<dyn ProducesTickets>>,
-    sessions: Arc<dyn StoresServerSessions>,
-}
-
-impl ActiveConfig {
-    /// Builds the state from loaded files, with new ticket keys and an empty session cache.
-    pub fn new(
-        options: &TlsOptions,
-        _provider: &Arc<CryptoProvider>,
-        material: Material,
-    ) -> Result<ActiveConfig, String> {
-        Ok(ActiveConfig {
-            rules: Arc::new(Rules::new(options, material)),
-            // If tickets are unavailable, only the session cache can avoid full handshakes.
-            tickets: ring::Ticketer::new().ok(),
-            sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
-        })
-    }
 }
 
 /// The TLS context of a member's client ports or peer ports. It accepts and dials connections, and

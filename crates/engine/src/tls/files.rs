@@ -12,44 +12,14 @@
 
 use super::TlsOptions;
 use super::certificate::CertificateSummary;
-use super::context::ActiveConfig;
-use super::handshake::HandshakeKey;
-use super::keys::PrivateKey;
-use super::pem::Pem;
-use super::x509::{self, Certificate};
-use rustls::crypto::CryptoProvider;
-use rustls::sign::CertifiedKey;
-use std::collections::BTreeSet;
+use super::material::{Material, read};
+use super::verify::Rules;
+use super::x509::{self};
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use std::os::unix::fs::MetadataExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
-
-/// The parsed contents of the TLS files.
-#[derive(Debug)]
-pub struct Material {
-    /// The certificate and key presented on incoming connections.
-    pub server: Option<Arc<CertifiedKey>>,
-    /// The certificate and key presented on outgoing connections.
-    pub client: Option<Arc<CertifiedKey>>,
-    /// The certificates of the trusted CA file, if there is one.
-    pub trusted: Option<Vec<Certificate>>,
-    /// The system's trust store. It is large and rarely needed, so it is read on first use.
-    system: OnceLock<Vec<Certificate>>,
-    /// Revoked serial numbers in hexadecimal. As in etcd, they apply regardless of the issuer.
-    pub revoked: BTreeSet<String>,
-}
-
-impl Material {
-    /// The certificates of the trusted CA file or, without one, of the system's trust store.
-    pub fn trusted(&self) -> &[Certificate] {
-        self.trusted.as_ref().unwrap_or_else(|| {
-            self.system.get_or_init(|| {
-                let all = rustls_native_certs::load_native_certs().certs;
-                all.iter().filter_map(|der| Certificate::parse(der).ok()).collect()
-            })
-        })
-    }
-}
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, PoisonError};
 
 /// Size, modification time (seconds and nanoseconds) and inode of each file; `None` if it is
 /// missing.
@@ -137,97 +107,31 @@ fn stamp(options: &TlsOptions) -> Stamp {
     paths(options).into_iter().map(|path| path.and_then(one)).collect()
 }
 
-fn read(options: &TlsOptions) -> Result<Material, String> {
-    let server = pair(options.cert_file.as_deref(), options.key_file.as_deref())?;
-    let client = pair(options.client_cert_file.as_deref(), options.client_key_file.as_deref())?;
-    Ok(Material {
-        client: client.or_else(|| server.clone()),
-        server,
-        trusted: options.trusted_ca_file.as_deref().map(trusted).transpose()?,
-        system: OnceLock::new(),
-        revoked: options.crl_file.as_deref().map(revoked).transpose()?.unwrap_or_default(),
-    })
+/// Size of the session cache, for clients that do not support session tickets.
+const SESSIONS_MAX: usize = 1024;
+
+/// The TLS state built from one version of the certificate files. A reload replaces it.
+#[derive(Debug)]
+pub struct ActiveConfig {
+    /// The certificates and the rules for verifying the other end.
+    pub rules: Arc<Rules>,
+    /// Issues session tickets. A reload replaces it, so that old tickets cannot resume a session.
+    pub(super) tickets: Option<Arc<dyn ProducesTickets>>,
+    pub(super) sessions: Arc<dyn StoresServerSessions>,
 }
 
-fn bytes(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| format!("open {}: {error}", path.display()))
-}
-
-fn pair(
-    certificate: Option<&Path>,
-    key: Option<&Path>,
-) -> Result<Option<Arc<CertifiedKey>>, String> {
-    let (certificate, key) = match (certificate, key) {
-        (None, None) => return Ok(None),
-        (Some(certificate), Some(key)) => (certificate, key),
-        (certificate, key) => {
-            return Err(format!(
-                "a certificate and its key must both be present (cert: {certificate:?}, key: \
-                 {key:?})"
-            ));
-        }
-    };
-    let pem = read_pem(certificate)?;
-    let chain = pem.blocks.iter().filter(|block| block.label == "CERTIFICATE");
-    let chain: Vec<_> = chain.map(|block| block.der.clone()).collect();
-    let leaf = chain.first().ok_or_else(|| pem.missing("certificate"));
-    let public = leaf.and_then(|der| Certificate::parse(der)?.public_key);
-    let public = public.map_err(in_file(certificate))?;
-
-    let pem = read_pem(key)?;
-    let is_key = |label: &str| label == "PRIVATE KEY" || label.ends_with(" PRIVATE KEY");
-    let block = pem.blocks.iter().find(|block| is_key(&block.label));
-    let private = block.ok_or_else(|| pem.missing("private key")).and_then(PrivateKey::from_block);
-    let private = private.map_err(in_file(key))?;
-    if *private.public() != public {
-        return Err(format!(
-            "the private key in {} ({}) does not match the first certificate in {} ({public})",
-            key.display(),
-            private.public(),
-            certificate.display()
-        ));
+impl ActiveConfig {
+    /// Builds the state from loaded files, with new ticket keys and an empty session cache.
+    pub fn new(
+        options: &TlsOptions,
+        _provider: &Arc<CryptoProvider>,
+        material: Material,
+    ) -> Result<ActiveConfig, String> {
+        Ok(ActiveConfig {
+            rules: Arc::new(Rules::new(options, material)),
+            // If tickets are unavailable, only the session cache can avoid full handshakes.
+            tickets: ring::Ticketer::new().ok(),
+            sessions: ServerSessionMemoryCache::new(SESSIONS_MAX),
+        })
     }
-    if let Some(bits @ ..2048) = public.rsa_bits() {
-        tracing::warn!("key-file" = %key.display(), bits, "RSA keys below 2048 bits are weak");
-    }
-    let chain = chain.into_iter().map(Into::into).collect();
-    Ok(Some(Arc::new(CertifiedKey::new(chain, Arc::new(HandshakeKey(Arc::new(private)))))))
-}
-
-/// Prefixes an error with the name of the file.
-fn in_file(path: &Path) -> impl Fn(String) -> String {
-    move |error| format!("{}: {error}", path.display())
-}
-
-fn read_pem(path: &Path) -> Result<Pem, String> {
-    let pem = Pem::parse(&bytes(path)?);
-    for label in pem.damaged.iter().filter(|_| !pem.blocks.is_empty()) {
-        tracing::warn!(file = %path.display(), label, "skipped a damaged PEM block");
-    }
-    Ok(pem)
-}
-
-/// Reads the trusted CA file. As in etcd, a certificate is trusted whatever its PEM label. Keys and
-/// other blocks are ignored.
-fn trusted(path: &Path) -> Result<Vec<Certificate>, String> {
-    let pem = read_pem(path)?;
-    let mut all = Vec::new();
-    for (index, block) in pem.blocks.iter().enumerate() {
-        match Certificate::parse(&block.der) {
-            Ok(certificate) => all.push(certificate),
-            Err(error) if block.label.ends_with("CERTIFICATE") => {
-                return Err(in_file(path)(format!("PEM block {}: {error}", index + 1)));
-            }
-            Err(_) => {}
-        }
-    }
-    if all.is_empty() { Err(in_file(path)(pem.missing("certificate"))) } else { Ok(all) }
-}
-
-/// Reads a revocation list in PEM or DER form.
-fn revoked(path: &Path) -> Result<BTreeSet<String>, String> {
-    let bytes = bytes(path)?;
-    let pem = Pem::parse(&bytes);
-    let block = pem.blocks.iter().find(|block| block.label == "X509 CRL");
-    x509::revoked_serials(block.map_or(&bytes, |block| &block.der)).map_err(in_file(path))
 }

@@ -20,6 +20,7 @@ pub mod context;
 mod files;
 mod handshake;
 pub mod keys;
+mod material;
 pub mod net;
 mod peer_address;
 pub mod pem;

@@ -5,7 +5,7 @@
 //! the kind of error.
 
 use super::certificate::{CertificateSummary, RejectReason};
-use super::files::Material;
+use super::material::Material;
 use super::x509::{Certificate, Usage, chain};
 use super::{TlsOptions, handshake};
 use ring::digest;

@@ -1,19 +1,22 @@
 //! Inbound streams: accepts connections, runs the handshake, and reads frames until the stream
 //! ends.
 
-use super::dial::{HANDSHAKE_TIMEOUT, Stream, pong, silence_max};
-use super::frame::{Greeting, PeerFrame, decode_peer_frame};
+use super::event::{PeerEvent, RefusedBy};
+use super::frame::{Greeting, PeerFrame, Roster, decode_peer_frame};
 use super::handshake::{
     Hello, HelloReply, Refusal, Side, StreamKind, Verdict, check_hello, precheck_hello,
 };
-use super::peers::{Context, Inner, PeerEvent, RefusedBy};
 use super::rate_limit;
-use super::roster::Roster;
+use super::state::{Context, Inner};
 use super::tunnel;
-use super::wire::{FrameReader, StreamError, greeting_bytes, write};
+use super::wire::{
+    FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, greeting_bytes, put_peer_frame,
+    silence_max, write,
+};
 use crate::codec::frame::FRAME_HEADER_BYTES;
 use crate::io::{Connection, Listener, TaskKind, WriteHalf, biased_select, until};
 use crate::types::{NodeId, limits};
+use bytes::BytesMut;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -280,4 +283,17 @@ fn is_genuine(frame: &PeerFrame, from: NodeId, local: NodeId) -> bool {
         PeerFrame::Raft(messages) => messages.iter().all(|m| m.from == from && m.to == local),
         PeerFrame::Node(_) | PeerFrame::Ping(_) | PeerFrame::Pong { .. } => true,
     }
+}
+
+/// Replies to a ping on an inbound stream.
+async fn pong(
+    ctx: &Context,
+    kind: StreamKind,
+    at: u64,
+    writer: &mut dyn WriteHalf,
+) -> Result<(), StreamError> {
+    let mut out = BytesMut::new();
+    let wall_ms = ctx.io.clock.wall_ms();
+    put_peer_frame(&PeerFrame::Pong { at, wall_ms }, &mut out);
+    write(writer, out.freeze(), &*ctx.io.clock, silence_max(kind)).await
 }

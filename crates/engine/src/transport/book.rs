@@ -4,7 +4,7 @@
 //! `PeerBook` records only members of the cluster, so an unknown peer cannot add anything to it.
 //! It holds no addresses to dial. `handshake` consults it to decide whether to accept a peer.
 
-use super::handshake::{DirectoryMark, Hello};
+use super::hello::{DirectoryMark, Hello};
 use crate::types::version::{ClusterVersion, QUORATE_VERSION};
 use crate::types::{Incarnation, Member, NodeId};
 use std::collections::{BTreeMap, BTreeSet};

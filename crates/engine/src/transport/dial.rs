@@ -1,11 +1,15 @@
 //! The outbound stream to one peer: dials, runs the handshake, writes until the stream breaks, and
 //! retries with backoff.
 
+use super::event::{PeerEvent, RefusedBy};
 use super::frame::{Greeting, PeerFrame, decode_peer_frame};
 use super::handshake::{Refusal, Side, StreamKind, Verdict, check_reply};
 use super::outbox::{Outbox, encode_items};
-use super::peers::{Context, Peer, PeerEvent, RefusedBy};
-use super::wire::{FrameReader, StreamError, greeting_bytes, put_peer_frame, write};
+use super::state::{Context, Peer};
+use super::wire::{
+    DIAL_TIMEOUT, FrameReader, HANDSHAKE_TIMEOUT, Stream, StreamError, greeting_bytes,
+    put_peer_frame, silence_max,
+};
 use crate::io::{LogPermit, LogThrottle, Mono, WriteHalf, biased_select, until};
 use crate::types::limits;
 use bytes::BytesMut;
@@ -14,10 +18,6 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// Timeout for connecting. A host that is powered off may never answer.
-pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for the whole handshake.
-pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A stream must last this long to reset the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
@@ -30,15 +30,6 @@ const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
 pub const PING_EVERY: Duration = Duration::from_secs(1);
 /// A bulk stream is closed after being idle for this long.
 const BULK_IDLE: Duration = Duration::from_secs(30);
-
-/// Returns how long a stream may be silent before it counts as dead. Bulk data may sit in the
-/// buffers of a slow link for a long time.
-pub fn silence_max(kind: StreamKind) -> Duration {
-    match kind {
-        StreamKind::Messages => Duration::from_secs(5),
-        StreamKind::Bulk | StreamKind::Tunnel => Duration::from_secs(30),
-    }
-}
 
 /// Exponential backoff between attempts, with jitter so that members do not retry in step.
 struct Backoff {
@@ -87,11 +78,6 @@ impl UnreachableWarning {
             );
         }
     }
-}
-
-pub(super) struct Stream {
-    pub reader: FrameReader,
-    pub writer: Box<dyn WriteHalf>,
 }
 
 /// Keeps one kind of stream to one peer connected. It never returns, and is aborted when the peer
@@ -421,17 +407,4 @@ async fn write_messages(
         }
         peer.counters.sent_bytes.fetch_add(len, Relaxed);
     }
-}
-
-/// Replies to a ping on an inbound stream.
-pub async fn pong(
-    ctx: &Context,
-    kind: StreamKind,
-    at: u64,
-    writer: &mut dyn WriteHalf,
-) -> Result<(), StreamError> {
-    let mut out = BytesMut::new();
-    let wall_ms = ctx.io.clock.wall_ms();
-    put_peer_frame(&PeerFrame::Pong { at, wall_ms }, &mut out);
-    write(writer, out.freeze(), &*ctx.io.clock, silence_max(kind)).await
 }

@@ -23,18 +23,21 @@
 //! Delivery is not guaranteed. The transport knows nothing of Raft except which messages must not
 //! wait behind entries.
 //!
-//! Start with `handshake` and `book` (which peers are accepted), `frame` (the encoding) and `peers`
-//! (the tasks), and then read `outbox`, `dial` and `accept`.
+//! Start with `handshake` and `book` (which peers are accepted), `hello` and `frame` (the encoding)
+//! and `peers` (the handle), and then read `state`, `outbox`, `dial` and `accept`.
 
 mod accept;
 pub mod book;
 mod dial;
+mod event;
 pub mod frame;
 pub mod handshake;
+mod hello;
 mod outbox;
 pub mod peers;
 pub mod rate_limit;
 pub mod roster;
+mod state;
 #[cfg(test)]
 mod tests;
 mod tunnel;
@@ -47,4 +50,4 @@ pub use handshake::{
 };
 pub use peers::{PeerCounters, PeerEvent, Peers, RefusedBy, StartError};
 pub use roster::Roster;
-pub use tunnel::Tunnel;
+pub use state::Tunnel;

@@ -3,102 +3,27 @@
 use super::accept;
 use super::book::PeerBook;
 use super::dial;
+pub use super::event::{PeerEvent, RefusedBy, Sink};
 use super::frame::PeerFrame;
-use super::handshake::{DirectoryMark, Hello, LocalIdentity, Refusal, StreamKind};
-use super::outbox::Outbox;
+use super::handshake::{LocalIdentity, StreamKind};
 use super::rate_limit::RateLimiter;
-use super::tunnel::{self, Tunnel};
-use crate::io::{Io, TaskHandle, TaskKind};
-use crate::types::{ClusterId, NodeId, limits};
+use super::state::{Context, Counters, Inner, Peer, StreamQueue, Tunnel, lock};
+use super::tunnel;
+use crate::io::{Io, TaskKind};
+use crate::types::{NodeId, limits};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::sync::{Notify, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Maximum member list requests answered per second, in total and per host. A joining member sends
 /// only one or two.
 const ROSTER_REQUESTS_MAX: u32 = 100;
 const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
-
-/// The callback that receives the transport's events. The transport's tasks call it, so it must not
-/// block.
-pub type Sink = Arc<dyn Fn(PeerEvent) + Send + Sync>;
-
-/// An event that the transport reports to its owner.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PeerEvent {
-    /// A frame has arrived from a peer.
-    Frame {
-        /// The authenticated sender.
-        from: NodeId,
-        /// Raft messages from `from` to this member, or a node message. It is never a ping or a
-        /// pong.
-        frame: PeerFrame,
-    },
-    /// The outbound message stream to a peer is connected, and both sides have accepted each other.
-    Up {
-        /// The connected peer.
-        peer: NodeId,
-    },
-    /// The outbound message stream to a peer has ended.
-    Down {
-        /// The disconnected peer.
-        peer: NodeId,
-    },
-    /// A handshake ended in a refusal.
-    Refused {
-        /// The member that was dialed, or the ID that the dialer claimed.
-        peer: NodeId,
-        /// The cluster ID that the other side sent.
-        remote_cluster: ClusterId,
-        /// The side that refused.
-        by: RefusedBy,
-        /// The reason for the refusal.
-        refusal: Refusal,
-    },
-    /// A ping was answered. This happens about once a second while a stream is up.
-    RoundTrip {
-        /// The peer that answered.
-        peer: NodeId,
-        /// The round-trip time.
-        took: Duration,
-        /// The difference between the two wall clocks, accurate to half a round trip.
-        clock_apart: Duration,
-    },
-    /// Messages to a peer were dropped, because there is no stream or the queue is full. It is
-    /// reported once per burst.
-    Unreachable {
-        /// The intended recipient.
-        peer: NodeId,
-    },
-    /// Data passed to `send_bulk` was dropped after it had been queued.
-    BulkLost {
-        /// The intended recipient.
-        peer: NodeId,
-    },
-    /// A member has connected to this one, but this one has no outbound stream to it. Either the
-    /// member has moved from its address in the membership, or it was never passed to `set_peer`
-    /// but has proved that it belongs to the cluster. Call `set_peer` before replying to it.
-    Met {
-        /// The member that connected.
-        peer: NodeId,
-        /// The URLs at which the member says it can be dialed.
-        peer_urls: Vec<String>,
-    },
-}
-
-/// The side that refused a handshake.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RefusedBy {
-    /// This member refused the peer.
-    Us,
-    /// The peer refused this member.
-    Peer,
-}
 
 /// Why the transport did not start.
 #[derive(Debug, thiserror::Error)]
@@ -124,190 +49,6 @@ pub struct PeerCounters {
     pub send_failures: u64,
     /// Streams from the peer that broke or carried invalid data.
     pub receive_failures: u64,
-}
-
-#[derive(Debug, Default)]
-pub(super) struct Counters {
-    pub sent_bytes: AtomicU64,
-    pub received_bytes: AtomicU64,
-    pub send_failures: AtomicU64,
-    pub receive_failures: AtomicU64,
-}
-
-/// State shared by all of the transport's tasks.
-pub(super) struct Context {
-    pub io: Io,
-    pub local: LocalIdentity,
-    pub book: Arc<Mutex<PeerBook>>,
-    pub sink: Sink,
-    /// Rate limit for answering member list requests.
-    pub roster_limit: RateLimiter,
-    /// Rate limit for log lines about rejected connections.
-    pub rejection_log_limit: RateLimiter,
-}
-
-impl Context {
-    pub fn book(&self) -> MutexGuard<'_, PeerBook> {
-        lock(&self.book)
-    }
-}
-
-/// The send queue and signals of one kind of stream to one peer.
-#[derive(Debug)]
-pub(super) struct StreamQueue {
-    pub outbox: Outbox,
-    /// Notified when the peer's addresses change, to end the current stream or dial attempt.
-    pub changed: Notify,
-    /// Notified when the peer is known to be alive, to cut the backoff short.
-    pub dial_now: Notify,
-}
-
-impl StreamQueue {
-    fn new(bytes_max: usize) -> StreamQueue {
-        StreamQueue {
-            outbox: Outbox::new(bytes_max),
-            changed: Notify::new(),
-            dial_now: Notify::new(),
-        }
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct Peer {
-    pub id: NodeId,
-    addrs: Mutex<Vec<String>>,
-    messages: StreamQueue,
-    bulk: StreamQueue,
-    pub counters: Counters,
-    pub up: AtomicBool,
-    tasks: Mutex<Vec<TaskHandle>>,
-}
-
-impl Peer {
-    pub fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
-        match kind {
-            StreamKind::Messages => &self.messages,
-            StreamKind::Bulk => &self.bulk,
-            StreamKind::Tunnel => unreachable!("nothing is queued for a tunnel"),
-        }
-    }
-
-    /// Cuts the dial backoff short, because the peer is known to be alive.
-    pub fn dial_now(&self) {
-        self.messages.dial_now.notify_one();
-        self.bulk.dial_now.notify_one();
-    }
-
-    pub fn addrs(&self) -> Vec<String> {
-        lock(&self.addrs).clone()
-    }
-
-    fn stop(&self) {
-        for task in lock(&self.tasks).drain(..) {
-            task.abort();
-        }
-        self.up.store(false, Relaxed);
-        self.messages.outbox.close();
-        self.bulk.outbox.close();
-    }
-}
-
-/// The registry of inbound streams.
-#[derive(Debug, Default)]
-pub(super) struct Inbound {
-    next: u64,
-    streams: BTreeMap<u64, InboundStream>,
-    /// Set when the transport stops, so that a stream accepted at the last moment is not served.
-    closed: bool,
-}
-
-#[derive(Debug)]
-struct InboundStream {
-    cancel: Arc<Notify>,
-    /// The stream's peer, kind and data directory, once the handshake has succeeded.
-    from: Option<(NodeId, StreamKind, DirectoryMark)>,
-}
-
-impl Inbound {
-    /// Registers a new stream and returns its number, or `None` if the limit is reached or the
-    /// transport has stopped.
-    pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Tunnels (streams that relay clients) do not count toward the stream limit, up to a much
-        // higher one. A peer opens one per thread, and they must not crowd out the Raft streams.
-        let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
-        let tunnels =
-            self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
-        if self.closed || self.streams.len() - tunnels >= limits::PEER_INBOUND_MAX {
-            return None;
-        }
-        self.next += 1;
-        self.streams.insert(self.next, InboundStream { cancel, from: None });
-        Some(self.next)
-    }
-
-    /// Assigns a stream to the peer that sent `hello`. Cancels that peer's older streams of the
-    /// same kind, because the peer dials again only after giving up on them.
-    pub fn claim(&mut self, number: u64, hello: &Hello) {
-        let of = (hello.from, hello.kind);
-        // A new tunnel cancels nothing, because a peer keeps one tunnel open for each of its
-        // threads.
-        for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
-            if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
-                stream.cancel.notify_one();
-            }
-        }
-        if let Some(stream) = self.streams.get_mut(&number) {
-            stream.from = Some((hello.from, hello.kind, hello.directory));
-        }
-    }
-
-    pub fn remove(&mut self, number: u64) {
-        self.streams.remove(&number);
-    }
-
-    /// Cancels the streams whose peer and data directory satisfy `should_cancel`.
-    fn cancel(&self, should_cancel: impl Fn(NodeId, DirectoryMark) -> bool) {
-        for stream in self.streams.values() {
-            if stream.from.is_some_and(|(id, _, directory)| should_cancel(id, directory)) {
-                stream.cancel.notify_one();
-            }
-        }
-    }
-
-    /// Cancels all streams and refuses new ones.
-    fn close(&mut self) {
-        self.closed = true;
-        for stream in self.streams.values() {
-            stream.cancel.notify_one();
-        }
-    }
-}
-
-pub(super) struct Inner {
-    pub ctx: Arc<Context>,
-    peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
-    inbound: Mutex<Inbound>,
-    pub opened: mpsc::Sender<Tunnel>,
-    tunnels: Mutex<Option<mpsc::Receiver<Tunnel>>>,
-    listeners: Mutex<Vec<TaskHandle>>,
-    local_addrs: Mutex<Vec<String>>,
-    stopped: AtomicBool,
-}
-
-impl Inner {
-    pub fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
-        lock(&self.peers).get(&id).cloned()
-    }
-
-    pub fn inbound(&self) -> MutexGuard<'_, Inbound> {
-        lock(&self.inbound)
-    }
-}
-
-/// Locks a mutex, ignoring poisoning. Each guarded value changes in a single step, so a panic
-/// leaves it consistent.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The connections of one member to its peers. Clones share the same connections.

@@ -4,20 +4,18 @@
 //!
 //! A tunnel does not interpret the bytes, and ends when either side closes it.
 
-use super::dial::{self, Stream};
+use super::dial;
 use super::handshake::StreamKind;
-use super::peers::{Context, Inner, Peer};
+use super::state::{Context, Inner, Peer, Tunnel};
+use super::wire::Stream;
 use crate::io::{TaskKind, biased_select};
 use crate::types::NodeId;
 use bytes::BytesMut;
 use std::sync::Arc;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex, split};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex, split};
 
 /// Size of the buffer between the socket and the tunnel's user, in each direction.
 const BUFFER_BYTES: usize = 64 << 10;
-
-/// One end of a byte stream between two members.
-pub type Tunnel = DuplexStream;
 
 pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
     let (near, far) = duplex(BUFFER_BYTES);

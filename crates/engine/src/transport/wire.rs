@@ -1,7 +1,7 @@
 //! Reading and writing frames on a connection, with idle timeouts.
 
-use super::dial::HANDSHAKE_TIMEOUT;
 use super::frame::{Greeting, PeerFrame, decode_greeting, encode_greeting, encode_peer_frame};
+use super::hello::StreamKind;
 use crate::codec::DecodeError;
 use crate::codec::frame::{begin_frame, end_frame, frame_bytes_missing, split_frame};
 use crate::io::{Clock, ReadHalf, WriteHalf, until};
@@ -10,6 +10,10 @@ use bytes::{Bytes, BytesMut};
 use std::io;
 use std::time::Duration;
 
+/// Timeout for connecting. A host that is powered off may never answer.
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the whole handshake.
+pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Minimum and maximum capacity reserved for one read. The maximum limits what an untrusted frame
 /// length can allocate.
 const READ_BYTES_MIN: usize = 64 << 10;
@@ -131,4 +135,19 @@ pub fn put_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
     let start = begin_frame(out);
     encode_peer_frame(frame, out);
     end_frame(out, start);
+}
+
+/// Returns how long a stream may be silent before it counts as dead. Bulk data may sit in the
+/// buffers of a slow link for a long time.
+pub fn silence_max(kind: StreamKind) -> Duration {
+    match kind {
+        StreamKind::Messages => Duration::from_secs(5),
+        StreamKind::Bulk | StreamKind::Tunnel => Duration::from_secs(30),
+    }
+}
+
+/// A connection on which the handshake has succeeded.
+pub(super) struct Stream {
+    pub reader: FrameReader,
+    pub writer: Box<dyn WriteHalf>,
 }

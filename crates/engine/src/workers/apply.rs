@@ -9,19 +9,18 @@
 //! moves behind the other waiting groups.
 
 use super::file_age::{CopyWindow, FileAge};
-use super::store::StoreJob;
+pub use super::jobs::StateJob;
+use super::jobs::StoreJob;
 use crate::StateMachine;
-use crate::apply::snapshots::InstallReady;
-use crate::apply::space::{CheckpointAttempt, SpacePolicy, StoreSpace};
+pub use crate::apply::reports::Compacted;
+use crate::apply::space::{CheckpointAttempt, StoreSpace};
 use crate::apply::{AppliedBatch, Applier, Pressure};
 use crate::core::action::Action;
 use crate::core::effect::{Effect, LogEvent, answer};
 use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
 use crate::types::version::ClusterVersion;
-use crate::types::{GroupId, LogIndex, NodeId, StorageError};
-use quorate_storage::btree::CheckpointDone;
-use std::any::Any;
+use crate::types::{GroupId, LogIndex, StorageError};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
@@ -30,51 +29,6 @@ const RETRY_MS: u64 = 500;
 /// because removing one record may dirty two B+tree leaves, which the next checkpoint needs space
 /// for.
 const SHORT_COMPACT_ENTRIES: usize = 64;
-
-/// A job for the apply worker.
-#[derive(Debug)]
-pub enum StateJob {
-    /// Applies a group's committed entries.
-    Apply(ApplyJob),
-    /// Replaces the group's state with a fetched Raft snapshot.
-    Install(Box<InstallReady>),
-    /// Pins a Raft snapshot of the group for a follower.
-    Pin {
-        /// The group to take a snapshot of.
-        group: GroupId,
-        /// The follower that needs the snapshot.
-        to: NodeId,
-    },
-    /// Loads an evicted group for a waiting client.
-    Unfold(GroupId),
-    /// Reports that the running checkpoint is durable.
-    Saved(Box<CheckpointDone>),
-    /// Returns the store file's free pages to the file system, then notifies the core.
-    Defragment,
-    /// A job of the state machine's extension, from `Core::run_on_apply_worker`.
-    Extension(Box<dyn Any + Send + Sync>),
-    /// Replaces the applier's policy for using disk space.
-    SpacePolicy(SpacePolicy),
-    /// Raises the store format, and notifies the core once that is durable.
-    PrepareVersion(ClusterVersion),
-    /// Checkpoints all applied entries, then exits.
-    Stop,
-    /// Exits without a checkpoint, because the store worker has failed.
-    Abandon,
-}
-
-impl StateJob {
-    /// Returns the group whose state the job changes, or `None` for a control job. Loading an
-    /// evicted group counts as a change, so that it stays in order with the group's other jobs.
-    fn changes(&self) -> Option<GroupId> {
-        match self {
-            StateJob::Apply(job) => Some(job.group),
-            StateJob::Install(ready) => Some(ready.group),
-            StateJob::Unfold(group) => Some(*group),
-            _ => None,
-        }
-    }
-}
 
 /// The next step of the apply worker.
 #[derive(Debug)]
@@ -121,21 +75,6 @@ impl Default for StateBounds {
             turn_entries: 64,
         }
     }
-}
-
-/// Statistics of a compaction that has removed all of its obsolete records.
-#[derive(Clone, Copy, Debug)]
-pub struct Compacted {
-    /// The compacted group.
-    pub group: GroupId,
-    /// The point up to which data was removed (`Compaction::target`).
-    pub target: i64,
-    /// Number of records removed.
-    pub removed: u64,
-    /// The duration in milliseconds.
-    pub took_ms: u64,
-    /// The store's space usage afterwards.
-    pub pressure: Pressure,
 }
 
 /// The apply worker: the applier, its queues and the checkpoint schedule.

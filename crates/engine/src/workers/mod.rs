@@ -13,6 +13,7 @@
 
 pub mod apply;
 mod file_age;
+pub mod jobs;
 pub mod store;
 pub mod wal;
 

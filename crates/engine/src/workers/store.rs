@@ -1,35 +1,15 @@
 //! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
 //! snapshots to followers, and installing fetched ones.
 
-use super::apply::StateJob;
+use super::jobs::StateJob;
+pub use super::jobs::StoreJob;
 use crate::StateMachine;
-use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, Pin, SnapshotServer};
+use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
 use crate::core::action::Action;
 use crate::core::effect::Effect;
-use crate::multiraft::wire::SnapshotFetch;
-use crate::types::{NodeId, StorageError};
+use crate::types::StorageError;
 use quorate_storage::btree::{CheckpointJob, Step};
 use std::collections::VecDeque;
-
-/// A job for the store worker.
-#[derive(Debug)]
-pub enum StoreJob {
-    /// Writes a checkpoint, and reports its completion with `StateJob::Saved`.
-    Checkpoint(Box<CheckpointJob>),
-    /// Makes a pinned Raft snapshot available for followers to fetch.
-    Offer(Pin),
-    /// Answers a follower's request for a chunk of a Raft snapshot.
-    Serve {
-        /// The follower.
-        to: NodeId,
-        /// The follower's request.
-        fetch: SnapshotFetch,
-    },
-    /// Runs one step of installing a fetched Raft snapshot.
-    Install(InstallStep),
-    /// Stops the worker. Sent once the apply worker has exited.
-    Stop,
-}
 
 /// The next step of the store worker.
 #[derive(Debug)]

@@ -2,29 +2,13 @@
 //! queue is empty. A batch that does not fit on the disk blocks the queue, and is retried at the
 //! next `WalJob::Measure`.
 
+pub use super::jobs::WalJob;
 use crate::StateMachine;
 use crate::core::action::Action;
-use crate::multiraft::output::{BatchId, LogRead, WalBatch};
+use crate::multiraft::output::LogRead;
 use crate::types::StorageError;
 use quorate_storage::wal::Wal;
 use std::collections::VecDeque;
-
-/// A job for the WAL worker.
-#[derive(Debug)]
-pub enum WalJob {
-    /// Writes a batch, without syncing it.
-    Write(WalBatch),
-    /// Syncs a batch. The worker queues this itself after each write.
-    Sync(BatchId),
-    /// Reads entries back for Raft.
-    Read(LogRead),
-    /// Measures the free space and reports it with `Action::WalMeasured`. If `is_short` is set,
-    /// spare segments are deleted first.
-    Measure {
-        /// Whether disk space is short.
-        is_short: bool,
-    },
-}
 
 /// The result of one WAL maintenance step.
 #[derive(Debug)]

@@ -1,8 +1,6 @@
 //! Public keys and signature verification.
 
 use super::{Algorithm, Curve, Hash, RSA_BITS, Scheme};
-use crate::tls::pem::Pem;
-use crate::tls::x509::Certificate;
 use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
 use pkcs8::SubjectPublicKeyInfoRef;
 use pkcs8::der::Decode as _;
@@ -32,27 +30,6 @@ pub enum PublicKey {
 }
 
 impl PublicKey {
-    /// Reads the first PEM block, whatever its label: a public key, an RSA public key in PKCS#1
-    /// form, or a certificate.
-    pub fn from_pem(bytes: &[u8]) -> Result<PublicKey, String> {
-        let pem = Pem::parse(bytes);
-        let block = pem.blocks.first().ok_or_else(|| pem.missing("public key"))?;
-        if SubjectPublicKeyInfoRef::from_der(&block.der).is_ok() {
-            return PublicKey::from_spki(&block.der);
-        }
-        if let Ok(key) = pkcs1::RsaPublicKeyRef::from_der(&block.der) {
-            return PublicKey::rsa(key.modulus.as_bytes(), key.public_exponent.as_bytes());
-        }
-        match Certificate::parse(&block.der) {
-            Ok(certificate) => certificate.public_key,
-            Err(error) if block.label == "CERTIFICATE" => Err(error),
-            Err(_) => Err(format!(
-                "the first PEM block, {:?}, is neither a public key nor a certificate",
-                block.label
-            )),
-        }
-    }
-
     /// Reads a DER SubjectPublicKeyInfo.
     pub fn from_spki(der: &[u8]) -> Result<PublicKey, String> {
         let malformed = || "the public key is malformed".to_string();

@@ -1,0 +1,83 @@
+//! What the applier reports about the store: its use of space, and the results of checkpoints,
+//! compactions and defragmentations.
+
+use crate::types::GroupId;
+use quorate_storage::btree::Sizes;
+
+/// Disk and memory usage, which drives checkpoints, the quota and backpressure.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Pressure {
+    /// Entry bytes of all groups that are applied but not yet checkpointed.
+    pub unsaved_bytes: u64,
+    /// Length of the store file.
+    pub file_bytes: u64,
+    /// Size of all trees, whether or not they are written yet. The quota applies to this.
+    pub in_use_bytes: u64,
+    /// Size of the modified tree nodes that are only in memory.
+    pub dirty_bytes: u64,
+    /// Size of all tree nodes in memory, clean and dirty.
+    pub cache_bytes: u64,
+    /// Bytes available to the store as of the last check: free disk space, free pages, and the
+    /// reserve file, which sets disk space aside for checkpoints.
+    pub free_bytes: u64,
+}
+
+/// The disk space that the store needs in addition to its current usage (`Pressure`).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StoreSpace {
+    /// Disk space that the state machines may need without warning (`ApplyHooks::reserved_bytes`).
+    pub reserved_bytes: u64,
+    /// Additional bytes of disk space that a postponed checkpoint needs, or 0 if none is postponed.
+    pub missing_bytes: u64,
+}
+
+/// A number of store bytes, split by the kind of work that dirtied their pages.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Causes {
+    /// Bytes changed by applying entries.
+    pub requests: u64,
+    /// Bytes changed by background compaction.
+    pub compaction: u64,
+    /// Bytes moved by defragmentation.
+    pub defragmentation: u64,
+}
+
+impl Causes {
+    pub(super) fn background_bytes(&self) -> u64 {
+        self.compaction + self.defragmentation
+    }
+
+    /// Splits `bytes` among the causes, in the same proportions as `self`.
+    pub(super) fn share(&self, bytes: u64) -> Causes {
+        let all = u128::from(self.requests + self.background_bytes()).max(1);
+        let part = |of| (u128::from(bytes) * u128::from(of) / all) as u64;
+        let (compaction, defragmentation) = (part(self.compaction), part(self.defragmentation));
+        Causes { requests: bytes - compaction - defragmentation, compaction, defragmentation }
+    }
+}
+
+/// The result of a finished defragmentation.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Defragmented {
+    /// The store's sizes when the defragmentation began.
+    pub before: Sizes,
+    /// The store's sizes when the defragmentation ended.
+    pub after: Sizes,
+    /// Whether a client requested the defragmentation, as opposed to an automatic one.
+    pub asked: bool,
+}
+
+/// Statistics of a compaction that has removed all of its obsolete records.
+#[derive(Clone, Copy, Debug)]
+pub struct Compacted {
+    /// The compacted group.
+    pub group: GroupId,
+    /// The point up to which data was removed (`Compaction::target`).
+    pub target: i64,
+    /// Number of records removed.
+    pub removed: u64,
+    /// The duration in milliseconds.
+    pub took_ms: u64,
+    /// The store's space usage afterwards.
+    pub pressure: Pressure,
+}

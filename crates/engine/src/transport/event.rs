@@ -1,0 +1,83 @@
+//! The events that the transport reports to its owner.
+
+use super::frame::PeerFrame;
+use super::handshake::Refusal;
+use crate::types::{ClusterId, NodeId};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// The callback that receives the transport's events. The transport's tasks call it, so it must not
+/// block.
+pub type Sink = Arc<dyn Fn(PeerEvent) + Send + Sync>;
+
+/// An event that the transport reports to its owner.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum PeerEvent {
+    /// A frame has arrived from a peer.
+    Frame {
+        /// The authenticated sender.
+        from: NodeId,
+        /// Raft messages from `from` to this member, or a node message. It is never a ping or a
+        /// pong.
+        frame: PeerFrame,
+    },
+    /// The outbound message stream to a peer is connected, and both sides have accepted each other.
+    Up {
+        /// The connected peer.
+        peer: NodeId,
+    },
+    /// The outbound message stream to a peer has ended.
+    Down {
+        /// The disconnected peer.
+        peer: NodeId,
+    },
+    /// A handshake ended in a refusal.
+    Refused {
+        /// The member that was dialed, or the ID that the dialer claimed.
+        peer: NodeId,
+        /// The cluster ID that the other side sent.
+        remote_cluster: ClusterId,
+        /// The side that refused.
+        by: RefusedBy,
+        /// The reason for the refusal.
+        refusal: Refusal,
+    },
+    /// A ping was answered. This happens about once a second while a stream is up.
+    RoundTrip {
+        /// The peer that answered.
+        peer: NodeId,
+        /// The round-trip time.
+        took: Duration,
+        /// The difference between the two wall clocks, accurate to half a round trip.
+        clock_apart: Duration,
+    },
+    /// Messages to a peer were dropped, because there is no stream or the queue is full. It is
+    /// reported once per burst.
+    Unreachable {
+        /// The intended recipient.
+        peer: NodeId,
+    },
+    /// Data passed to `send_bulk` was dropped after it had been queued.
+    BulkLost {
+        /// The intended recipient.
+        peer: NodeId,
+    },
+    /// A member has connected to this one, but this one has no outbound stream to it. Either the
+    /// member has moved from its address in the membership, or it was never passed to `set_peer`
+    /// but has proved that it belongs to the cluster. Call `set_peer` before replying to it.
+    Met {
+        /// The member that connected.
+        peer: NodeId,
+        /// The URLs at which the member says it can be dialed.
+        peer_urls: Vec<String>,
+    },
+}
+
+/// The side that refused a handshake.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RefusedBy {
+    /// This member refused the peer.
+    Us,
+    /// The peer refused this member.
+    Peer,
+}

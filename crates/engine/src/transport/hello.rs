@@ -1,0 +1,162 @@
+//! The `Hello` with which each side of a connection introduces itself, and its encoding.
+//! `handshake` has the rules for accepting one.
+
+use crate::codec::varint::{put_bytes, put_strings};
+use crate::codec::{DecodeError, Reader};
+use crate::types::{ClusterId, Incarnation, NodeId};
+use bytes::{BufMut, BytesMut};
+use sha1::{Digest, Sha1};
+use std::fmt;
+
+/// The purpose of a stream between two members.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum StreamKind {
+    /// Raft messages, and the other messages between members that are not bulk data.
+    Messages,
+    /// Snapshots and other transfers that are not latency-sensitive.
+    Bulk,
+    /// Relayed client requests and their responses, as unframed bytes (`tunnel`).
+    Tunnel,
+}
+
+/// A one-way hash of an incarnation, the secret random ID of a data directory. It identifies the
+/// directory without revealing that ID.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct DirectoryMark(pub u64);
+
+impl DirectoryMark {
+    /// Hashes an incarnation, the secret ID of a data directory, into a value that is safe to send.
+    pub fn of(incarnation: Incarnation) -> DirectoryMark {
+        DirectoryMark(keyed(incarnation, &[]))
+    }
+}
+
+impl fmt::Display for DirectoryMark {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:x}", self.0)
+    }
+}
+
+/// A hash that identifies the initial state from which a member's Raft logs start.
+///
+/// It is sent as build metadata in the server version, as in `0.1.0+state.0123456789abcdef`.
+/// Releases that do not know about fingerprints ignore that suffix.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Fingerprint(pub u64);
+
+impl Fingerprint {
+    const IN_VERSION: &str = "+state.";
+
+    /// Parses the 16 hexadecimal digits that `Display` writes.
+    pub fn parse(text: &str) -> Option<Fingerprint> {
+        u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(Fingerprint)
+    }
+
+    /// The fingerprint in a peer's server version, if it has one.
+    pub fn in_version(server_version: &str) -> Option<Fingerprint> {
+        Fingerprint::parse(server_version.split_once(Fingerprint::IN_VERSION)?.1)
+    }
+
+    /// `version` with this fingerprint appended.
+    pub fn append_to(self, version: &str) -> String {
+        format!("{version}{}{self}", Fingerprint::IN_VERSION)
+    }
+}
+
+impl fmt::Display for Fingerprint {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Keyed hashes that prove knowledge of a data directory's secret ID (its incarnation). They are
+/// valid for one stream only. 0 means no proof.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Proofs {
+    /// Proves that the sender knows the secret ID of its own data directory.
+    pub own: u64,
+    /// Proves that the sender knows the receiver's secret data directory ID. That ID is published
+    /// only in the root group's log, so the sender must have read that log.
+    pub yours: u64,
+}
+
+/// The message with which one side of a stream introduces itself.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Hello {
+    /// The newest cluster version that the sender supports.
+    pub protocol_version: u32,
+    /// The sender's cluster.
+    pub cluster: ClusterId,
+    /// The sender's member ID.
+    pub from: NodeId,
+    /// The member that the sender expects at the other end.
+    pub to: NodeId,
+    /// The hash of the ID of the sender's data directory.
+    pub directory: DirectoryMark,
+    /// A random number for this stream, which the other side's proofs must cover.
+    pub nonce: u64,
+    /// The sender's proofs of identity. They are empty in the dialer's first hello.
+    pub proofs: Proofs,
+    /// The purpose of the stream.
+    pub kind: StreamKind,
+    /// The sender's release, possibly followed by a hash of its initial state (`Fingerprint`).
+    pub server_version: String,
+    /// The sender's peer URLs. They let a lagging member dial a member that it does not know yet.
+    pub peer_urls: Vec<String>,
+}
+
+/// Hashes `about`, keyed with a data directory's secret ID. The result cannot be computed without
+/// that ID, and does not reveal it.
+pub(super) fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
+    let mut hash = Sha1::new();
+    hash.update(secret.0.to_le_bytes());
+    about.iter().for_each(|number| hash.update(number.to_le_bytes()));
+    let head: [u8; 8] = hash.finalize()[..8].try_into().expect("SHA-1 has 20 bytes");
+    u64::from_le_bytes(head)
+}
+
+/// Appends a hello: `protocol version u32 | cluster, from, to, directory, nonce and two proofs,
+/// each u64 | stream kind | server version | peer URLs`.
+pub fn encode_hello(hello: &Hello, out: &mut BytesMut) {
+    out.put_u32_le(hello.protocol_version);
+    let Proofs { own, yours } = hello.proofs;
+    let (cluster, from, to) = (hello.cluster.0, hello.from.0, hello.to.0);
+    for number in [cluster, from, to, hello.directory.0, hello.nonce, own, yours] {
+        out.put_u64_le(number);
+    }
+    out.put_u8(match hello.kind {
+        StreamKind::Messages => 0,
+        StreamKind::Bulk => 1,
+        StreamKind::Tunnel => 2,
+    });
+    put_bytes(out, hello.server_version.as_bytes());
+    put_strings(out, &hello.peer_urls);
+}
+
+/// Decodes what `encode_hello` wrote.
+pub fn decode_hello(r: &mut Reader<'_>) -> Result<Hello, DecodeError> {
+    let protocol_version = r.u32_le("protocol version")?;
+    let cluster = ClusterId(r.u64_le("cluster id")?);
+    let (from, to) = (NodeId(r.u64_le("dialer's id")?), NodeId(r.u64_le("acceptor's id")?));
+    let (directory, nonce) = (DirectoryMark(r.u64_le("directory")?), r.u64_le("nonce")?);
+    let proofs = Proofs { own: r.u64_le("proof")?, yours: r.u64_le("second proof")? };
+    let unknown = r.error("known kind of stream");
+    let kind = match r.u8("kind of stream")? {
+        0 => StreamKind::Messages,
+        1 => StreamKind::Bulk,
+        2 => StreamKind::Tunnel,
+        _ => return Err(unknown),
+    };
+    Ok(Hello {
+        protocol_version,
+        cluster,
+        from,
+        to,
+        directory,
+        nonce,
+        proofs,
+        kind,
+        server_version: r.string("server version")?,
+        peer_urls: r.list(1, "peer URLs", |r| r.string("peer URL"))?,
+    })
+}

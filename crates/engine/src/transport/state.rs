@@ -1,0 +1,202 @@
+//! The state that the transport's tasks share: each peer's queues and counters, and the registry of
+//! inbound streams.
+
+use super::book::PeerBook;
+use super::event::Sink;
+use super::handshake::{DirectoryMark, Hello, LocalIdentity, StreamKind};
+use super::outbox::Outbox;
+use super::rate_limit::RateLimiter;
+use crate::io::{Io, TaskHandle};
+use crate::types::{NodeId, limits};
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use tokio::io::DuplexStream;
+use tokio::sync::{Notify, mpsc};
+
+/// One end of a byte stream between two members.
+pub type Tunnel = DuplexStream;
+
+#[derive(Debug, Default)]
+pub(super) struct Counters {
+    pub sent_bytes: AtomicU64,
+    pub received_bytes: AtomicU64,
+    pub send_failures: AtomicU64,
+    pub receive_failures: AtomicU64,
+}
+
+/// State shared by all of the transport's tasks.
+pub(super) struct Context {
+    pub io: Io,
+    pub local: LocalIdentity,
+    pub book: Arc<Mutex<PeerBook>>,
+    pub sink: Sink,
+    /// Rate limit for answering member list requests.
+    pub roster_limit: RateLimiter,
+    /// Rate limit for log lines about rejected connections.
+    pub rejection_log_limit: RateLimiter,
+}
+
+impl Context {
+    pub fn book(&self) -> MutexGuard<'_, PeerBook> {
+        lock(&self.book)
+    }
+}
+
+/// The send queue and signals of one kind of stream to one peer.
+#[derive(Debug)]
+pub(super) struct StreamQueue {
+    pub outbox: Outbox,
+    /// Notified when the peer's addresses change, to end the current stream or dial attempt.
+    pub changed: Notify,
+    /// Notified when the peer is known to be alive, to cut the backoff short.
+    pub dial_now: Notify,
+}
+
+impl StreamQueue {
+    pub fn new(bytes_max: usize) -> StreamQueue {
+        StreamQueue {
+            outbox: Outbox::new(bytes_max),
+            changed: Notify::new(),
+            dial_now: Notify::new(),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Peer {
+    pub id: NodeId,
+    pub addrs: Mutex<Vec<String>>,
+    pub messages: StreamQueue,
+    pub bulk: StreamQueue,
+    pub counters: Counters,
+    pub up: AtomicBool,
+    pub tasks: Mutex<Vec<TaskHandle>>,
+}
+
+impl Peer {
+    pub fn stream_queue(&self, kind: StreamKind) -> &StreamQueue {
+        match kind {
+            StreamKind::Messages => &self.messages,
+            StreamKind::Bulk => &self.bulk,
+            StreamKind::Tunnel => unreachable!("nothing is queued for a tunnel"),
+        }
+    }
+
+    /// Cuts the dial backoff short, because the peer is known to be alive.
+    pub fn dial_now(&self) {
+        self.messages.dial_now.notify_one();
+        self.bulk.dial_now.notify_one();
+    }
+
+    pub fn addrs(&self) -> Vec<String> {
+        lock(&self.addrs).clone()
+    }
+
+    pub fn stop(&self) {
+        for task in lock(&self.tasks).drain(..) {
+            task.abort();
+        }
+        self.up.store(false, Relaxed);
+        self.messages.outbox.close();
+        self.bulk.outbox.close();
+    }
+}
+
+/// The registry of inbound streams.
+#[derive(Debug, Default)]
+pub(super) struct Inbound {
+    next: u64,
+    streams: BTreeMap<u64, InboundStream>,
+    /// Set when the transport stops, so that a stream accepted at the last moment is not served.
+    closed: bool,
+}
+
+impl Inbound {
+    /// Registers a new stream and returns its number, or `None` if the limit is reached or the
+    /// transport has stopped.
+    pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
+        // Tunnels (streams that relay clients) do not count toward the stream limit, up to a much
+        // higher one. A peer opens one per thread, and they must not crowd out the Raft streams.
+        let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
+        let tunnels =
+            self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
+        if self.closed || self.streams.len() - tunnels >= limits::PEER_INBOUND_MAX {
+            return None;
+        }
+        self.next += 1;
+        self.streams.insert(self.next, InboundStream { cancel, from: None });
+        Some(self.next)
+    }
+
+    /// Assigns a stream to the peer that sent `hello`. Cancels that peer's older streams of the
+    /// same kind, because the peer dials again only after giving up on them.
+    pub fn claim(&mut self, number: u64, hello: &Hello) {
+        let of = (hello.from, hello.kind);
+        // A new tunnel cancels nothing, because a peer keeps one tunnel open for each of its
+        // threads.
+        for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
+            if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
+                stream.cancel.notify_one();
+            }
+        }
+        if let Some(stream) = self.streams.get_mut(&number) {
+            stream.from = Some((hello.from, hello.kind, hello.directory));
+        }
+    }
+
+    pub fn remove(&mut self, number: u64) {
+        self.streams.remove(&number);
+    }
+
+    /// Cancels the streams whose peer and data directory satisfy `should_cancel`.
+    pub fn cancel(&self, should_cancel: impl Fn(NodeId, DirectoryMark) -> bool) {
+        for stream in self.streams.values() {
+            if stream.from.is_some_and(|(id, _, directory)| should_cancel(id, directory)) {
+                stream.cancel.notify_one();
+            }
+        }
+    }
+
+    /// Cancels all streams and refuses new ones.
+    pub fn close(&mut self) {
+        self.closed = true;
+        for stream in self.streams.values() {
+            stream.cancel.notify_one();
+        }
+    }
+}
+
+#[derive(Debug)]
+struct InboundStream {
+    cancel: Arc<Notify>,
+    /// The stream's peer, kind and data directory, once the handshake has succeeded.
+    from: Option<(NodeId, StreamKind, DirectoryMark)>,
+}
+
+pub(super) struct Inner {
+    pub ctx: Arc<Context>,
+    pub peers: Mutex<BTreeMap<NodeId, Arc<Peer>>>,
+    pub inbound: Mutex<Inbound>,
+    pub opened: mpsc::Sender<Tunnel>,
+    pub tunnels: Mutex<Option<mpsc::Receiver<Tunnel>>>,
+    pub listeners: Mutex<Vec<TaskHandle>>,
+    pub local_addrs: Mutex<Vec<String>>,
+    pub stopped: AtomicBool,
+}
+
+impl Inner {
+    pub fn peer(&self, id: NodeId) -> Option<Arc<Peer>> {
+        lock(&self.peers).get(&id).cloned()
+    }
+
+    pub fn inbound(&self) -> MutexGuard<'_, Inbound> {
+        lock(&self.inbound)
+    }
+}
+
+/// Locks a mutex, ignoring poisoning. Each guarded value changes in a single step, so a panic
+/// leaves it consistent.
+pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,92 @@
+//! The jobs that the core and the workers queue for each worker.
+
+use crate::apply::policy::SpacePolicy;
+use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};
+use crate::multiraft::output::{ApplyJob, BatchId, LogRead, WalBatch};
+use crate::multiraft::wire::SnapshotFetch;
+use crate::types::version::ClusterVersion;
+use crate::types::{GroupId, NodeId};
+use quorate_storage::btree::{CheckpointDone, CheckpointJob};
+use std::any::Any;
+
+/// A job for the WAL worker.
+#[derive(Debug)]
+pub enum WalJob {
+    /// Writes a batch, without syncing it.
+    Write(WalBatch),
+    /// Syncs a batch. The worker queues this itself after each write.
+    Sync(BatchId),
+    /// Reads entries back for Raft.
+    Read(LogRead),
+    /// Measures the free space and reports it with `Action::WalMeasured`. If `is_short` is set,
+    /// spare segments are deleted first.
+    Measure {
+        /// Whether disk space is short.
+        is_short: bool,
+    },
+}
+
+/// A job for the apply worker.
+#[derive(Debug)]
+pub enum StateJob {
+    /// Applies a group's committed entries.
+    Apply(ApplyJob),
+    /// Replaces the group's state with a fetched Raft snapshot.
+    Install(Box<InstallReady>),
+    /// Pins a Raft snapshot of the group for a follower.
+    Pin {
+        /// The group to take a snapshot of.
+        group: GroupId,
+        /// The follower that needs the snapshot.
+        to: NodeId,
+    },
+    /// Loads an evicted group for a waiting client.
+    Unfold(GroupId),
+    /// Reports that the running checkpoint is durable.
+    Saved(Box<CheckpointDone>),
+    /// Returns the store file's free pages to the file system, then notifies the core.
+    Defragment,
+    /// A job of the state machine's extension, from `Core::run_on_apply_worker`.
+    Extension(Box<dyn Any + Send + Sync>),
+    /// Replaces the applier's policy for using disk space.
+    SpacePolicy(SpacePolicy),
+    /// Raises the store format, and notifies the core once that is durable.
+    PrepareVersion(ClusterVersion),
+    /// Checkpoints all applied entries, then exits.
+    Stop,
+    /// Exits without a checkpoint, because the store worker has failed.
+    Abandon,
+}
+
+impl StateJob {
+    /// Returns the group whose state the job changes, or `None` for a control job. Loading an
+    /// evicted group counts as a change, so that it stays in order with the group's other jobs.
+    pub(super) fn changes(&self) -> Option<GroupId> {
+        match self {
+            StateJob::Apply(job) => Some(job.group),
+            StateJob::Install(ready) => Some(ready.group),
+            StateJob::Unfold(group) => Some(*group),
+            _ => None,
+        }
+    }
+}
+
+/// A job for the store worker.
+#[derive(Debug)]
+pub enum StoreJob {
+    /// Writes a checkpoint, and reports its completion with `StateJob::Saved`.
+    Checkpoint(Box<CheckpointJob>),
+    /// Makes a pinned Raft snapshot available for followers to fetch.
+    Offer(Pin),
+    /// Answers a follower's request for a chunk of a Raft snapshot.
+    Serve {
+        /// The follower.
+        to: NodeId,
+        /// The follower's request.
+        fetch: SnapshotFetch,
+    },
+    /// Runs one step of installing a fetched Raft snapshot.
+    Install(InstallStep),
+    /// Stops the worker. Sent once the apply worker has exited.
+    Stop,
+}
