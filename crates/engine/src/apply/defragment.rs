@@ -97,7 +97,7 @@ impl<M: StateMachine> Applier<M> {
     /// Begins an automatic defragmentation if the file is much larger than its contents
     /// (`is_too_long`) and no checkpoint is waiting for disk space.
     pub fn defragment_if_worth_it(&mut self) {
-        if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
+        if self.defragmentation.is_none() && self.is_too_long() && !self.is_checkpoint_postponed() {
             self.begin_defragmentation(false);
         }
     }
@@ -117,7 +117,7 @@ impl<M: StateMachine> Applier<M> {
     /// compactions, which the driver runs anyway.
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
-        if self.is_held_back() {
+        if self.is_checkpoint_postponed() {
             // The disk is full, so the next step will give up. Delay that step while compactions
             // are running, because they may free enough space.
             return self.compacting().next().is_none();
@@ -141,7 +141,7 @@ impl<M: StateMachine> Applier<M> {
             return Ok(None);
         }
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
-        if self.is_held_back() {
+        if self.is_checkpoint_postponed() {
             self.store.pack(None);
             let Defragmentation { before, asked, .. } = running;
             return Ok(Some(Defragmented { before, after: self.store.sizes(), asked }));

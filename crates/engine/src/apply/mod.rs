@@ -136,7 +136,7 @@ pub struct Applier<M: StateMachine> {
     pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
     compacting: BTreeSet<GroupId>,
-    begun: Vec<(GroupId, LogIndex, M::View)>,
+    opened: Vec<(GroupId, LogIndex, M::View)>,
     /// The root group's applied index in the older of the two checkpoints. Zero until this process
     /// has finished a checkpoint.
     root_checkpointed: LogIndex,
@@ -189,7 +189,7 @@ impl<M: StateMachine> Applier<M> {
             free_checked_at_bytes: 0,
             applied_bytes: 0,
             pending_snapshots: Vec::new(),
-            begun: Vec::new(),
+            opened: Vec::new(),
             root_checkpointed: LogIndex::ZERO,
             next_pin: origin | 1,
             checkpoints: 0,
@@ -389,7 +389,7 @@ impl<M: StateMachine> Applier<M> {
             .any(|state| !state.deferred.is_empty())
     }
     fn is_background_work_ahead(&self) -> bool {
-        let limit = match self.is_held_back() {
+        let limit = match self.is_checkpoint_postponed() {
             // A checkpoint is waiting for disk space, and only more compaction can shrink it. So
             // let compaction continue until the cache is full.
             true => self.cache_bytes_max,
@@ -443,7 +443,7 @@ impl<M: StateMachine> Applier<M> {
     /// Takes the groups that were created or loaded since the last call, each with its applied
     /// index and view at that time.
     pub fn take_opened(&mut self) -> Vec<(GroupId, LogIndex, M::View)> {
-        std::mem::take(&mut self.begun)
+        std::mem::take(&mut self.opened)
     }
 
     /// Replaces the cluster's membership and catalogue with those in a Raft snapshot of the root

@@ -70,13 +70,13 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns whether the last attempt to begin a checkpoint lacked disk space.
-    pub fn is_held_back(&self) -> bool {
+    pub fn is_checkpoint_postponed(&self) -> bool {
         self.space.missing_bytes > 0
     }
 
     /// Returns whether the core has reported low disk space, or a checkpoint is held back.
     pub fn is_short_of_space(&self) -> bool {
-        self.space.policy.is_short || self.is_held_back()
+        self.space.policy.is_short || self.is_checkpoint_postponed()
     }
 
     /// Returns whether an empty checkpoint (only a meta page) should begin, to free space or to

@@ -467,7 +467,7 @@ struct Recovery {
     /// after it, or were destroyed or moved away.
     orphans: BTreeMap<GroupId, GroupLog>,
     /// Records for recovery to append to the WAL, because a crash kept them from being written.
-    amends: Vec<Record>,
+    repair_records: Vec<Record>,
 }
 
 impl Recovery {
@@ -498,7 +498,7 @@ impl Recovery {
         if !metas.contains_key(&GroupId::ROOT) {
             return Err(BootError::StoreEmpty { path });
         }
-        let mut amends = Vec::new();
+        let mut repair_records = Vec::new();
         let mut replicas = Vec::new();
         for (group, bytes) in metas {
             let meta = GroupMeta::decode(&bytes, &path)?;
@@ -510,13 +510,13 @@ impl Recovery {
                 // entries.
                 None if meta.is_as_installed() => {
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
-                    amends.push(Record::HardState { group, hard });
-                    amends.push(Record::LogStart { group, index, term });
+                    repair_records.push(Record::HardState { group, hard });
+                    repair_records.push(Record::LogStart { group, index, term });
                     GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
                 }
                 None => return Err(BootError::GroupMissing { group }),
             };
-            reconcile(group, &meta, &mut log, &mut amends)?;
+            reconcile(group, &meta, &mut log, &mut repair_records)?;
             let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
             replicas.push((group, boot));
         }
@@ -536,7 +536,7 @@ impl Recovery {
                 return Err(BootError::Gap { group, applied, log_start: log.start.0 });
             }
         }
-        Ok(Recovery { wal, replicas, orphans: logs, amends })
+        Ok(Recovery { wal, replicas, orphans: logs, repair_records })
     }
 
     fn run<M: StateMachine>(
@@ -545,7 +545,7 @@ impl Recovery {
         mut config: BootConfig<M>,
         lock: Box<dyn DiskLock>,
     ) -> Result<Engine<M>, BootError> {
-        let Recovery { wal, replicas, orphans, amends } = self;
+        let Recovery { wal, replicas, orphans, repair_records } = self;
         let path = config.store_path();
         // Make the rename of the store to `db` durable: a bootstrap or restore may have been killed
         // right after it. If a power failure undid the rename later, a member that has run would
@@ -583,10 +583,12 @@ impl Recovery {
             );
         }
         let mut wal = wal.open()?;
-        let log_starts_amended =
-            amends.iter().filter(|record| matches!(record, Record::LogStart { .. })).count() as u64;
-        if !amends.is_empty() {
-            wal.write(&Batch { records: amends })?;
+        let log_starts_amended = repair_records
+            .iter()
+            .filter(|record| matches!(record, Record::LogStart { .. }))
+            .count() as u64;
+        if !repair_records.is_empty() {
+            wal.write(&Batch { records: repair_records })?;
             wal.sync()?;
         }
         record_wal_dir(&*disk, &config)?;
@@ -636,12 +638,12 @@ fn logged(log: GroupLog) -> quorate_raft::Boot {
 }
 
 /// Checks a group's Raft log against its state in the store, following the table in the module
-/// documentation. Repairs `log` where possible, and adds the corresponding WAL records to `amends`.
+/// documentation. Repairs `log` where possible, and adds the corresponding WAL records to `repair_records`.
 fn reconcile(
     group: GroupId,
     meta: &GroupMeta,
     log: &mut GroupLog,
-    amends: &mut Vec<Record>,
+    repair_records: &mut Vec<Record>,
 ) -> Result<(), BootError> {
     let applied = meta.applied;
     if applied < log.start.0 {
@@ -655,7 +657,7 @@ fn reconcile(
         // any later entries continue a history that was not committed.
         let (hard, start) = (log.hard, (applied, meta.term));
         *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
-        amends.push(Record::LogStart { group, index: applied, term: meta.term });
+        repair_records.push(Record::LogStart { group, index: applied, term: meta.term });
     }
     let mut hard = log.hard;
     if hard.term < meta.term {
@@ -665,7 +667,7 @@ fn reconcile(
     hard.commit = hard.commit.max(applied).min(log.last);
     if hard != log.hard {
         log.hard = hard;
-        amends.push(Record::HardState { group, hard });
+        repair_records.push(Record::HardState { group, hard });
     }
     Ok(())
 }

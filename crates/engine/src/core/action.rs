@@ -1,7 +1,7 @@
 //! The core's inputs (`Action`) and its responses to requests (`Answer`). Its outputs are in
 //! `super::effect`. Times are in milliseconds on the process's monotonic clock.
 
-pub use super::events::Difference;
+pub use super::events::HashMismatch;
 use crate::StateMachine;
 use crate::apply::reports::StoreSpace;
 use crate::apply::snapshot_steps::ChunkInstalled;

@@ -2,7 +2,7 @@
 //! changes to the cluster's state.
 
 use super::action::StopReason;
-use super::effect::{Effect, LogEvent};
+use super::effect::Effect;
 use super::{Core, events};
 use crate::StateMachine;
 use crate::apply::AppliedBatch;
@@ -21,8 +21,8 @@ impl<M: StateMachine> Core<M> {
         entry.state_hash = (entry.applied, batch.state_hash);
         entry.follow_hash(batch.sampled_hashes);
         if let Some(alarms) = batch.alarms {
-            let news = events::of_alarms(group, &entry.alarms, &alarms).into_iter();
-            self.out.extend(news.map(|news| Effect::Report(LogEvent::Cluster(news))));
+            let reports = events::of_alarms(group, &entry.alarms, &alarms).into_iter();
+            self.out.extend(reports.map(Effect::Report));
             let has_nospace = |all: &[(_, _)]| all.iter().any(|it| it.1 == AlarmKind::NoSpace);
             entry.is_disarmed |= has_nospace(&entry.alarms) && !has_nospace(&alarms);
             entry.alarms = alarms;
@@ -42,9 +42,9 @@ impl<M: StateMachine> Core<M> {
         M::Extension::on_changes(self, group, batch.changes, batch.replaced.is_some());
         let root_before = batch.root.is_some().then(|| self.root.clone());
         if let Some(root) = batch.root {
-            let news = events::of_members(&self.root, &root).into_iter();
-            let news = news.chain(events::of_moves(&self.root, &root));
-            self.out.extend(news.map(|news| Effect::Report(LogEvent::Cluster(news))));
+            let reports = events::of_members(&self.root, &root).into_iter();
+            let reports = reports.chain(events::of_moves(&self.root, &root));
+            self.out.extend(reports.map(Effect::Report));
             self.root = root.clone();
             self.out.push(Effect::Root(root));
         }

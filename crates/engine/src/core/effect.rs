@@ -14,21 +14,15 @@
 use super::action::{
     Action, AnswerOf, INTERNAL_SEQ, NotAdmitted, RequestResult, StopReason, Token,
 };
-use super::disk_report::DiskReport;
-use super::events::{ClusterEvent, Difference};
 use crate::StateMachine;
-use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::cluster::state::ClusterState;
 use crate::extension::{ApplyHooks, EffectOf};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{GroupId, LogIndex, NodeId};
-use crate::workers::jobs::{StateJob, StoreJob, WalJob};
-use quorate_raft::types::message::SnapshotMeta;
-use quorate_storage::btree::Sizes;
+use crate::workers::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use std::collections::BTreeMap;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 /// An output of the core or of a worker, for the driver to execute.
@@ -39,7 +33,7 @@ pub enum Effect<M: StateMachine> {
     /// Queue a job for the WAL worker.
     Log(WalJob),
     /// Queue a job for the apply worker.
-    State(StateJob),
+    State(ApplyWorkerJob),
     /// Queue a job for the store worker.
     Store(StoreJob),
 
@@ -103,72 +97,19 @@ pub enum Effect<M: StateMachine> {
     Wake(GroupId),
 
     /// An event for logs and metrics only.
-    Report(LogEvent),
+    Report(Event),
     /// The member must stop.
     Stop(StopReason),
-}
-
-/// An event that is reported in logs and metrics, and has no other effect.
-#[derive(Debug)]
-pub enum LogEvent {
-    /// An event of a group's Raft replica.
-    Note(GroupId, quorate_raft::Note),
-    /// The replicas of a group have different state hashes.
-    Difference(GroupId, Difference),
-    /// A change of leader, membership, placement or alarms.
-    Cluster(ClusterEvent),
-    /// Space is available again, and the NOSPACE alarm is about to be disarmed.
-    Room(GroupId),
-    /// The free space of the disks, or what the member does about it, has changed.
-    Disk(DiskReport),
-    /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
-    SnapshotTooLarge(GroupId),
-    /// A Raft snapshot was pinned for a follower.
-    Offered {
-        /// The snapshot's group.
-        group: GroupId,
-        /// The follower that needs the snapshot.
-        to: NodeId,
-        /// The snapshot's index, term and configuration.
-        meta: SnapshotMeta,
-    },
-    /// A fetched Raft snapshot has replaced the group's state.
-    Installed {
-        /// The snapshot's group.
-        group: GroupId,
-        /// The snapshot's index, term and configuration.
-        meta: SnapshotMeta,
-    },
-    /// A checkpoint is durable. Carries the bytes that it wrote, by cause.
-    Saved(Causes),
-    /// A background compaction has finished.
-    Compacted(Compacted),
-    /// A defragmentation has begun.
-    Defragments {
-        /// The store file.
-        path: PathBuf,
-        /// The store's sizes at the start.
-        sizes: Sizes,
-    },
-    /// A defragmentation has finished.
-    Defragmented {
-        /// The store file.
-        path: PathBuf,
-        /// The defragmentation's result.
-        done: Defragmented,
-        /// The duration in milliseconds.
-        took_ms: u64,
-    },
 }
 
 impl<M: StateMachine> Effect<M> {
     /// Returns the key by which the effects of one iteration are stably sorted. WAL jobs sort near
     /// the end, so that messages and responses do not wait for the disk.
-    pub(super) fn place(&self) -> u8 {
+    pub(super) fn sort_key(&self) -> u8 {
         match self {
             Effect::Roles { .. } => 0,
             Effect::Send { .. } => 1,
-            Effect::State(StateJob::Apply(_)) => 2,
+            Effect::State(ApplyWorkerJob::Apply(_)) => 2,
             // Before the responses, so that a client that changed the membership sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,

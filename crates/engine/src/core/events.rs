@@ -1,20 +1,25 @@
-//! Cluster events that the core reports: changes of leader, membership and alarms. The frontend
-//! logs them, and the simulator inspects them.
+//! The events that the core and the workers report. The frontend logs and counts them, and the
+//! simulator inspects them. No logic depends on them.
 //!
-//! Each member reports an event when it has applied the change or its Raft replica has observed it.
-//! No logic depends on these events.
+//! Each member reports a change of leader, membership or alarms when it has applied the change or
+//! its Raft replica has observed it.
 
+use super::disk_report::DiskReport;
+use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::cluster::state::ClusterState;
 use crate::types::placement::{Members, Reason};
 use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId, LogIndex, Member, NodeId, Term};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::Sizes;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
-/// A cluster event that is worth logging.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum ClusterEvent {
+/// An event that is reported in logs and metrics, and has no other effect.
+#[derive(Debug)]
+pub enum Event {
     /// This member has observed a leader change. `NodeId::NONE` means no leader.
-    Leader {
+    LeaderChanged {
         /// The group whose leader changed.
         group: GroupId,
         /// The group's current term.
@@ -34,7 +39,7 @@ pub enum ClusterEvent {
         for_ms: u64,
         /// The voters that this member is not connected to. If they include a quorum, no leader can
         /// be elected here.
-        away: Vec<NodeId>,
+        unreachable: Vec<NodeId>,
     },
     /// A member was added to the cluster.
     MemberAdded(Member),
@@ -45,12 +50,12 @@ pub enum ClusterEvent {
     /// A voter became a learner.
     MemberDemoted(Member),
     /// A member's peer URLs changed.
-    MemberMoved(Member),
+    MemberUrlsChanged(Member),
     /// A member has started and published its name, client URLs and data directory ID.
     MemberPublished(Member),
     /// A group's replicas have been assigned to a new set of members (the target), or have finished
     /// moving there.
-    GroupMoves {
+    ReplicasMoving {
         /// The group's name.
         name: String,
         /// The members that are to host the group.
@@ -82,46 +87,104 @@ pub enum ClusterEvent {
         alarm: AlarmKind,
     },
     /// The cluster version was raised.
-    ClusterVersion(ClusterVersion),
+    ClusterVersionRaised(ClusterVersion),
     /// This member dropped a proposal that a peer had forwarded, because it would be unable to
     /// apply it.
     ProposalDropped {
         /// The peer that forwarded the proposal.
         from: NodeId,
     },
+    /// An event of a group's Raft replica.
+    Raft(GroupId, quorate_raft::Note),
+    /// The replicas of a group have different state hashes.
+    HashMismatch(GroupId, HashMismatch),
+    /// Space is available again, and the NOSPACE alarm is about to be disarmed.
+    SpaceRecovered(GroupId),
+    /// The free space of the disks, or what the member does about it, has changed.
+    DiskChanged(DiskReport),
+    /// A snapshot that was being fetched does not fit on the disk. It is tried again later.
+    SnapshotTooLarge(GroupId),
+    /// A Raft snapshot was pinned for a follower.
+    SnapshotOffered {
+        /// The snapshot's group.
+        group: GroupId,
+        /// The follower that needs the snapshot.
+        to: NodeId,
+        /// The snapshot's index, term and configuration.
+        meta: SnapshotMeta,
+    },
+    /// A fetched Raft snapshot has replaced the group's state.
+    SnapshotInstalled {
+        /// The snapshot's group.
+        group: GroupId,
+        /// The snapshot's index, term and configuration.
+        meta: SnapshotMeta,
+    },
+    /// A checkpoint is durable. Carries the bytes that it wrote, by cause.
+    Checkpointed(Causes),
+    /// A background compaction has finished.
+    Compacted(Compacted),
+    /// A defragmentation has begun.
+    DefragmentationStarted {
+        /// The store file.
+        path: PathBuf,
+        /// The store's sizes at the start.
+        sizes: Sizes,
+    },
+    /// A defragmentation has finished.
+    Defragmented {
+        /// The store file.
+        path: PathBuf,
+        /// The defragmentation's result.
+        done: Defragmented,
+        /// The duration in milliseconds.
+        took_ms: u64,
+    },
 }
 
-impl ClusterEvent {
-    /// Returns a short name for the event, for use in counters.
+impl Event {
+    /// Returns a short name for the event, for use in counters. The simulator's coverage reports use
+    /// these names, so some differ from the variant's.
     #[cfg(any(test, feature = "inside"))]
     pub fn name(&self) -> &'static str {
         match self {
-            ClusterEvent::Leader { leader, .. } if leader.is_none() => "LostLeader",
-            ClusterEvent::Leader { .. } => "Leader",
-            ClusterEvent::NoLeader { .. } => "NoLeader",
-            ClusterEvent::MemberAdded(_) => "MemberAdded",
-            ClusterEvent::MemberRemoved(_) => "MemberRemoved",
-            ClusterEvent::MemberPromoted(_) => "MemberPromoted",
-            ClusterEvent::MemberDemoted(_) => "MemberDemoted",
-            ClusterEvent::MemberMoved(_) => "MemberMoved",
-            ClusterEvent::MemberPublished(_) => "MemberPublished",
-            ClusterEvent::GroupMoves { .. } => "KeyspaceMoves",
-            ClusterEvent::AlarmRaised { .. } => "AlarmRaised",
-            ClusterEvent::AlarmDisarmed { .. } => "AlarmDisarmed",
-            ClusterEvent::ClusterVersion(_) => "ClusterVersion",
-            ClusterEvent::ProposalDropped { .. } => "ProposalDropped",
+            Event::LeaderChanged { leader, .. } if leader.is_none() => "LostLeader",
+            Event::LeaderChanged { .. } => "Leader",
+            Event::NoLeader { .. } => "NoLeader",
+            Event::MemberAdded(_) => "MemberAdded",
+            Event::MemberRemoved(_) => "MemberRemoved",
+            Event::MemberPromoted(_) => "MemberPromoted",
+            Event::MemberDemoted(_) => "MemberDemoted",
+            Event::MemberUrlsChanged(_) => "MemberMoved",
+            Event::MemberPublished(_) => "MemberPublished",
+            Event::ReplicasMoving { .. } => "KeyspaceMoves",
+            Event::AlarmRaised { .. } => "AlarmRaised",
+            Event::AlarmDisarmed { .. } => "AlarmDisarmed",
+            Event::ClusterVersionRaised(_) => "ClusterVersion",
+            Event::ProposalDropped { .. } => "ProposalDropped",
+            Event::Raft { .. } => "Raft",
+            Event::HashMismatch { .. } => "HashMismatch",
+            Event::SpaceRecovered { .. } => "SpaceRecovered",
+            Event::DiskChanged { .. } => "DiskChanged",
+            Event::SnapshotTooLarge { .. } => "SnapshotTooLarge",
+            Event::SnapshotOffered { .. } => "SnapshotOffered",
+            Event::SnapshotInstalled { .. } => "SnapshotInstalled",
+            Event::Checkpointed { .. } => "Checkpointed",
+            Event::Compacted { .. } => "Compacted",
+            Event::DefragmentationStarted { .. } => "DefragmentationStarted",
+            Event::Defragmented { .. } => "Defragmented",
         }
     }
 }
 
-pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<ClusterEvent> {
+pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Event> {
     let (before, now) = (&before.catalogue, &now.catalogue);
-    let news = now.placements().filter_map(|(group, is)| {
+    let events = now.placements().filter_map(|(group, is)| {
         let was = before.placement(group)?;
         ((was.moves, was.is_moving()) != (is.moves, is.is_moving())).then(|| {
             let leaves = &was.holders - &is.target;
             let copies = now.placements().map(|(_, it)| it.holders.intersection(&leaves).count());
-            ClusterEvent::GroupMoves {
+            Event::ReplicasMoving {
                 name: now.groups[&group].keyspace.name.clone(),
                 to: is.target.clone(),
                 reason: is.reason,
@@ -130,44 +193,40 @@ pub(super) fn of_moves(before: &ClusterState, now: &ClusterState) -> Vec<Cluster
             }
         })
     });
-    news.collect()
+    events.collect()
 }
 
 /// Returns the events for the membership and version changes between two cluster states.
-pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<ClusterEvent> {
-    let mut news = Vec::new();
+pub(super) fn of_members(before: &ClusterState, after: &ClusterState) -> Vec<Event> {
+    let mut events = Vec::new();
     if after.version != before.version {
-        news.push(ClusterEvent::ClusterVersion(after.version));
+        events.push(Event::ClusterVersionRaised(after.version));
     }
     for (id, was) in &before.members {
         if !after.members.contains_key(id) {
-            news.push(ClusterEvent::MemberRemoved(was.clone()));
+            events.push(Event::MemberRemoved(was.clone()));
         }
     }
     for (id, is) in &after.members {
         let member = is.clone();
         let Some(was) = before.members.get(id) else {
-            news.push(ClusterEvent::MemberAdded(member));
+            events.push(Event::MemberAdded(member));
             continue;
         };
         if was.is_learner != is.is_learner {
-            let event = if is.is_learner {
-                ClusterEvent::MemberDemoted
-            } else {
-                ClusterEvent::MemberPromoted
-            };
-            news.push(event(member.clone()));
+            let event = if is.is_learner { Event::MemberDemoted } else { Event::MemberPromoted };
+            events.push(event(member.clone()));
         }
         if was.peer_urls != is.peer_urls {
-            news.push(ClusterEvent::MemberMoved(member.clone()));
+            events.push(Event::MemberUrlsChanged(member.clone()));
         }
         if (&was.name, &was.client_urls, was.incarnation)
             != (&is.name, &is.client_urls, is.incarnation)
         {
-            news.push(ClusterEvent::MemberPublished(member));
+            events.push(Event::MemberPublished(member));
         }
     }
-    news
+    events
 }
 
 /// Returns the events for the differences between two sets of alarms.
@@ -175,20 +234,19 @@ pub(super) fn of_alarms(
     group: GroupId,
     before: &[(NodeId, AlarmKind)],
     after: &[(NodeId, AlarmKind)],
-) -> Vec<ClusterEvent> {
+) -> Vec<Event> {
     let (before, after): (BTreeSet<_>, BTreeSet<_>) =
         (before.iter().copied().collect(), after.iter().copied().collect());
     let raised = after.difference(&before);
-    let raised = raised.map(|&(member, alarm)| ClusterEvent::AlarmRaised { group, member, alarm });
+    let raised = raised.map(|&(member, alarm)| Event::AlarmRaised { group, member, alarm });
     let disarmed = before.difference(&after);
-    let disarmed =
-        disarmed.map(|&(member, alarm)| ClusterEvent::AlarmDisarmed { group, member, alarm });
+    let disarmed = disarmed.map(|&(member, alarm)| Event::AlarmDisarmed { group, member, alarm });
     raised.chain(disarmed).collect()
 }
 
 /// A hash mismatch between the replicas of one group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Difference {
+pub struct HashMismatch {
     /// The log index at which the hashes were compared.
     pub index: LogIndex,
     /// The members that were compared, each with its hash at `index`.
@@ -213,15 +271,15 @@ mod tests {
     }
 
     #[test]
-    fn every_change_of_the_membership_is_told_once() {
+    fn every_change_of_the_membership_is_reported_once() {
         let before = root(&[(1, "a", false, true), (2, "b", true, true), (3, "c", false, true)]);
         let after = root(&[(1, "x", false, true), (2, "b", false, true), (4, "d", true, false)]);
         let names = |before, after| -> Vec<(u64, &str)> {
-            let id = |news: &ClusterEvent| match news {
-                ClusterEvent::MemberAdded(m)
-                | ClusterEvent::MemberRemoved(m)
-                | ClusterEvent::MemberPromoted(m) => m.id.0,
-                ClusterEvent::MemberMoved(m) | ClusterEvent::MemberPublished(m) => m.id.0,
+            let id = |news: &Event| match news {
+                Event::MemberAdded(m) | Event::MemberRemoved(m) | Event::MemberPromoted(m) => {
+                    m.id.0
+                }
+                Event::MemberUrlsChanged(m) | Event::MemberPublished(m) => m.id.0,
                 other => panic!("{other:?}"),
             };
             of_members(before, after).iter().map(|news| (id(news), news.name())).collect()
@@ -235,10 +293,10 @@ mod tests {
     }
 
     #[test]
-    fn alarms_are_told_when_they_change() {
+    fn alarms_are_reported_when_they_change() {
         let alarm = (NodeId(1), AlarmKind::NoSpace);
         let names = |before: &[_], after: &[_]| -> Vec<&'static str> {
-            of_alarms(GroupId::ROOT, before, after).iter().map(ClusterEvent::name).collect()
+            of_alarms(GroupId::ROOT, before, after).iter().map(Event::name).collect()
         };
         assert_eq!(names(&[], &[alarm]), ["AlarmRaised"]);
         assert_eq!(names(&[alarm], &[alarm]), [""; 0]);

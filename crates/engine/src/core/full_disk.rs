@@ -21,7 +21,8 @@
 
 use super::Core;
 pub use super::disk_report::DiskReport;
-use super::effect::{Effect, LogEvent};
+use super::effect::Effect;
+use super::events::Event;
 use super::tick::SCAN_MS;
 use crate::StateMachine;
 use crate::apply::space::{SpacePolicy, StoreSpace};
@@ -29,7 +30,7 @@ use crate::extension::ApplyHooks;
 use crate::types::{
     AlarmKind, Entry, EntryKind, GroupId, LogIndex, Message, MessageBody, NodeId, Payload,
 };
-use crate::workers::jobs::{StateJob, WalJob};
+use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use bytes::Bytes;
 use quorate_raft::{Input, quorum};
 use quorate_storage::wal::WalSpace;
@@ -160,7 +161,7 @@ impl<M: StateMachine> Core<M> {
         let reserve_bytes = self.config.disk_reserve_bytes;
         let policy = SpacePolicy { reserve_bytes, is_short: !self.has_spare_disk() };
         if std::mem::replace(&mut self.disk.policy, policy) != policy {
-            self.out.push(Effect::State(StateJob::SpacePolicy(policy)));
+            self.out.push(Effect::State(ApplyWorkerJob::SpacePolicy(policy)));
         }
         if std::mem::replace(&mut self.disk.is_full, is_full) != is_full {
             self.disk.group_states.clear();
@@ -193,7 +194,7 @@ impl<M: StateMachine> Core<M> {
             is_left_behind: self.disk.group_states.values().any(|it| it.is_left_behind),
         };
         if std::mem::replace(&mut self.disk.reported, report) != report {
-            self.out.push(Effect::Report(LogEvent::Disk(report)));
+            self.out.push(Effect::Report(Event::DiskChanged(report)));
         }
     }
 

@@ -1,7 +1,7 @@
 //! The core's state for one Raft group.
 
 use super::action::Token;
-use super::hash_check::{Agreement, HashHistory};
+use super::hash_check::{HashHistory, PeerHashes};
 use super::leaderless::Leaderless;
 use super::reads::Reads;
 use super::replica_moves::Mover;
@@ -35,7 +35,7 @@ pub struct Group<M: StateMachine> {
     pub(super) hash_history: HashHistory,
     /// The applied index of the last hashes sent to the leader, and when they were sent.
     pub(super) hashes_sent: (LogIndex, u64),
-    pub(super) agreement: Agreement,
+    pub(super) peer_hashes: PeerHashes,
     pub(super) alarms: Vec<(NodeId, AlarmKind)>,
     pub(super) reads: Reads<ReaderOf<M>>,
     /// Index of the last Raft snapshot that replaced the applied state.
@@ -113,7 +113,7 @@ impl<M: StateMachine> Group<M> {
             state_hash: (boot.applied, 0),
             hash_history: HashHistory::default(),
             hashes_sent: (LogIndex::ZERO, 0),
-            agreement: Agreement::default(),
+            peer_hashes: PeerHashes::default(),
             alarms: Vec::new(),
             reads: Reads::default(),
             replaced: LogIndex::ZERO,
@@ -162,7 +162,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Discards the hashes exchanged with other replicas, which may be stale.
     pub(super) fn reset_hash_comparison(&mut self) {
-        self.agreement = Agreement::default();
+        self.peer_hashes = PeerHashes::default();
         self.hashes_sent = (LogIndex::ZERO, 0);
     }
 

@@ -18,8 +18,9 @@
 //! mismatch persists. Memory is limited to one short hash history per member.
 
 use super::Core;
-use super::effect::{Effect, LogEvent};
-use super::events::Difference;
+use super::effect::Effect;
+use super::events::Event;
+use super::events::HashMismatch;
 use crate::StateMachine;
 use crate::multiraft::wire::NodeMessage;
 use crate::types::{AlarmKind, GroupId, LogIndex, NodeId};
@@ -86,12 +87,12 @@ impl HashHistory {
 
 /// The hashes that a leader has received from the other replicas.
 #[derive(Debug, Default)]
-pub struct Agreement {
+pub struct PeerHashes {
     others: BTreeMap<NodeId, HashHistory>,
     undecided_since_ms: Option<u64>,
 }
 
-impl Agreement {
+impl PeerHashes {
     /// Returns whether `member` has reported the same applied index and hash as `own`.
     pub fn is_in_sync(&self, member: NodeId, own: &HashHistory) -> bool {
         self.others.get(&member).is_some_and(|other| other.newest == own.newest)
@@ -110,7 +111,7 @@ impl Agreement {
         own: &HashHistory,
         members: &[NodeId],
         now_ms: u64,
-    ) -> Option<Difference> {
+    ) -> Option<HashMismatch> {
         self.others.retain(|id, _| members.contains(id));
         let compared = self.others.values().filter_map(|other| own.compare(other));
         let indexes: BTreeSet<LogIndex> =
@@ -129,9 +130,9 @@ impl Agreement {
                 let wrong = hashes.iter().filter(|(_, hash)| *hash != right).map(|(id, _)| *id);
                 let wrong = wrong.collect();
                 self.undecided_since_ms = None;
-                return Some(Difference { index, hashes, wrong });
+                return Some(HashMismatch { index, hashes, wrong });
             }
-            unclear.get_or_insert(Difference { index, hashes, wrong: BTreeSet::new() });
+            unclear.get_or_insert(HashMismatch { index, hashes, wrong: BTreeSet::new() });
         }
         let Some(difference) = unclear else {
             self.undecided_since_ms = None;
@@ -167,7 +168,7 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let members = entry.conf.members();
-        let found = entry.agreement.find_mismatch(me, &entry.hash_history, &members, now);
+        let found = entry.peer_hashes.find_mismatch(me, &entry.hash_history, &members, now);
         let Some(difference) = found else { return };
         let wrong = match difference.wrong.is_empty() {
             true => vec![NodeId::NONE],
@@ -188,7 +189,7 @@ impl<M: StateMachine> Core<M> {
         if difference.wrong.contains(&me) {
             self.transfer_to_best(group, |id| !difference.wrong.contains(&id));
         }
-        self.out.push(Effect::Report(LogEvent::Difference(group, difference)));
+        self.out.push(Effect::Report(Event::HashMismatch(group, difference)));
     }
 }
 
@@ -208,7 +209,7 @@ mod tests {
         (1..=count).map(NodeId).collect()
     }
 
-    fn wrong(difference: Option<Difference>) -> Option<Vec<u64>> {
+    fn wrong(difference: Option<HashMismatch>) -> Option<Vec<u64>> {
         difference.map(|it| it.wrong.iter().map(|id| id.0).collect())
     }
 
@@ -239,12 +240,12 @@ mod tests {
     #[test]
     fn a_majority_names_who_is_wrong() {
         let own = history(&[(7, 5)]);
-        let mut agreement = Agreement::default();
+        let mut peer_hashes = PeerHashes::default();
         let mut find_mismatch = |theirs: &[(u64, u64)], count, now_ms| {
             for (id, hash) in theirs {
-                agreement.record(NodeId(*id), vec![(LogIndex(7), *hash)]);
+                peer_hashes.record(NodeId(*id), vec![(LogIndex(7), *hash)]);
             }
-            wrong(agreement.find_mismatch(ME, &own, &members(count), now_ms))
+            wrong(peer_hashes.find_mismatch(ME, &own, &members(count), now_ms))
         };
         assert_eq!(find_mismatch(&[(2, 5), (3, 5)], 3, 0), None);
         assert_eq!(find_mismatch(&[(2, 5), (3, 6)], 3, 0), Some(vec![3]));
@@ -257,11 +258,15 @@ mod tests {
     #[test]
     fn a_mismatch_waits_for_replicas_that_have_not_reported() {
         let own = history(&[(7, 5)]);
-        let mut agreement = Agreement::default();
-        agreement.record(NodeId(2), vec![(LogIndex(7), 6)]);
-        assert_eq!(agreement.find_mismatch(ME, &own, &members(3), 10), None);
-        agreement.record(NodeId(3), vec![(LogIndex(7), 5)]);
-        assert_eq!(wrong(agreement.find_mismatch(ME, &own, &members(3), 20)), Some(vec![2]));
-        assert_eq!(agreement.find_mismatch(ME, &own, &members(1), 20), None, "it has been removed");
+        let mut peer_hashes = PeerHashes::default();
+        peer_hashes.record(NodeId(2), vec![(LogIndex(7), 6)]);
+        assert_eq!(peer_hashes.find_mismatch(ME, &own, &members(3), 10), None);
+        peer_hashes.record(NodeId(3), vec![(LogIndex(7), 5)]);
+        assert_eq!(wrong(peer_hashes.find_mismatch(ME, &own, &members(3), 20)), Some(vec![2]));
+        assert_eq!(
+            peer_hashes.find_mismatch(ME, &own, &members(1), 20),
+            None,
+            "it has been removed"
+        );
     }
 }

@@ -1,8 +1,8 @@
 //! Reports changes of leader, and groups that stay without one.
 
 use super::Core;
-use super::effect::{Effect, LogEvent};
-use super::events::ClusterEvent;
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::multiraft::output::SoftState;
 use crate::types::{GroupId, NodeId};
@@ -26,8 +26,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn report_leader(&mut self, before: NodeId, soft: SoftState) {
         let SoftState { group, leader, term, .. } = soft;
         if before != leader {
-            let news = ClusterEvent::Leader { group, term, leader, before };
-            self.out.push(Effect::Report(LogEvent::Cluster(news)));
+            let news = Event::LeaderChanged { group, term, leader, before };
+            self.out.push(Effect::Report(news));
         }
         if !leader.is_none() {
             self.group_mut(group).leaderless = None;
@@ -53,8 +53,8 @@ impl<M: StateMachine> Core<M> {
         let voters: BTreeSet<NodeId> =
             entry.conf.voters.iter().chain(&entry.conf.voters_outgoing).copied().collect();
         let is_unreachable = |id: &NodeId| *id != node && peers.connected_since(*id).is_none();
-        let away = voters.into_iter().filter(is_unreachable).collect();
-        let news = ClusterEvent::NoLeader { group, term: entry.soft.term, for_ms, away };
-        self.out.push(Effect::Report(LogEvent::Cluster(news)));
+        let unreachable = voters.into_iter().filter(is_unreachable).collect();
+        let news = Event::NoLeader { group, term: entry.soft.term, for_ms, unreachable };
+        self.out.push(Effect::Report(news));
     }
 }

@@ -29,8 +29,8 @@ impl<M: StateMachine> Core<M> {
             return;
         }
         let before = entry.conf.voters.iter().filter(|&&id| id < node).count();
-        let turn = u32::try_from(before).unwrap_or(u32::MAX).saturating_mul(HURRY_TICKS_APART);
-        self.host.step(group, Input::Hurry { ticks: ticks.saturating_add(turn) });
+        let stagger = u32::try_from(before).unwrap_or(u32::MAX).saturating_mul(HURRY_TICKS_APART);
+        self.host.step(group, Input::Hurry { ticks: ticks.saturating_add(stagger) });
     }
 
     pub(super) fn transfer(&mut self, group: GroupId, token: Token, to: NodeId) {

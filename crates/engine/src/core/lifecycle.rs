@@ -25,7 +25,7 @@ use crate::multiraft::output::{BOOT_TERM, hard_state_at};
 use crate::types::{
     ClusterCommand, ConfChange, ConfChangeKind, ConfState, Error, GroupId, LogIndex, NodeId, Phase,
 };
-use crate::workers::jobs::{StateJob, WalJob};
+use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use quorate_raft::{Input, quorum};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -172,8 +172,8 @@ impl<M: StateMachine> Core<M> {
         self.fail_requests(|other| other == group);
         self.roles.retain(|soft| soft.group != group);
         self.out.retain(|effect| match effect {
-            Effect::State(StateJob::Apply(job)) => job.group != group,
-            Effect::State(StateJob::Pin { group: pinned, .. }) => *pinned != group,
+            Effect::State(ApplyWorkerJob::Apply(job)) => job.group != group,
+            Effect::State(ApplyWorkerJob::Pin { group: pinned, .. }) => *pinned != group,
             Effect::Log(WalJob::Read(read)) => read.group != group,
             _ => true,
         });

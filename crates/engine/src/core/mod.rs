@@ -43,7 +43,7 @@ mod trim;
 pub mod upgrade;
 mod weights;
 
-use crate::workers::jobs::{StateJob, WalJob};
+use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 pub use admission::Admission;
 pub use group::Group;
 pub use requests::PendingQuery;
@@ -320,7 +320,7 @@ impl<M: StateMachine> Core<M> {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());
             effects.insert(0, Effect::Roles { roles, stepped });
         }
-        effects.sort_by_key(Effect::place);
+        effects.sort_by_key(Effect::sort_key);
         self.check();
         effects
     }
@@ -437,7 +437,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Queues `job` for the apply worker, which passes it to `ApplyHooks::run_job`.
     pub fn run_on_apply_worker(&mut self, job: JobOf<M>) {
-        self.out.push(Effect::State(StateJob::Extension(Box::new(job))));
+        self.out.push(Effect::State(ApplyWorkerJob::Extension(Box::new(job))));
     }
 
     /// Answers a client whose request is not registered as pending.

@@ -64,7 +64,7 @@ impl<M: StateMachine> Core<M> {
         }
         self.heard_from(from);
         match message {
-            NodeMessage::NodeHeartbeat(pulse) => self.pulse(from, pulse),
+            NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
             NodeMessage::Raft(messages) => {
                 for mut message in messages {
                     if message.from != from {
@@ -99,7 +99,7 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::Extension(message) => M::Extension::on_message(self, from, &message),
             NodeMessage::StateHashes { group, hashes } => {
                 if let Some(entry) = self.groups.get_mut(&group).filter(|entry| entry.leads()) {
-                    entry.agreement.record(from, hashes);
+                    entry.peer_hashes.record(from, hashes);
                 }
             }
             NodeMessage::VersionReport(report) => self.version_reported(from, report),

@@ -103,10 +103,10 @@ impl<M: StateMachine> Core<M> {
             && !self.shutdown.is_outdated_copy()
     }
 
-    /// Decides what the outgoing node heartbeat, `pulse`, says about a non-root group. An idle
+    /// Decides what the outgoing node heartbeat, `heartbeat`, says about a non-root group. An idle
     /// leader quiesces the group and announces that. A follower that has not heard from its leader
     /// reports it as missing. Called before the group's tick.
-    pub(super) fn review_quiescence(&mut self, group: GroupId, pulse: &mut NodeHeartbeat) {
+    pub(super) fn review_quiescence(&mut self, group: GroupId, heartbeat: &mut NodeHeartbeat) {
         let entry = self.group_mut(group);
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
         let entry = &self.groups[&group];
@@ -117,17 +117,17 @@ impl<M: StateMachine> Core<M> {
             let replica = self.host.replica(group).expect("every group has a replica");
             let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
             if is_silent || entry.deposed_ticks > 0 {
-                pulse.missed.push(group);
+                heartbeat.missed.push(group);
             }
         } else if self.may_quiesce(group) {
-            pulse.quiesced.push((group, entry.soft.term, entry.applied));
+            heartbeat.quiesced.push((group, entry.soft.term, entry.applied));
             self.quiesce(group);
         }
     }
 
-    pub(super) fn send_node_heartbeat(&mut self, pulse: &NodeHeartbeat) {
+    pub(super) fn send_node_heartbeat(&mut self, heartbeat: &NodeHeartbeat) {
         for to in self.other_members() {
-            self.send(to, NodeMessage::NodeHeartbeat(pulse.clone()));
+            self.send(to, NodeMessage::NodeHeartbeat(heartbeat.clone()));
         }
     }
 
@@ -141,7 +141,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn pulse(
+    pub(super) fn on_node_heartbeat(
         &mut self,
         from: NodeId,
         NodeHeartbeat { quiesced, missed }: NodeHeartbeat,
@@ -193,8 +193,9 @@ impl<M: StateMachine> Core<M> {
         let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
         // Choose the candidate by a hash of the group ID. The absent leader may have been chosen by
         // the plain ID, in which case its groups could all pick the same successor.
-        let turn = Prng::new(group.0).below(voters().count().max(1) as u64);
-        !self.is_present(entry.soft.leader) && voters().nth(turn as usize) == Some(self.config.node)
+        let successor = Prng::new(group.0).below(voters().count().max(1) as u64);
+        !self.is_present(entry.soft.leader)
+            && voters().nth(successor as usize) == Some(self.config.node)
     }
 
     pub(super) fn is_present(&self, member: NodeId) -> bool {
@@ -213,7 +214,7 @@ impl<M: StateMachine> Core<M> {
         let entry = &self.groups[&group];
         let agrees = |id: &NodeId| {
             !self.host.silence.is_present(*id)
-                || entry.agreement.is_in_sync(*id, &entry.hash_history)
+                || entry.peer_hashes.is_in_sync(*id, &entry.hash_history)
         };
         self.host.idle_ticks(group) >= self.config.quiescence.after_ticks
             && self.is_idle(group)

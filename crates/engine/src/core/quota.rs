@@ -15,11 +15,12 @@
 
 use super::Core;
 use super::action::{AnswerOf, Token};
-use super::effect::{Effect, LogEvent};
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::extension::CoreHooks;
 use crate::types::{AlarmKind, Error, GroupId, NodeId};
-use crate::workers::jobs::StateJob;
+use crate::workers::jobs::ApplyWorkerJob;
 
 /// Time after which a proposed NOSPACE alarm that has not been applied is proposed again.
 const ALARM_RETRY_MS: u64 = 1_000;
@@ -144,7 +145,7 @@ impl<M: StateMachine> Core<M> {
                 *since = Some(now);
                 match member == node && self.disk.is_full {
                     true => self.reset_after_disarm(group),
-                    false => self.out.push(Effect::Report(LogEvent::Room(group))),
+                    false => self.out.push(Effect::Report(Event::SpaceRecovered(group))),
                 }
                 self.propose_alarm(group, member, AlarmKind::NoSpace, false);
             }
@@ -161,7 +162,7 @@ impl<M: StateMachine> Core<M> {
             return self.reply(token, Ok(AnswerOf::Defragmented { began: false }));
         }
         self.defragmenting = Some(token);
-        self.out.push(Effect::State(StateJob::Defragment));
+        self.out.push(Effect::State(ApplyWorkerJob::Defragment));
     }
 }
 

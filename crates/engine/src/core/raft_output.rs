@@ -2,13 +2,14 @@
 
 use super::Core;
 use super::action::StopReason;
-use super::effect::{Effect, LogEvent};
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::core::reads::Reader;
 use crate::extension::CoreHooks;
 use crate::multiraft::output::SoftState;
 use crate::types::{Error, GroupId};
-use crate::workers::jobs::{StateJob, WalJob};
+use crate::workers::jobs::{ApplyWorkerJob, WalJob};
 use quorate_raft::{Input, Role};
 impl<M: StateMachine> Core<M> {
     /// Passes the queued proposals and reads to their Raft groups.
@@ -32,7 +33,7 @@ impl<M: StateMachine> Core<M> {
         for message in turn.messages {
             self.outbox.raft(message);
         }
-        let applies = turn.applies.into_iter().map(StateJob::Apply);
+        let applies = turn.applies.into_iter().map(ApplyWorkerJob::Apply);
         self.out.extend(applies.map(Effect::State));
         let reads = turn.log_reads.into_iter().map(WalJob::Read);
         self.out.extend(reads.map(Effect::Log));
@@ -41,7 +42,7 @@ impl<M: StateMachine> Core<M> {
                 let stop = StopReason::OlderCopy { acked, last };
                 self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
             }
-            self.out.push(Effect::Report(LogEvent::Note(group, note)));
+            self.out.push(Effect::Report(Event::Raft(group, note)));
         }
         for (group, conf) in turn.confs {
             self.group_mut(group).conf = conf;
@@ -65,7 +66,7 @@ impl<M: StateMachine> Core<M> {
             self.soft_state(soft);
         }
         for (group, to) in turn.snapshots_wanted {
-            self.out.push(Effect::State(StateJob::Pin { group, to }));
+            self.out.push(Effect::State(ApplyWorkerJob::Pin { group, to }));
         }
         for wanted in turn.installs_wanted {
             self.begin_fetch(wanted);

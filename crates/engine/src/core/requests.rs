@@ -14,8 +14,8 @@ pub use queries::PendingQuery;
 use super::Core;
 use super::action::{Answer, AnswerOf, INTERNAL_SEQ, Token};
 use super::admission::Admission;
-use super::effect::{Effect, LogEvent};
-use super::events::ClusterEvent;
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::apply::{AppliedEntry, Outcome};
 use crate::cluster::membership::MembershipChange;
@@ -49,7 +49,7 @@ struct Request<M: StateMachine> {
 pub(super) enum RequestKind<M: StateMachine> {
     Proposal,
     /// This member's `PublishMember` command. Other proposals wait until members have published
-    /// their data directory IDs (`Core::is_bound`). This one must not wait, because it publishes
+    /// their data directory IDs (`Core::has_published_incarnations`). This one must not wait, because it publishes
     /// that ID.
     Publish,
     /// A request of the extension that does not go through the log.
@@ -251,8 +251,7 @@ impl<M: StateMachine> Core<M> {
     fn log_dropped_proposal(&mut self, from: NodeId) {
         if self.now_ms >= self.requests.log_dropped_at_ms {
             self.requests.log_dropped_at_ms = self.now_ms + self.config.election_ms();
-            self.out
-                .push(Effect::Report(LogEvent::Cluster(ClusterEvent::ProposalDropped { from })));
+            self.out.push(Effect::Report(Event::ProposalDropped { from }));
         }
     }
 
@@ -360,7 +359,7 @@ impl<M: StateMachine> Core<M> {
             RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {
                 false
             }
-            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.is_bound(),
+            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.has_published_incarnations(),
         };
         let is_client_write =
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
@@ -369,9 +368,9 @@ impl<M: StateMachine> Core<M> {
         }
         // Do not forward to a disconnected leader. The proposal would be lost and never resent, so
         // the client would wait until its deadline.
-        let away = self.is_leader_disconnected(group);
+        let is_disconnected = self.is_leader_disconnected(group);
         let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
-        if gated || away || entry.soft.leader.is_none() {
+        if gated || is_disconnected || entry.soft.leader.is_none() {
             entry.parked.push_back(seq);
             return;
         }
@@ -398,7 +397,7 @@ impl<M: StateMachine> Core<M> {
     /// Client writes wait for this. Until its ID is published, a member could lose its disk and
     /// rejoin undetected. It could then vote for a candidate that lacks writes that it had
     /// acknowledged.
-    pub(super) fn is_bound(&self) -> bool {
+    pub(super) fn has_published_incarnations(&self) -> bool {
         let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
         bound(self.config.node) == Some(self.config.incarnation)
             && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())

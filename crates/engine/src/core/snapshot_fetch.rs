@@ -2,7 +2,8 @@
 //! eventually completes or is aborted.
 
 use super::Core;
-use super::effect::{Effect, LogEvent};
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::apply::snapshots::{ChunkInstalled, InstallStep};
 use crate::multiraft::output::InstallWanted;
@@ -180,7 +181,7 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn snapshot_too_large(&mut self, group: GroupId, index: LogIndex) {
         let fetch = self.groups.get(&group).and_then(|entry| entry.fetch.as_ref());
         if fetch.is_some_and(|fetch| fetch.meta.index == index && fetch.state == State::Loading) {
-            self.out.push(Effect::Report(LogEvent::SnapshotTooLarge(group)));
+            self.out.push(Effect::Report(Event::SnapshotTooLarge(group)));
             self.pause_fetches();
             self.refuse_fetch(group, index);
         }

@@ -36,18 +36,18 @@ impl<M: StateMachine> Core<M> {
         }
         self.time_out_requests();
         let groups = self.host.awake();
-        let mut pulse = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
+        let mut heartbeat = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
         // Use a single pass: with thousands of groups, a second pass would miss the CPU cache.
         for &group in &groups {
-            if let Some(pulse) = pulse.as_mut().filter(|_| group != GroupId::ROOT) {
-                self.review_quiescence(group, pulse);
+            if let Some(heartbeat) = heartbeat.as_mut().filter(|_| group != GroupId::ROOT) {
+                self.review_quiescence(group, heartbeat);
             }
             if self.host.is_awake(group) {
                 self.tick_group(group, due);
             }
         }
-        if let Some(pulse) = pulse {
-            self.send_node_heartbeat(&pulse);
+        if let Some(heartbeat) = heartbeat {
+            self.send_node_heartbeat(&heartbeat);
         }
         M::Extension::on_tick(self);
         self.retry_confs();

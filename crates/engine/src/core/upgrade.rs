@@ -35,7 +35,7 @@ use crate::StateMachine;
 use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::types::version::ClusterVersion;
 use crate::types::{ClusterCommand, Error, GroupId, NodeId};
-use crate::workers::jobs::StateJob;
+use crate::workers::jobs::ApplyWorkerJob;
 use std::collections::BTreeMap;
 
 /// Maximum number of pending requests to finalize.
@@ -206,7 +206,7 @@ impl<M: StateMachine> Core<M> {
         let config = self.config.upgrade;
         let is_held = is_automatic && config.hold;
         if version > self.upgrade.prepared && version <= config.supported && !is_held {
-            self.out.push(Effect::State(StateJob::PrepareVersion(version)));
+            self.out.push(Effect::State(ApplyWorkerJob::PrepareVersion(version)));
         }
     }
 

@@ -132,13 +132,13 @@ mod tests {
 
     #[test]
     fn dropping_a_permit_frees_its_slot() {
-        static ROOM: ConnectionLimit = ConnectionLimit::new("test");
-        ROOM.max.store(2, Relaxed);
-        let (first, second) = (ROOM.try_acquire(Origin::Unix), ROOM.try_acquire(Origin::Unix));
-        assert!(first.is_some() && second.is_some() && ROOM.try_acquire(Origin::Unix).is_none());
-        assert_eq!((ROOM.open(), ROOM.refused()), (2, 1));
+        static LIMIT: ConnectionLimit = ConnectionLimit::new("test");
+        LIMIT.max.store(2, Relaxed);
+        let (first, second) = (LIMIT.try_acquire(Origin::Unix), LIMIT.try_acquire(Origin::Unix));
+        assert!(first.is_some() && second.is_some() && LIMIT.try_acquire(Origin::Unix).is_none());
+        assert_eq!((LIMIT.open(), LIMIT.refused()), (2, 1));
         drop(first);
-        assert!(ROOM.try_acquire(Origin::Unix).is_some());
-        assert_eq!(ROOM.open(), 1);
+        assert!(LIMIT.try_acquire(Origin::Unix).is_some());
+        assert_eq!(LIMIT.open(), 1);
     }
 }

@@ -163,9 +163,9 @@ impl Listener for TokioListener {
 
     fn accept(&mut self) -> BoxFutureRef<'_, io::Result<Connection>> {
         Box::pin(async move {
-            let loose = self.0.accept().await?;
-            let from = loose.from.to_string();
-            Ok(connection(loose.watch()?, from))
+            let accepted = self.0.accept().await?;
+            let from = accepted.from.to_string();
+            Ok(connection(accepted.watch()?, from))
         })
     }
 }

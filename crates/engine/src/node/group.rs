@@ -100,7 +100,7 @@ where
         // membership and catalogue, which the core may publish later than the state machine's view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
-            && shared.slot(self.id).is_some_and(|it| it.standing.alone.load(Ordering::Acquire))
+            && shared.slot(self.id).is_some_and(|it| it.status.alone.load(Ordering::Acquire))
         {
             return Ok(());
         }

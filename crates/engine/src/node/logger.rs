@@ -1,7 +1,6 @@
 //! The runtime's `Frontend` for a `Node`. It keeps no state, and logs events through `tracing`.
 
-use crate::core::effect::LogEvent;
-use crate::core::events::ClusterEvent;
+use crate::core::events::Event;
 use crate::runtime::shared::{Shared, lock};
 use crate::runtime::slots::GroupSlot;
 use crate::runtime::{Frontend, Observation};
@@ -49,11 +48,46 @@ impl<M: StateMachine> Frontend for Logger<M> {
 }
 
 /// Logs an event. `name` returns a group's name, and is called only if the line is enabled.
-fn log_event(event: &LogEvent, name: &dyn Fn(GroupId) -> String) {
+fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
+    let changed = |member: &Member, change: &str| {
+        info!(member = %member.id, url = member.peer_urls.join(","), "{change}");
+    };
     match event {
-        LogEvent::Cluster(event) => log_cluster_event(event, name),
-        LogEvent::Note(group, note) => debug!(group = name(*group), "{note}"),
-        LogEvent::Difference(group, found) => error!(
+        Event::LeaderChanged { group: GroupId::ROOT, term, leader, .. } => match leader.is_none() {
+            true => info!(%term, "the default group has lost its leader"),
+            false => info!(%term, %leader, "the default group has a new leader"),
+        },
+        // Use the debug level, because one failed member can change the leaders of thousands of
+        // groups.
+        Event::LeaderChanged { group, term, leader, .. } => {
+            debug!(group = name(*group), %term, %leader, "the leader has changed");
+        }
+        Event::NoLeader { group: GroupId::ROOT, for_ms, unreachable, .. } => {
+            let unreachable: Vec<String> = unreachable.iter().map(ToString::to_string).collect();
+            warn!(for_ms, unreachable = unreachable.join(","), "the default group has no leader");
+        }
+        Event::NoLeader { group, for_ms, .. } => {
+            debug!(group = name(*group), for_ms, "the group has no leader");
+        }
+        Event::MemberAdded(member) => changed(member, "added a member"),
+        Event::MemberRemoved(member) => changed(member, "removed a member"),
+        Event::MemberPromoted(member) => changed(member, "promoted a learner"),
+        Event::MemberDemoted(member) => changed(member, "demoted a voter"),
+        Event::MemberUrlsChanged(member) => changed(member, "a member's URL has changed"),
+        Event::MemberPublished(member) => changed(member, "a member has registered"),
+        Event::ReplicasMoving { name, reason, is_done, .. } => {
+            info!(group = name, reason = reason.description(), is_done, "moving replicas");
+        }
+        Event::ClusterVersionRaised(version) => info!(%version, "raised the cluster version"),
+        Event::ProposalDropped { from } => warn!(
+            %from,
+            "dropped a forwarded command that this member cannot decode; the sender may run a \
+             newer version of the application"
+        ),
+        // Nothing to log: alarms are stored only by a state machine that has an extension.
+        Event::AlarmRaised { .. } | Event::AlarmDisarmed { .. } => {}
+        Event::Raft(group, note) => debug!(group = name(*group), "{note}"),
+        Event::HashMismatch(group, found) => error!(
             group = name(*group),
             index = found.index.0,
             hashes = ?found.hashes,
@@ -61,59 +95,20 @@ fn log_event(event: &LogEvent, name: &dyn Fn(GroupId) -> String) {
             "replicas have different state hashes: the state machine is not deterministic, or a \
              member's data is damaged"
         ),
-        LogEvent::Disk(report) if report.is_full() => error!(
+        Event::DiskChanged(report) if report.is_full() => error!(
             missing_bytes = report.store_lacks_bytes.max(report.wal_lacks_bytes),
             "the disk is nearly full; this member refuses commands until space is freed"
         ),
-        LogEvent::Disk(report) => info!(?report, "the disk's free space has changed"),
-        LogEvent::SnapshotTooLarge(group) => {
+        Event::DiskChanged(report) => info!(?report, "the disk's free space has changed"),
+        Event::SnapshotTooLarge(group) => {
             warn!(group = name(*group), "the disk has no space for a snapshot; retrying later");
         }
-        LogEvent::Offered { group, to, .. } => {
+        Event::SnapshotOffered { group, to, .. } => {
             info!(group = name(*group), %to, "sending a snapshot");
         }
-        LogEvent::Installed { group, .. } => info!(group = name(*group), "installed a snapshot"),
+        Event::SnapshotInstalled { group, .. } => {
+            info!(group = name(*group), "installed a snapshot")
+        }
         other => debug!(event = ?other),
-    }
-}
-
-fn log_cluster_event(event: &ClusterEvent, name: &dyn Fn(GroupId) -> String) {
-    let changed = |member: &Member, change: &str| {
-        info!(member = %member.id, url = member.peer_urls.join(","), "{change}");
-    };
-    match event {
-        ClusterEvent::Leader { group: GroupId::ROOT, term, leader, .. } => match leader.is_none() {
-            true => info!(%term, "the default group has lost its leader"),
-            false => info!(%term, %leader, "the default group has a new leader"),
-        },
-        // Use the debug level, because one failed member can change the leaders of thousands of
-        // groups.
-        ClusterEvent::Leader { group, term, leader, .. } => {
-            debug!(group = name(*group), %term, %leader, "the leader has changed");
-        }
-        ClusterEvent::NoLeader { group: GroupId::ROOT, for_ms, away, .. } => {
-            let unreachable: Vec<String> = away.iter().map(ToString::to_string).collect();
-            warn!(for_ms, unreachable = unreachable.join(","), "the default group has no leader");
-        }
-        ClusterEvent::NoLeader { group, for_ms, .. } => {
-            debug!(group = name(*group), for_ms, "the group has no leader");
-        }
-        ClusterEvent::MemberAdded(member) => changed(member, "added a member"),
-        ClusterEvent::MemberRemoved(member) => changed(member, "removed a member"),
-        ClusterEvent::MemberPromoted(member) => changed(member, "promoted a learner"),
-        ClusterEvent::MemberDemoted(member) => changed(member, "demoted a voter"),
-        ClusterEvent::MemberMoved(member) => changed(member, "a member's URL has changed"),
-        ClusterEvent::MemberPublished(member) => changed(member, "a member has registered"),
-        ClusterEvent::GroupMoves { name, reason, is_done, .. } => {
-            info!(group = name, reason = reason.description(), is_done, "moving replicas");
-        }
-        ClusterEvent::ClusterVersion(version) => info!(%version, "raised the cluster version"),
-        ClusterEvent::ProposalDropped { from } => warn!(
-            %from,
-            "dropped a forwarded command that this member cannot decode; the sender may run a \
-             newer version of the application"
-        ),
-        // Nothing to log: alarms are stored only by a state machine that has an extension.
-        ClusterEvent::AlarmRaised { .. } | ClusterEvent::AlarmDisarmed { .. } => {}
     }
 }

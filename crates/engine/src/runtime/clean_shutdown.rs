@@ -42,15 +42,15 @@ impl Position {
 }
 
 #[derive(Debug)]
-pub(super) struct Marker {
+pub(super) struct CleanShutdownFile {
     path: PathBuf,
     incarnation: Incarnation,
 }
 
-impl Marker {
+impl CleanShutdownFile {
     /// Creates a handle to a data directory's clean-shutdown file, without accessing the disk.
-    pub fn new(data_dir: &Path, incarnation: Incarnation) -> Marker {
-        Marker { path: data_dir.join("member/clean-shutdown"), incarnation }
+    pub fn new(data_dir: &Path, incarnation: Incarnation) -> CleanShutdownFile {
+        CleanShutdownFile { path: data_dir.join("member/clean-shutdown"), incarnation }
     }
 
     /// Reads the file, if there is one, and removes it durably.
@@ -112,8 +112,9 @@ mod tests {
         Position { group: GroupId(9), applied: LogIndex(3), last: LogIndex(3) },
     ];
 
-    fn written() -> (MemDisk, Marker) {
-        let (disk, marker) = (MemDisk::new(1), Marker::new(Path::new("/d"), Incarnation(5)));
+    fn written() -> (MemDisk, CleanShutdownFile) {
+        let (disk, marker) =
+            (MemDisk::new(1), CleanShutdownFile::new(Path::new("/d"), Incarnation(5)));
         disk.create_dir_all(marker.directory()).unwrap();
         marker.write(&disk, &POSITIONS).unwrap();
         disk.crash();
@@ -139,6 +140,9 @@ mod tests {
             assert_eq!(marker.take(&flipped).unwrap(), [], "bit flipped in byte {at}");
             assert_eq!(marker.take(&cut).unwrap(), [], "cut at {at}");
         }
-        assert_eq!(Marker::new(Path::new("/d"), Incarnation(6)).take(&disk).unwrap(), []);
+        assert_eq!(
+            CleanShutdownFile::new(Path::new("/d"), Incarnation(6)).take(&disk).unwrap(),
+            []
+        );
     }
 }

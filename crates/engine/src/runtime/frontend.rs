@@ -6,7 +6,7 @@ use crate::StateMachine;
 use crate::apply::snapshots::InstallStep;
 use crate::apply::{AppliedBatch, Applier};
 use crate::cluster::state::ClusterState;
-use crate::core::effect::LogEvent;
+use crate::core::events::Event;
 use crate::extension::EffectOf;
 use crate::io::{Mono, TaskHandle};
 use crate::multiraft::output::ApplyJob;
@@ -20,7 +20,7 @@ use std::time::Duration;
 #[non_exhaustive]
 pub enum Observation<'a, M: StateMachine> {
     /// The core or a worker has reported an event.
-    Event(LogEvent),
+    Event(Event),
     /// The membership or the catalogue has changed.
     ClusterChanged(&'a Arc<ClusterState>),
     /// The core has ticked. The value is the number of groups that are not quiesced.

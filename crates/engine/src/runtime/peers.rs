@@ -98,7 +98,7 @@ impl<F: Frontend> Streams<F> {
         let peers = Peers::start(io.clone(), local, self.book.clone(), listen, sink).await?;
         let _ = self.peers.set(peers);
         self.membership(&root);
-        if !self.is_bound(&root) {
+        if !self.is_registered(&root) {
             let task = poll_member_list(Arc::downgrade(self), io.clone(), cluster, ask);
             io.tasks.spawn("peer-roster", TaskKind::Shared, Box::pin(task));
         }
@@ -113,7 +113,7 @@ impl<F: Frontend> Streams<F> {
         if !root.members.is_empty() {
             book.admit_unknown(false);
         }
-        if self.is_bound(root) {
+        if self.is_registered(root) {
             book.retain(|id| root.members.contains_key(&id));
         }
         for removed in &root.removed {
@@ -137,7 +137,8 @@ impl<F: Frontend> Streams<F> {
         // list. Drop it only if the membership marks it as removed, or is recent enough to contain
         // this member's own incarnation (data directory ID).
         let is_gone = |id: &&NodeId| {
-            !root.members.contains_key(id) && (self.is_bound(root) || root.removed.contains(id))
+            !root.members.contains_key(id)
+                && (self.is_registered(root) || root.removed.contains(id))
         };
         let gone: Vec<NodeId> = known.keys().filter(is_gone).copied().collect();
         for id in gone {
@@ -180,7 +181,7 @@ impl<F: Frontend> Streams<F> {
 
     /// Returns whether the cluster has registered this member's data directory, that is, whether
     /// the applied membership contains its incarnation.
-    fn is_bound(&self, root: &ClusterState) -> bool {
+    fn is_registered(&self, root: &ClusterState) -> bool {
         root.members.get(&self.node).is_some_and(|member| member.incarnation.is_some())
     }
 
@@ -229,10 +230,12 @@ impl<F: Frontend> Streams<F> {
         self.peers.get()
     }
     /// Returns the connection state and counters of every peer.
-    pub fn now(&self) -> BTreeMap<NodeId, PeerNow> {
+    pub fn now(&self) -> BTreeMap<NodeId, PeerStatus> {
         let Some(peers) = self.peers.get() else { return BTreeMap::new() };
         let counters = peers.counters().into_iter();
-        counters.map(|(id, counters)| (id, PeerNow { counters, is_up: peers.is_up(id) })).collect()
+        counters
+            .map(|(id, counters)| (id, PeerStatus { counters, is_up: peers.is_up(id) }))
+            .collect()
     }
     /// Returns the current members that were bootstrapped or restored from different data than this
     /// member.
@@ -379,7 +382,7 @@ async fn poll_member_list<F: Frontend>(
     loop {
         let Some(streams) = this.upgrade() else { return };
         let Some(shared) = streams.shared.get().and_then(Weak::upgrade) else { return };
-        if streams.is_bound(&lock(&shared.root)) {
+        if streams.is_registered(&lock(&shared.root)) {
             return;
         }
         let known: Vec<String> = lock(&streams.known).values().flatten().cloned().collect();
@@ -408,7 +411,7 @@ fn encode(message: &NodeMessage) -> Bytes {
 
 /// The connection state and transport counters of one peer.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct PeerNow {
+pub struct PeerStatus {
     /// The traffic to and from the peer.
     pub counters: PeerCounters,
     /// Whether the connection is up.

@@ -18,7 +18,7 @@ use crate::extension::ErrorOf;
 use crate::io::Io;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
-use crate::workers::apply::StateJob;
+use crate::workers::apply::ApplyWorkerJob;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
@@ -129,7 +129,7 @@ pub struct Shared<F: Frontend> {
     /// The core's input queue.
     pub core: Mailbox<Action<F::Machine>>,
     /// The apply worker's input queue.
-    pub state: Mailbox<StateJob>,
+    pub state: Mailbox<ApplyWorkerJob>,
     /// The requests that are waiting for a response.
     pub waiters: Waiters<F::Machine>,
     pub(super) slots: Slots<F>,
@@ -144,7 +144,7 @@ pub struct Shared<F: Frontend> {
     pub election_ms: AtomicU64,
     /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
     /// stuck.
-    pub turns: AtomicU64,
+    pub iterations: AtomicU64,
     /// The reason why the member is stopping. The first reason wins.
     ended: Mutex<Option<ExitReason>>,
     stopping: AtomicBool,
@@ -175,7 +175,7 @@ impl<F: Frontend> Shared<F> {
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),
             election_ms: AtomicU64::new(1_000),
-            turns: AtomicU64::new(0),
+            iterations: AtomicU64::new(0),
             ended: Mutex::new(None),
             stopping: AtomicBool::new(false),
             on_stop: Notify::new(),

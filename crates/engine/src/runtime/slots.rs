@@ -10,7 +10,7 @@ use super::{Frontend, Observation, ViewOf};
 use crate::cluster::state::ClusterState;
 use crate::io::biased_select;
 use crate::types::{GroupId, LogIndex, NodeId, Phase, Term};
-use crate::workers::apply::StateJob;
+use crate::workers::apply::ApplyWorkerJob;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -54,7 +54,7 @@ pub struct GroupSlot<F: Frontend> {
     /// The group's ID.
     pub group: GroupId,
     /// The group's Raft status.
-    pub standing: RaftStatus,
+    pub status: RaftStatus,
     /// Set while clients are not served, because the group is suspended, deleted or about to leave
     /// this member.
     is_closed: AtomicBool,
@@ -70,11 +70,11 @@ impl<F: Frontend> GroupSlot<F> {
     }
     /// Returns the group's leader, or `NodeId::NONE` if there is none.
     pub fn leader(&self) -> NodeId {
-        NodeId(self.standing.leader.load(Ordering::Acquire))
+        NodeId(self.status.leader.load(Ordering::Acquire))
     }
     /// Returns the group's current term.
     pub fn term(&self) -> Term {
-        Term(self.standing.term.load(Ordering::Acquire))
+        Term(self.status.term.load(Ordering::Acquire))
     }
     /// Returns the published applied index.
     pub fn applied(&self) -> LogIndex {
@@ -106,7 +106,7 @@ impl<F: Frontend> GroupSlot<F> {
 /// What is kept of a group's slot while the group is evicted from memory.
 struct Evicted<F: Frontend> {
     applied: LogIndex,
-    standing: RaftStatus,
+    status: RaftStatus,
     summary: F::Summary,
     is_wanted: AtomicBool,
     /// Notified when the group has been loaded or removed.
@@ -164,19 +164,19 @@ impl<F: Frontend> Shared<F> {
         slots
     }
 
-    /// For each `(group, item)`, calls `tell` with the group's Raft status and the item. Groups
+    /// For each `(group, item)`, calls `update` with the group's Raft status and the item. Groups
     /// that are not on this member are skipped. Takes the lock only once, because one iteration of
     /// the core may update thousands of groups.
     pub fn update_statuses<T>(
         &self,
         items: impl Iterator<Item = (GroupId, T)>,
-        mut tell: impl FnMut(&RaftStatus, T),
+        mut update: impl FnMut(&RaftStatus, T),
     ) {
         let slots = self.slots.read();
         for (group, item) in items {
             match slots.get(&group) {
-                Some(SlotEntry::Slot(slot)) => tell(&slot.standing, item),
-                Some(SlotEntry::Evicted(evicted)) => tell(&evicted.standing, item),
+                Some(SlotEntry::Slot(slot)) => update(&slot.status, item),
+                Some(SlotEntry::Evicted(evicted)) => update(&evicted.status, item),
                 None => {}
             }
         }
@@ -195,7 +195,7 @@ impl<F: Frontend> Shared<F> {
     pub fn leader(&self, group: GroupId) -> Option<NodeId> {
         Some(match self.slots.get(group)? {
             SlotEntry::Slot(slot) => slot.leader(),
-            SlotEntry::Evicted(evicted) => NodeId(evicted.standing.leader.load(Ordering::Acquire)),
+            SlotEntry::Evicted(evicted) => NodeId(evicted.status.leader.load(Ordering::Acquire)),
         })
     }
 
@@ -222,7 +222,7 @@ impl<F: Frontend> Shared<F> {
                 continue;
             }
             if !evicted.is_wanted.swap(true, Ordering::AcqRel) {
-                self.state.send(StateJob::Unfold(group));
+                self.state.send(ApplyWorkerJob::Unfold(group));
             }
             biased_select! {
                 () = loaded_or_removed => {},
@@ -238,10 +238,10 @@ impl<F: Frontend> Shared<F> {
         let Some(SlotEntry::Slot(slot)) = slots.get(&group) else { return false };
         let is_free = Arc::strong_count(slot) == 1 && F::may_evict(&slot.frontend, now);
         if is_free {
-            let (standing, summary) = (slot.standing.copy(), F::summarize(slot));
+            let (status, summary) = (slot.status.copy(), F::summarize(slot));
             let evicted = Evicted {
                 applied: slot.applied(),
-                standing,
+                status,
                 summary,
                 is_wanted: false.into(),
                 loaded_or_removed: Notify::new(),
@@ -253,7 +253,7 @@ impl<F: Frontend> Shared<F> {
     }
 
     /// Publishes a new view to the group's readers. The first view creates the group's slot.
-    pub fn show(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
+    pub fn publish_view(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
         let Some(slot) = self.slot(group) else { return self.begin(group, applied, view) };
         let mut shown = lock(&slot.view);
         // Run `on_view` under the view's lock, so that a reader that sees the new view also sees
@@ -267,10 +267,10 @@ impl<F: Frontend> Shared<F> {
 
     fn begin(&self, group: GroupId, applied: LogIndex, view: ViewOf<F>) {
         let mut slots = self.slots.write();
-        let (standing, summary) = match slots.get(&group) {
+        let (status, summary) = match slots.get(&group) {
             Some(SlotEntry::Evicted(evicted)) => {
                 evicted.loaded_or_removed.notify_waiters();
-                (evicted.standing.copy(), Some(&evicted.summary))
+                (evicted.status.copy(), Some(&evicted.summary))
             }
             _ => {
                 self.readiness.add(group, applied);
@@ -280,7 +280,7 @@ impl<F: Frontend> Shared<F> {
         let slot = GroupSlot {
             frontend: F::open_slot(self, group, &view, summary),
             group,
-            standing,
+            status,
             is_closed: AtomicBool::new(false),
             view: Mutex::new(view),
             applied: AtomicU64::new(applied.0),

@@ -1,6 +1,6 @@
 //! Starts and stops the tasks and peer connections of a member.
 
-use super::clean_shutdown::Marker;
+use super::clean_shutdown::CleanShutdownFile;
 use super::peers::Streams;
 use super::shared::{ExitReason, Shared};
 use super::tasks::Running;
@@ -60,7 +60,7 @@ pub async fn start<F: Frontend>(
         Shared::new(io.clone(), cluster, node, applier.root(), applier.pressure(), frontend);
     for group in applier.groups() {
         let view = applier.view(group).expect("the applier named the group");
-        shared.show(group, engine.core.applied_index(group).unwrap_or_default(), view);
+        shared.publish_view(group, engine.core.applied_index(group).unwrap_or_default(), view);
     }
     F::observe(&shared, Observation::ClusterChanged(&applier.root()));
     let shared = Arc::new(shared);
@@ -72,7 +72,7 @@ pub async fn start<F: Frontend>(
 
     // Reading the clean-shutdown file removes it, so read it only after the other steps that can
     // fail. A failed start then keeps the file.
-    let marker = Marker::new(data_dir, incarnation);
+    let marker = CleanShutdownFile::new(data_dir, incarnation);
     let positions = marker.take(&*io.disk).map_err(|error| {
         streams.stop();
         OpenError::Boot(error.into())

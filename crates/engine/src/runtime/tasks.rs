@@ -20,7 +20,7 @@
 //! wrong. This module decides only *when* a step runs. What the step does is in `core` and
 //! `workers`, which the simulator can drive without this module.
 
-use super::clean_shutdown::{Marker, Position};
+use super::clean_shutdown::{CleanShutdownFile, Position};
 use super::mailbox::Mailbox;
 use super::peers::Streams;
 use super::shared::{ExitReason, Shared, lock};
@@ -33,7 +33,7 @@ use crate::core::effect::{Effect, publish};
 use crate::io::{Clock, DiskLock, Mono, TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::types::{GroupId, LogIndex, StorageError};
-use crate::workers::apply::{ApplyWorker, StateJob, StateStep};
+use crate::workers::apply::{ApplyWorker, ApplyWorkerJob, ApplyWorkerStep};
 use crate::workers::store::{StoreJob, StoreStep, StoreWorker};
 use crate::workers::wal::{Maintenance, WalJob, WalWorker};
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ pub struct Running<F: Frontend> {
     streams: Arc<Streams<F>>,
     log_ends: LogEnds,
     /// The clean-shutdown file. It is set by `start::start`, which knows the data directory.
-    pub(super) marker: Option<Marker>,
+    pub(super) marker: Option<CleanShutdownFile>,
     /// Keeps the data directory locked while the tasks run.
     _lock: Box<dyn DiskLock>,
 }
@@ -191,7 +191,7 @@ impl<F: Frontend> Router<F> {
             }
             Effect::Refuse(peer, refusal) => self.streams.refuse(peer, refusal),
             Effect::Publish(batch) => self.execute_all(publish(batch)),
-            Effect::View { group, applied, view } => shared.show(group, applied, view),
+            Effect::View { group, applied, view } => shared.publish_view(group, applied, view),
             Effect::Pressure(pressure) => *lock(&shared.pressure) = pressure,
             Effect::Extension(effect) => F::execute(shared, effect),
             Effect::Wake(group) => {
@@ -223,7 +223,7 @@ impl<F: Frontend> CoreTask<F> {
             tracing::error!(error = %error, "WAL operation failed; stopping the member");
             self.router.shared.end(ExitReason::Storage(error));
         }
-        self.router.shared.state.send(StateJob::Stop);
+        self.router.shared.state.send(ApplyWorkerJob::Stop);
         let end = |group| Some((group, self.core.logged(group)?.1));
         *lock(&self.log_ends) = self.core.group_ids().filter_map(end).collect();
     }
@@ -282,7 +282,7 @@ impl<F: Frontend> CoreTask<F> {
             }
             answered.wake();
             self.run_wal_jobs()?;
-            shared.turns.fetch_add(1, Ordering::Relaxed);
+            shared.iterations.fetch_add(1, Ordering::Relaxed);
             if is_tick {
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
                 let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
@@ -394,7 +394,8 @@ impl<F: Frontend> ApplyTask<F> {
             inbox.drain(..).for_each(|job| self.worker.add(job));
             let began = clock.now();
             let now_ms = began.0 / 1_000_000;
-            if let Some(StateStep::Job(StateJob::Apply(job))) = self.worker.next(now_ms) {
+            if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) = self.worker.next(now_ms)
+            {
                 F::inspect(&shared, job);
                 let group = job.group;
                 F::before_apply(&shared, &mut self.worker.applier, group);
@@ -426,7 +427,7 @@ impl<F: Frontend> StoreTask<F> {
             tracing::error!(error = %error, "store operation failed; stopping the member");
             self.router.shared.end(ExitReason::Storage(error));
             // Notify the apply task, which would otherwise wait forever for the failed checkpoint.
-            self.router.shared.state.send(StateJob::Abandon);
+            self.router.shared.state.send(ApplyWorkerJob::Abandon);
         }
     }
 

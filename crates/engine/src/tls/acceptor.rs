@@ -51,9 +51,9 @@ impl PortAcceptor {
 
     /// Detects the protocol of a new connection and completes any TLS handshake. Returns `None` if
     /// the client disconnects or is rejected. A rejection is logged.
-    pub async fn receive(&self, loose: AcceptedSocket) -> Option<AcceptedConnection> {
-        let from = loose.from;
-        let socket = Peekable::new(loose.watch().ok()?);
+    pub async fn receive(&self, accepted: AcceptedSocket) -> Option<AcceptedConnection> {
+        let from = accepted.from;
+        let socket = Peekable::new(accepted.watch().ok()?);
         match tokio::time::timeout(self.timeout, self.negotiate(socket, from)).await {
             Ok(guest) => guest,
             Err(_) => {

@@ -44,11 +44,11 @@ const PENDING_PER_IP_MAX: usize = 32;
 pub type HttpSender = mpsc::Sender<AcceptedConnection>;
 /// Maximum number of HTTP connections that arrived on a peer port and are queued for the API
 /// server. Any more are closed.
-const GUESTS_MAX: usize = 64;
+const HTTP_QUEUE_MAX: usize = 64;
 
 /// Creates the channel that passes HTTP connections from the peer ports to the API server.
 pub fn http_channel() -> (HttpSender, mpsc::Receiver<AcceptedConnection>) {
-    mpsc::channel(GUESTS_MAX)
+    mpsc::channel(HTTP_QUEUE_MAX)
 }
 
 /// The network over which members listen for and dial each other.
@@ -185,8 +185,8 @@ impl Admission {
         self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn admit(self: Arc<Admission>, loose: &AcceptedSocket) -> Option<Pending> {
-        let ip = loose.from.ip();
+    fn admit(self: Arc<Admission>, accepted: &AcceptedSocket) -> Option<Pending> {
+        let ip = accepted.from.ip();
         let mut pending = self.pending();
         let all: usize = pending.values().sum();
         let own = pending.entry(ip).or_default();
@@ -196,7 +196,7 @@ impl Admission {
             }
             drop(pending);
             self.door.reject(
-                loose.from,
+                accepted.from,
                 "too many connections are waiting to complete the peer handshake",
             );
             return None;
@@ -226,10 +226,10 @@ impl Drop for Pending {
 }
 
 impl Pending {
-    async fn receive(self, loose: AcceptedSocket) -> Option<Connection> {
-        let from = loose.from;
+    async fn receive(self, accepted: AcceptedSocket) -> Option<Connection> {
+        let from = accepted.from;
         let door = &self.admission.door;
-        let mut guest = door.receive(loose).await?;
+        let mut guest = door.receive(accepted).await?;
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preamble(&mut guest.stream)).await {
             Ok(Preamble::Frame) => Some(connection(guest.stream, from.to_string())),
             Ok(Preamble::Http) => {

@@ -5,18 +5,19 @@
 //! the leader refuses writes, so memory stays bounded. Compaction and defragmentation run in small
 //! steps. After each step, the jobs that were queued at that time run before the next step.
 //!
-//! Groups are scheduled round-robin: after `StateBounds::turn_entries` consecutive entries, a group
+//! Groups are scheduled round-robin: after `ApplyWorkerLimits::turn_entries` consecutive entries, a group
 //! moves behind the other waiting groups.
 
 use super::file_age::{CopyWindow, FileAge};
-pub use super::jobs::StateJob;
+pub use super::jobs::ApplyWorkerJob;
 use super::jobs::StoreJob;
 use crate::StateMachine;
 pub use crate::apply::reports::Compacted;
 use crate::apply::space::{CheckpointAttempt, StoreSpace};
 use crate::apply::{AppliedBatch, Applier, Pressure};
 use crate::core::action::Action;
-use crate::core::effect::{Effect, LogEvent, answer};
+use crate::core::effect::{Effect, answer};
+use crate::core::events::Event;
 use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
 use crate::types::version::ClusterVersion;
@@ -32,9 +33,9 @@ const SHORT_COMPACT_ENTRIES: usize = 64;
 
 /// The next step of the apply worker.
 #[derive(Debug)]
-pub enum StateStep<'a> {
+pub enum ApplyWorkerStep<'a> {
     /// Run a queued job.
-    Job(&'a StateJob),
+    Job(&'a ApplyWorkerJob),
     /// Begin a checkpoint.
     Save,
     /// Remove a batch of records that a compaction has made obsolete.
@@ -47,7 +48,7 @@ pub enum StateStep<'a> {
 
 /// Timing and batch sizes of the apply worker.
 #[derive(Clone, Copy, Debug)]
-pub struct StateBounds {
+pub struct ApplyWorkerLimits {
     /// Number of applied entries that triggers a checkpoint, provided that it is cheap (like etcd's
     /// snapshot count).
     pub save_entries: u64,
@@ -65,9 +66,9 @@ pub struct StateBounds {
     pub turn_entries: usize,
 }
 
-impl Default for StateBounds {
-    fn default() -> StateBounds {
-        StateBounds {
+impl Default for ApplyWorkerLimits {
+    fn default() -> ApplyWorkerLimits {
+        ApplyWorkerLimits {
             save_entries: 10_000,
             save_gap_ms: 1_000,
             idle_ms: 1_000,
@@ -83,13 +84,13 @@ pub struct ApplyWorker<M: StateMachine> {
     /// Owns the trees and the state machines.
     pub applier: Applier<M>,
     /// The limits that schedule the worker's checkpoints and background work.
-    pub bounds: StateBounds,
+    pub bounds: ApplyWorkerLimits,
     /// Jobs that change a group's state, in order.
-    changes: VecDeque<StateJob>,
+    changes: VecDeque<ApplyWorkerJob>,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// Control jobs, which run first and are not subject to back-pressure.
-    others: VecDeque<StateJob>,
+    others: VecDeque<ApplyWorkerJob>,
     /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
     /// For each running compaction: its target, the number of records removed so far, and its start
@@ -118,7 +119,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         ApplyWorker {
             reported_version: applier.prepared_version(),
             applier,
-            bounds: StateBounds::default(),
+            bounds: ApplyWorkerLimits::default(),
             changes: VecDeque::new(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
@@ -139,7 +140,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     /// Queues a job.
-    pub fn add(&mut self, job: StateJob) {
+    pub fn add(&mut self, job: ApplyWorkerJob) {
         match job {
             _ if job.changes().is_some() => self.changes.push_back(job),
             job => self.others.push_back(job),
@@ -155,7 +156,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// or impossible.
     pub fn is_over(&self) -> bool {
         let is_saved = self.waiting() == 0
-            && (!self.applier.is_checkpoint_due() || self.applier.is_held_back())
+            && (!self.applier.is_checkpoint_due() || self.applier.is_checkpoint_postponed())
             && !self.applier.is_checkpoint_running();
         self.is_abandoned || self.is_stopping && is_saved
     }
@@ -179,7 +180,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// When `step` must be called even if no job arrives.
     pub fn wake_at_ms(&self) -> u64 {
         let base_ms = self.bounds.idle_ms;
-        let begin_at_ms = match self.applier.is_held_back() {
+        let begin_at_ms = match self.applier.is_checkpoint_postponed() {
             true => Some(self.retry_ms),
             false => self.age.begin_at_ms(base_ms),
         };
@@ -194,29 +195,29 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     /// Returns the step that `step` would run at `now_ms`, or `None` if there is nothing to do.
-    pub fn next(&self, now_ms: u64) -> Option<StateStep<'_>> {
+    pub fn next(&self, now_ms: u64) -> Option<ApplyWorkerStep<'_>> {
         if let Some(job) = self.others.front() {
-            return Some(StateStep::Job(job));
+            return Some(ApplyWorkerStep::Job(job));
         }
         if self.should_checkpoint(now_ms) || self.applier.is_empty_checkpoint_due() {
-            return Some(StateStep::Save);
+            return Some(ApplyWorkerStep::Save);
         }
         let change = self.changes.front().filter(|_| !self.applier.is_overfull());
         if let Some(change) = change.filter(|_| self.changes_first > 0) {
-            return Some(StateStep::Job(change));
+            return Some(ApplyWorkerStep::Job(change));
         }
         if !self.is_stopping {
             if let Some(group) = self.applier.compacting().next() {
-                return Some(StateStep::Compact(group));
+                return Some(ApplyWorkerStep::Compact(group));
             }
             if self.applier.has_defragment_step() {
-                return Some(StateStep::Defragment);
+                return Some(ApplyWorkerStep::Defragment);
             }
         }
         if let Some(change) = change {
-            return Some(StateStep::Job(change));
+            return Some(ApplyWorkerStep::Job(change));
         }
-        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(StateStep::Idle)
+        (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(ApplyWorkerStep::Idle)
     }
 
     fn should_checkpoint(&self, now_ms: u64) -> bool {
@@ -230,7 +231,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     }
 
     fn is_entry_count_due(&self, now_ms: u64) -> bool {
-        let StateBounds { save_entries, save_gap_ms, .. } = self.bounds;
+        let ApplyWorkerLimits { save_entries, save_gap_ms, .. } = self.bounds;
         let may = self.checkpoint_ended_ms.is_none_or(|ended| now_ms >= ended + save_gap_ms);
         may && self.applier.unsaved_entries() >= save_entries
             && !self.applier.is_checkpoint_running()
@@ -247,7 +248,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         match self.next(now_ms) {
             None => return Ok(effects),
-            Some(StateStep::Job(job)) if job.changes().is_some() => {
+            Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
                 // Assert that writes do not starve defragmentation. There is no such assertion for
                 // compaction, because other threads can change whether a compaction step is due:
                 // that depends on the store's memory usage.
@@ -260,20 +261,20 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.job(job, now_ms, &mut effects)?;
                 self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
             }
-            Some(StateStep::Job(_)) => {
+            Some(ApplyWorkerStep::Job(_)) => {
                 let job = self.others.pop_front().expect("`next` has just returned this step");
                 self.job(job, now_ms, &mut effects)?;
             }
-            Some(StateStep::Save) => self.start_checkpoint(now_ms, &mut effects)?,
-            Some(StateStep::Compact(group)) => {
+            Some(ApplyWorkerStep::Save) => self.start_checkpoint(now_ms, &mut effects)?,
+            Some(ApplyWorkerStep::Compact(group)) => {
                 self.changes_first = self.changes.len();
                 self.compact(group, now_ms, &mut effects)?;
             }
-            Some(StateStep::Defragment) => {
+            Some(ApplyWorkerStep::Defragment) => {
                 self.changes_first = self.changes.len();
                 self.defragment(now_ms, &mut effects)?;
             }
-            Some(StateStep::Idle) => {
+            Some(ApplyWorkerStep::Idle) => {
                 self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
                 // The need to defragment is normally checked at the end of a checkpoint, but a
@@ -286,16 +287,18 @@ impl<M: StateMachine> ApplyWorker<M> {
             }
         }
         // While stopping, request another checkpoint for any entries that were queued after
-        // `StateJob::Stop`. Otherwise the store would lack writes that clients have seen.
+        // `ApplyWorkerJob::Stop`. Otherwise the store would lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
         // Publish the views of newly created or loaded groups before this step's other effects. A
         // client that created a group then finds it when the response arrives, and the group's
         // subscribers miss no events.
-        let begun = self.applier.take_opened().into_iter();
-        effects
-            .splice(..0, begun.map(|(group, applied, view)| Effect::View { group, applied, view }));
+        let opened = self.applier.take_opened().into_iter();
+        effects.splice(
+            ..0,
+            opened.map(|(group, applied, view)| Effect::View { group, applied, view }),
+        );
         let space = self.applier.space();
         if std::mem::replace(&mut self.reported_space, space) != space {
             effects.insert(0, Effect::Core(Action::StoreSpace(space)));
@@ -335,13 +338,13 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     fn job(
         &mut self,
-        job: StateJob,
+        job: ApplyWorkerJob,
         now_ms: u64,
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         match job {
-            StateJob::Apply(mut job) => {
-                let is_own = |other: &StateJob| other.changes() == Some(job.group);
+            ApplyWorkerJob::Apply(mut job) => {
+                let is_own = |other: &ApplyWorkerJob| other.changes() == Some(job.group);
                 let had = if self.turn.0 == job.group { self.turn.1 } else { 0 };
                 let left = self.bounds.turn_entries.saturating_sub(had).max(1);
                 let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
@@ -353,7 +356,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                     let entries = job.entries.split_off(done);
                     if !entries.is_empty() {
                         let rest = ApplyJob { group: job.group, entries };
-                        self.changes.push_front(StateJob::Apply(rest));
+                        self.changes.push_front(ApplyWorkerJob::Apply(rest));
                     }
                     if ends_turn {
                         // The group's time slice is over, so move its jobs to the back of the
@@ -367,20 +370,20 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
                 self.newest = Some(job);
             }
-            StateJob::Install(ready) => {
+            ApplyWorkerJob::Install(ready) => {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
                     Some(batch) => {
-                        effects.push(Effect::Report(LogEvent::Installed { group, meta }));
+                        effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
                         self.publish(batch, effects);
                     }
                     None => effects.push(Effect::Core(Action::SnapshotRefused { group, meta })),
                 }
             }
-            StateJob::Pin { group, to } => match self.applier.pin(group)? {
+            ApplyWorkerJob::Pin { group, to } => match self.applier.pin(group)? {
                 Some(pin) => {
                     let meta = pin.meta.clone();
-                    let event = LogEvent::Offered { group, to, meta: meta.clone() };
+                    let event = Event::SnapshotOffered { group, to, meta: meta.clone() };
                     effects.push(Effect::Report(event));
                     // Register the snapshot with the store worker before the follower can learn of
                     // it.
@@ -389,14 +392,14 @@ impl<M: StateMachine> ApplyWorker<M> {
                 }
                 None => effects.push(Effect::Core(Action::SnapshotFailed { group, to })),
             },
-            StateJob::Unfold(group) => self.applier.load(group)?,
-            StateJob::Saved(done) => {
+            ApplyWorkerJob::Unfold(group) => self.applier.load(group)?,
+            ApplyWorkerJob::Saved(done) => {
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.checkpoint_ended_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
                 self.applier.refill_reserve_file()?;
                 self.copies.add(now_ms, self.applier.store().hold_pages(), done.written_bytes);
-                effects.push(Effect::Report(LogEvent::Saved(outcome.written)));
+                effects.push(Effect::Report(Event::Checkpointed(outcome.written)));
                 let groups: Vec<GroupId> = self.applier.groups().collect();
                 groups.into_iter().for_each(|group| self.publish_view(group, effects));
                 for (group, meta) in outcome.durable {
@@ -409,30 +412,30 @@ impl<M: StateMachine> ApplyWorker<M> {
                     effects.push(Effect::Core(Action::VersionPrepared { version }));
                 }
             }
-            StateJob::Defragment => {
+            ApplyWorkerJob::Defragment => {
                 self.retry_ms = 0;
                 if self.applier.defragment() {
                     self.defragment_began_ms = Some(now_ms);
                     let store = self.applier.store();
                     let (path, sizes) = (store.path().to_path_buf(), store.sizes());
-                    effects.push(Effect::Report(LogEvent::Defragments { path, sizes }));
+                    effects.push(Effect::Report(Event::DefragmentationStarted { path, sizes }));
                 }
             }
-            StateJob::Extension(job) => effects.push(M::Extension::run_job(
+            ApplyWorkerJob::Extension(job) => effects.push(M::Extension::run_job(
                 &mut self.applier,
                 *job.downcast().expect("the core has the same state machine"),
             )?),
-            StateJob::SpacePolicy(policy) => {
+            ApplyWorkerJob::SpacePolicy(policy) => {
                 self.applier.set_space_policy(policy);
                 self.applier.refill_reserve_file()?;
             }
-            StateJob::PrepareVersion(version) => self.applier.prepare_version(version),
-            StateJob::Stop => {
+            ApplyWorkerJob::PrepareVersion(version) => self.applier.prepare_version(version),
+            ApplyWorkerJob::Stop => {
                 self.retry_ms = 0;
                 self.is_stopping = true;
                 self.applier.request_checkpoint();
             }
-            StateJob::Abandon => self.is_abandoned = true,
+            ApplyWorkerJob::Abandon => self.is_abandoned = true,
         }
         Ok(())
     }
@@ -481,7 +484,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             if !more && let Some((target, removed, began_ms)) = self.compactions.remove(&group) {
                 let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
                 let done = Compacted { group, target, removed, took_ms, pressure };
-                effects.push(Effect::Report(LogEvent::Compacted(done)));
+                effects.push(Effect::Report(Event::Compacted(done)));
             }
         }
         if !answered.is_empty() {
@@ -499,7 +502,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         let Some(done) = self.applier.defragment_step()? else { return Ok(()) };
         let took_ms = self.defragment_began_ms.take().map_or(0, |began| now_ms - began);
         let path = self.applier.store().path().to_path_buf();
-        effects.push(Effect::Report(LogEvent::Defragmented { path, done, took_ms }));
+        effects.push(Effect::Report(Event::Defragmented { path, done, took_ms }));
         self.report_pressure(effects);
         if done.asked {
             effects.push(Effect::Core(Action::Defragmented));

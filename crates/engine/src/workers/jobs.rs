@@ -28,7 +28,7 @@ pub enum WalJob {
 
 /// A job for the apply worker.
 #[derive(Debug)]
-pub enum StateJob {
+pub enum ApplyWorkerJob {
     /// Applies a group's committed entries.
     Apply(ApplyJob),
     /// Replaces the group's state with a fetched Raft snapshot.
@@ -58,14 +58,14 @@ pub enum StateJob {
     Abandon,
 }
 
-impl StateJob {
+impl ApplyWorkerJob {
     /// Returns the group whose state the job changes, or `None` for a control job. Loading an
     /// evicted group counts as a change, so that it stays in order with the group's other jobs.
     pub(super) fn changes(&self) -> Option<GroupId> {
         match self {
-            StateJob::Apply(job) => Some(job.group),
-            StateJob::Install(ready) => Some(ready.group),
-            StateJob::Unfold(group) => Some(*group),
+            ApplyWorkerJob::Apply(job) => Some(job.group),
+            ApplyWorkerJob::Install(ready) => Some(ready.group),
+            ApplyWorkerJob::Unfold(group) => Some(*group),
             _ => None,
         }
     }
@@ -74,7 +74,7 @@ impl StateJob {
 /// A job for the store worker.
 #[derive(Debug)]
 pub enum StoreJob {
-    /// Writes a checkpoint, and reports its completion with `StateJob::Saved`.
+    /// Writes a checkpoint, and reports its completion with `ApplyWorkerJob::Saved`.
     Checkpoint(Box<CheckpointJob>),
     /// Makes a pinned Raft snapshot available for followers to fetch.
     Offer(Pin),

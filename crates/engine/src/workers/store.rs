@@ -1,7 +1,7 @@
 //! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
 //! snapshots to followers, and installing fetched ones.
 
-use super::jobs::StateJob;
+use super::jobs::ApplyWorkerJob;
 pub use super::jobs::StoreJob;
 use crate::StateMachine;
 use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
@@ -103,7 +103,7 @@ impl StoreWorker {
                 Step::More => None,
                 Step::Done(done) => {
                     self.checkpoint = None;
-                    Some(Effect::State(StateJob::Saved(Box::new(done))))
+                    Some(Effect::State(ApplyWorkerJob::Saved(Box::new(done))))
                 }
             }
         } else {
@@ -139,7 +139,7 @@ impl StoreWorker {
         Ok(match self.installer.step(step)? {
             InstallOutcome::Nothing => None,
             InstallOutcome::Taken(taken) => Some(Effect::Core(Action::ChunkInstalled(taken))),
-            InstallOutcome::Ready(ready) => Some(Effect::State(StateJob::Install(ready))),
+            InstallOutcome::Ready(ready) => Some(Effect::State(ApplyWorkerJob::Install(ready))),
         })
     }
 }

@@ -19,7 +19,7 @@ type Next = Option<(Members, Reason)>;
 /// Plans the placement of new groups and the moves of existing ones.
 pub struct Planner<'a> {
     root: &'a ClusterState,
-    away: &'a Members,
+    unreachable: &'a Members,
     /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
     /// For each voter that is not being removed, the total load of the replicas that it will host
@@ -28,11 +28,11 @@ pub struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    /// Creates a planner. `away` are the unreachable members, and `lost` are those that have been
+    /// Creates a planner. `unreachable` are the unreachable members, and `lost` are those that have been
     /// unreachable for so long that their replicas should be replaced.
-    pub fn new(root: &'a ClusterState, away: &'a Members, lost: &'a Members) -> Planner<'a> {
+    pub fn new(root: &'a ClusterState, unreachable: &'a Members, lost: &'a Members) -> Planner<'a> {
         let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
-        let mut planner = Planner { root, away, lost, loads };
+        let mut planner = Planner { root, unreachable, lost, loads };
         root.catalogue
             .placements()
             .for_each(|(_, placement)| planner.count(&placement.target, placement.load() as isize));
@@ -64,13 +64,13 @@ impl<'a> Planner<'a> {
     /// Returns the moves to start now. Required moves take priority over those that only improve
     /// the balance.
     pub fn moves(mut self) -> Vec<PlaceCommand> {
-        let (root, away) = (self.root, self.away);
-        let has_quorum = |of: &Members| of.difference(away).count() > of.len() / 2;
+        let (root, unreachable) = (self.root, self.unreachable);
+        let has_quorum = |of: &Members| of.difference(unreachable).count() > of.len() / 2;
         // A group without a quorum cannot move, and must not block the others.
         let with_quorum =
             || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
         let can_progress = |placement: &Placement| {
-            placement.holders.difference(&placement.homes).all(|id| !away.contains(id))
+            placement.holders.difference(&placement.homes).all(|id| !unreachable.contains(id))
         };
         let mut under_way = with_quorum()
             .filter(|(_, placement)| placement.is_moving() && can_progress(placement))
@@ -136,7 +136,8 @@ impl<'a> Planner<'a> {
             target.insert(self.best(group, placement, &target)?);
         } else if target.len() as u64 > placement.copies {
             let worth_least = |id: &&NodeId| {
-                let is_unfit = self.away.contains(id) || self.reason_to_leave(**id).is_some();
+                let is_unfit =
+                    self.unreachable.contains(id) || self.reason_to_leave(**id).is_some();
                 (is_unfit, self.cost(placement, &without(&placement.target, **id), **id))
             };
             target.remove(placement.target.iter().max_by_key(worth_least)?);
@@ -147,7 +148,7 @@ impl<'a> Planner<'a> {
     fn balancing_move(&self, group: GroupId, placement: &Placement) -> Next {
         if placement.is_moving()
             || !placement.pins.is_empty()
-            || !placement.target.is_disjoint(self.away)
+            || !placement.target.is_disjoint(self.unreachable)
         {
             return None;
         }
@@ -176,7 +177,7 @@ impl<'a> Planner<'a> {
     /// Returns whether the member is eligible for a new replica of this group.
     fn is_eligible(&self, placement: &Placement, id: NodeId) -> bool {
         self.reason_to_leave(id).is_none()
-            && !self.away.contains(&id)
+            && !self.unreachable.contains(&id)
             && !placement.is_left_by(id)
             && self.root.members[&id].incarnation.is_some()
             && self.root.catalogue.sites.get(&id).is_none_or(|site| !site.is_full)
