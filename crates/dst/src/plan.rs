@@ -13,7 +13,7 @@ use crate::{Fault, Machine};
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::boot::BootConfig;
 use quorate_engine::multiraft::TrimPolicy;
-use quorate_engine::workers::apply::StateBounds;
+use quorate_engine::workers::apply::ApplyWorkerLimits;
 use quorate_raft::types::prng::Prng;
 use quorate_storage::wal::WalOptions;
 use std::collections::BTreeMap;
@@ -165,7 +165,7 @@ impl Plan {
 
     /// Sets the engine's limits low enough that a short run trims logs, sends snapshots, and
     /// quiesces and evicts groups. Returns the timing and batch sizes for the apply worker.
-    pub fn set_limits<M: Machine>(&self, boot: &mut BootConfig<M>) -> StateBounds {
+    pub fn set_limits<M: Machine>(&self, boot: &mut BootConfig<M>) -> ApplyWorkerLimits {
         let rng = &mut self.name.stream("limits");
         let segment_bytes = pick(rng, &[8 << 10, 32 << 10]);
         boot.wal = WalOptions { segment_bytes, spare_segments: 2 };
@@ -188,10 +188,10 @@ impl Plan {
         core.bounds.log_cache_bytes_max = pick(rng, &[256, 1 << 20]);
         core.bounds.append_bytes_max = pick(rng, &[64, 4 << 10, 1 << 20]);
         core.bounds.inflight_appends_max = pick(rng, &[1, 4, 256]);
-        StateBounds {
+        ApplyWorkerLimits {
             idle_ms: pick(rng, &[200, 1_000]),
             turn_entries: pick(rng, &[1, 64]),
-            ..StateBounds::default()
+            ..ApplyWorkerLimits::default()
         }
     }
 

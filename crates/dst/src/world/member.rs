@@ -12,12 +12,13 @@ use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, BootError, Bootstrap, boot};
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::config::CoreConfig;
-use quorate_engine::core::effect::{Effect, LogEvent, publish};
+use quorate_engine::core::effect::{Effect, publish};
+use quorate_engine::core::events::Event as EngineEvent;
 use quorate_engine::io::MemDisk;
 use quorate_engine::transport::LocalIdentity;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{self, ClusterId, Incarnation};
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::wal::WalJob;
 use quorate_engine::{GroupId, NodeId, StorageError};
 use quorate_raft::{Note, Role};
@@ -322,7 +323,7 @@ impl<M: Machine> World<'_, M> {
                 self.live(m).engine.log.add(job);
             }
             Effect::State(job) => {
-                if let StateJob::Apply(job) = &job {
+                if let ApplyWorkerJob::Apply(job) = &job {
                     self.on_apply_job(m, job)?;
                 }
                 self.live(m).engine.state.add(job);
@@ -353,18 +354,18 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    fn on_log_event(&mut self, m: usize, event: &LogEvent) -> Checked {
+    fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
         match event {
-            LogEvent::Note(group, note) => {
+            EngineEvent::Raft(group, note) => {
                 let is_bad = matches!(note, Note::BadMessage { .. });
                 ensure!(!is_bad, "bad-message", "member {m} group {group}: {note}");
                 self.note(|| format!("{m} group {group}: {note}"));
             }
-            LogEvent::Installed { group, meta } => {
+            EngineEvent::SnapshotInstalled { group, meta } => {
                 self.summary.snapshots += 1;
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
-            LogEvent::Saved(_) => self.summary.checkpoints += 1,
+            EngineEvent::Checkpointed(_) => self.summary.checkpoints += 1,
             _ => {}
         }
         Ok(())

@@ -9,7 +9,7 @@ use crate::{Fault, Machine};
 use quorate_engine::GroupId;
 use quorate_engine::codec::proposal::decode_serde_proposal;
 use quorate_engine::types::{Entry, Payload};
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
 
@@ -63,12 +63,16 @@ impl<M: Machine> World<'_, M> {
                 _ => "maintenance".to_owned(),
             },
             Worker::Apply => match engine.state.next(now_ms) {
-                Some(StateStep::Job(StateJob::Apply(job))) => {
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
                     format!("apply g{} {}", job.group, describer::<M>().entries(&job.entries))
                 }
-                Some(StateStep::Job(StateJob::Install(_))) => "install a snapshot".to_owned(),
-                Some(StateStep::Job(StateJob::Saved(_))) => "finish a checkpoint".to_owned(),
-                Some(StateStep::Save) => "begin a checkpoint".to_owned(),
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Install(_))) => {
+                    "install a snapshot".to_owned()
+                }
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))) => {
+                    "finish a checkpoint".to_owned()
+                }
+                Some(ApplyWorkerStep::Save) => "begin a checkpoint".to_owned(),
                 _ => "maintenance".to_owned(),
             },
             Worker::Store => match engine.store.next() {

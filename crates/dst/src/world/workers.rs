@@ -12,7 +12,7 @@ use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::types::{LogIndex, Term};
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
 
@@ -121,7 +121,9 @@ impl<M: Machine> World<'_, M> {
         let now_ms = self.clock_ms(m);
         let worker = &mut self.live(m).engine.state;
         let before = match worker.next(now_ms) {
-            Some(StateStep::Job(StateJob::Apply(job))) => worker.applier.meta(job.group),
+            Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
+                worker.applier.meta(job.group)
+            }
             _ => None,
         };
         let before = before.map_or(LogIndex::ZERO, |meta| meta.applied);
