@@ -316,7 +316,7 @@ impl<M: StateMachine> Applier<M> {
         node: NodeId,
     ) -> Result<Vec<(GroupId, LogIndex, Term)>, StorageError> {
         assert!(self.root.members.contains_key(&node), "the remaining node must be a member");
-        assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted keyspaces");
+        assert!(self.eviction.evicted.is_empty(), "a stopped member has no evicted groups");
         Arc::make_mut(&mut self.root).keep_only(&mut self.root_tree, node)?;
         let has = |group| self.groups.get(&group).is_some_and(|state| !state.meta.is_empty());
         Arc::make_mut(&mut self.root).keep_only_on(&mut self.root_tree, node, has)?;

@@ -30,7 +30,7 @@ pub struct CatalogueEntry {
     /// The group's initial voters. Groups with the same voters share the set, because there may be
     /// thousands.
     pub born: Arc<BTreeSet<NodeId>>,
-    /// The group's name and settings.
+    /// The group's name and settings. The field's name is part of the released interface.
     pub keyspace: GroupInfo,
     /// Identifies the backup, if the group was created to restore one. Such a group has data, so an
     /// empty replica of it is known to be lagging.
@@ -71,12 +71,12 @@ impl Catalogue {
     ) -> Catalogue {
         let born: Arc<BTreeSet<NodeId>> = Arc::new(voters.iter().copied().collect());
         let non_root = groups.into_iter().filter(|(group, _)| *group != GroupId::ROOT);
-        let listed = |(group, keyspace)| {
+        let listed = |(group, info)| {
             (
                 group,
                 Arc::new(CatalogueEntry {
                     born: born.clone(),
-                    keyspace,
+                    keyspace: info,
                     ..CatalogueEntry::default()
                 }),
             )
@@ -149,7 +149,7 @@ impl Catalogue {
                 let born =
                     decode_members(&mut reader).map_err(|_| "a Raft group without voters")?;
                 // Legacy records end here, without a name.
-                let keyspace = match reader.remaining() {
+                let info = match reader.remaining() {
                     0 => unnamed(GroupId(id)),
                     _ => decode_group(&mut reader).map_err(|error| error.what)?,
                 };
@@ -162,7 +162,8 @@ impl Catalogue {
                     _ => Some(Box::new(decode_placement(&mut reader).map_err(|error| error.what)?)),
                 };
                 self.has_placed |= placement.is_some();
-                let listed = CatalogueEntry { born: self.shared(born), keyspace, load, placement };
+                let listed =
+                    CatalogueEntry { born: self.shared(born), keyspace: info, load, placement };
                 self.groups.insert(GroupId(id), Arc::new(listed));
             }
             SITE => {
@@ -190,10 +191,10 @@ impl Catalogue {
 
     pub(super) fn store(&self, tree: &mut Tree, group: GroupId) -> Result<(), StorageError> {
         match self.groups.get(&group).map(Arc::as_ref) {
-            Some(CatalogueEntry { born, keyspace, load, placement }) => {
+            Some(CatalogueEntry { born, keyspace: info, load, placement }) => {
                 let mut out = BytesMut::new();
                 encode_members(born, &mut out);
-                encode_group(keyspace, &mut out);
+                encode_group(info, &mut out);
                 encode_load(*load, &mut out);
                 placement.iter().for_each(|it| encode_placement(it, &mut out));
                 tree.put(&row(GROUP, group.0), out.freeze(), true)?

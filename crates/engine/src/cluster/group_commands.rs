@@ -26,8 +26,8 @@ impl ClusterState {
             return Ok(Err(Error::BadGroupName));
         }
         let phase = if load.is_some() { Phase::Loading } else { Phase::Serving };
-        let keyspace = GroupInfo { name, quota_bytes, phase, ..GroupInfo::default() };
-        if let Some(group) = self.catalogue.find(&keyspace.name) {
+        let info = GroupInfo { name, quota_bytes, phase, ..GroupInfo::default() };
+        if let Some(group) = self.catalogue.find(&info.name) {
             // Creation is idempotent, so that a client can retry after a lost reply. If the group
             // is created to restore a backup, the retry must name the same backup (`LoadId`).
             // Otherwise the group would receive chunks of two backups.
@@ -53,7 +53,7 @@ impl ClusterState {
         self.catalogue.newest = group;
         let listed = CatalogueEntry {
             born: self.catalogue.shared(born),
-            keyspace,
+            keyspace: info,
             load,
             placement: placement.map(Box::new),
         };
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn a_keyspace_is_made_once_and_comes_back_as_it_was_changed() {
+    fn a_group_is_made_once_and_comes_back_as_it_was_changed() {
         let (mut root, mut tree) = root();
         let mut run = |command| root.run(&mut tree, LogIndex(2), command).expect("no disk");
         let create = |name: &str, quota_bytes| ClusterCommand::CreateGroup {

@@ -322,22 +322,20 @@ impl ClusterState {
             ClusterCommand::CreateToLoad { name, quota_bytes, load } => self
                 .create_group(tree, name, quota_bytes, Some(load), None)?
                 .map(ClusterReply::Group),
-            ClusterCommand::GroupLoaded { group } => {
-                self.change_group(tree, group, |keyspace| {
-                    if keyspace.phase == Phase::Loading {
-                        keyspace.phase = Phase::Serving;
-                    }
-                })?
-            }
+            ClusterCommand::GroupLoaded { group } => self.change_group(tree, group, |info| {
+                if info.phase == Phase::Loading {
+                    info.phase = Phase::Serving;
+                }
+            })?,
             ClusterCommand::SetLimits { group, limits } => {
-                self.change_group(tree, group, |keyspace| {
-                    limits.into_iter().for_each(|(limit, value)| keyspace.limits.set(limit, value));
+                self.change_group(tree, group, |info| {
+                    limits.into_iter().for_each(|(limit, value)| info.limits.set(limit, value));
                 })?
             }
             ClusterCommand::ChangeGroup { group, quota_bytes, phase } => {
-                self.change_group(tree, group, |keyspace| {
-                    keyspace.quota_bytes = quota_bytes.unwrap_or(keyspace.quota_bytes);
-                    keyspace.phase = phase.unwrap_or(keyspace.phase);
+                self.change_group(tree, group, |info| {
+                    info.quota_bytes = quota_bytes.unwrap_or(info.quota_bytes);
+                    info.phase = phase.unwrap_or(info.phase);
                 })?
             }
             ClusterCommand::DestroyGroup { group, only_in } => {

@@ -34,10 +34,10 @@ pub enum StartError {
         /// The configured peer URL.
         url: String,
     },
-    /// The data directory was written by an etcd server, either Quorate's or etcd itself.
+    /// The data directory was written by another program.
     #[error(
-        "{data_dir} was not created by this application: it looks like the data directory of an \
-         etcd or Quorate server; choose another directory"
+        "{data_dir} was not created by this application: it looks like the data directory of \
+         another server; choose another directory"
     )]
     ForeignDirectory {
         /// The data directory.
@@ -67,11 +67,58 @@ pub enum StartError {
         error: io::Error,
     },
     /// The data directory is in use or damaged, or the disk has failed.
-    #[error("cannot open the data directory: {0}")]
-    Storage(#[from] BootError),
+    #[error("cannot open the data directory: {}", describe(.0))]
+    Storage(BootError),
     /// The member's thread or its event loop could not be created.
     #[error("cannot start the member's thread: {0}")]
     Thread(io::Error),
+}
+
+impl From<BootError> for StartError {
+    fn from(error: BootError) -> StartError {
+        StartError::Storage(error)
+    }
+}
+
+/// Describes a `BootError` in terms of `Config`. Its own `Display` names command-line flags that an
+/// application does not have, so `StartError` does not return it as its source either.
+fn describe(error: &BootError) -> String {
+    const CHECK: &str = "check that `Config::data_dir` is this member's directory";
+    match error {
+        BootError::OtherCluster { path, expected, found } => format!(
+            "{} belongs to cluster {found}, but this member belongs to cluster {expected}; {CHECK}",
+            path.display()
+        ),
+        BootError::OtherMember { path, expected, found } => format!(
+            "{} belongs to member {found}, but this member has the ID {expected}; {CHECK}",
+            path.display()
+        ),
+        BootError::Mixed { store, wal } => format!(
+            "the store and the WAL come from different data directories (their directory IDs are \
+             {store} and {wal}). Restore the original files, or {REPLACE}"
+        ),
+        BootError::Gap { group, applied, log_start } => format!(
+            "log entries are missing in group {group}: the store ends at index {applied}, but the \
+             WAL begins after index {log_start}. To recover, {REPLACE}"
+        ),
+        BootError::LogLost { group, applied, log_last } => format!(
+            "the WAL has lost entries of group {group}: the store has applied index {applied}, but \
+             the WAL ends at index {log_last}. To recover, {REPLACE}"
+        ),
+        BootError::LogMissing { path } => format!(
+            "the store exists, but there is no WAL in {}, or the WAL is empty. If the WAL is lost, \
+             {REPLACE}",
+            path.display()
+        ),
+        BootError::GroupMissing { group } => {
+            format!("group {group} is in the store but missing from the WAL. To recover, {REPLACE}")
+        }
+        BootError::Storage(_)
+        | BootError::NoData { .. }
+        | BootError::NotAMember { .. }
+        | BootError::RestoreUnfinished { .. }
+        | BootError::StoreEmpty { .. } => error.to_string(),
+    }
 }
 
 impl From<StorageError> for StartError {
@@ -176,4 +223,16 @@ pub enum ExitError {
     /// The disk failed, a file is damaged, or the state machine returned an error.
     #[error("storage failure: {0}")]
     Storage(Arc<StorageError>),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_start_error_names_no_command_line_flag() {
+        let error = StartError::from(BootError::LogMissing { path: "/d/member/wal".into() });
+        let text = error.to_string();
+        assert!(text.contains("no WAL in /d/member/wal") && !text.contains("--"), "{text}");
+    }
 }

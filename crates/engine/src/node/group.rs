@@ -131,7 +131,7 @@ where
         match receiver.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(why)) if !shared.is_stopping() => {
-                Err(RequestError::CatchingUp { group: why.keyspace, has_leader: why.has_leader })
+                Err(RequestError::CatchingUp { group: why.group, has_leader: why.has_leader })
             }
             _ => Err(Error::Stopped.into()),
         }

@@ -20,6 +20,7 @@ use crate::cluster::membership::{cluster_id, member_id};
 use crate::cluster::state::ClusterState;
 use crate::io::{Disk, Io, OpenMode};
 use crate::transport::handshake::{Fingerprint, PROTOCOL_VERSION, PROTOCOL_VERSION_MIN};
+use crate::transport::wire::{ANSWERS_IN_HTTP, StreamError};
 use crate::transport::{Roster, roster};
 use crate::types::version::QUORATE_VERSION;
 use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
@@ -47,7 +48,7 @@ pub(super) async fn identify(
     config: &Config,
     urls: &Urls,
 ) -> Result<Identity, StartError> {
-    if is_of_etcd(&*io.disk, config)? {
+    if is_foreign(&*io.disk, config)? {
         return Err(StartError::ForeignDirectory { data_dir: config.data_dir.clone() });
     }
     match boot::whose(&io.disk, &config.data_dir, None)? {
@@ -115,7 +116,7 @@ fn is_at(member: &Member, url: &Url) -> bool {
     member.peer_urls.iter().any(|own| own == url.as_str())
 }
 
-fn is_of_etcd(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
+fn is_foreign(disk: &dyn Disk, config: &Config) -> Result<bool, StorageError> {
     let (path, mut head) = (config.data_dir.join("member/snap/db"), [0; 20]);
     if disk.exists(&path)? {
         disk.open(&path, OpenMode::Read)?.read_at(&mut head, 0)?;
@@ -198,6 +199,9 @@ async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<
                 failures.push(format!("{url}: still joining"))
             }
             Ok(roster) => answers.push((url, roster)),
+            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => {
+                failures.push(format!("{url}: it answers in HTTP, so it is not a member's URL"))
+            }
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }

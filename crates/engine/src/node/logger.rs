@@ -42,6 +42,12 @@ impl<M: StateMachine> Frontend for Logger<M> {
             Observation::WalSynced(took) if took > SLOW_SYNC => {
                 warn!(?took, "slow WAL fsync; the disk may be overloaded");
             }
+            Observation::CatchingUp { count, names, first } => warn!(
+                count,
+                groups = names.join(", "),
+                reason = %first.describe("group"),
+                "groups are not served until they have caught up with the rest of the cluster"
+            ),
             _ => {}
         }
     }

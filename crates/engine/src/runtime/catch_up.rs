@@ -1,9 +1,9 @@
 //! Runs the read-index rounds through which replicas catch up, and lets requests wait for them.
 //! `readiness` says which replicas have to catch up, and why.
 
-use super::Frontend;
 use super::readiness::{CatchingUp, Cause};
 use super::shared::{Shared, lock};
+use super::{Frontend, Observation};
 use crate::core::action::Action;
 use crate::io::{TaskKind, biased_select, until};
 use crate::types::group::ROOT_GROUP_NAME;
@@ -52,18 +52,14 @@ pub(super) async fn run<F: Frontend>(shared: Arc<Shared<F>>) {
     }
 }
 
-/// Logs the replicas that are still catching up, and returns whether there are any.
+/// Reports the replicas that are still catching up, and returns whether there are any.
 fn report<F: Frontend>(shared: &Shared<F>) -> bool {
     let pending = shared.readiness.pending();
     let Some(&(group, cause)) = pending.first() else { return false };
-    let name = |&(group, cause): &_| shared.describe(group, cause).keyspace;
+    let name = |&(group, cause): &_| shared.describe(group, cause).group;
     let names: Vec<String> = pending.iter().take(REPORTED_NAMES_MAX).map(name).collect();
-    tracing::warn!(
-        count = pending.len(),
-        keyspaces = names.join(", "),
-        reason = %shared.describe(group, cause),
-        "keyspaces are not served until they have caught up with the rest of the cluster"
-    );
+    let first = &shared.describe(group, cause);
+    F::observe(shared, Observation::CatchingUp { count: pending.len(), names: &names, first });
     true
 }
 
@@ -103,7 +99,7 @@ impl<F: Frontend> Shared<F> {
         let root = lock(&self.root).clone();
         let listed = root.catalogue.groups.get(&group);
         CatchingUp {
-            keyspace: listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name).to_string(),
+            group: listed.map_or(ROOT_GROUP_NAME, |it| &it.keyspace.name).to_string(),
             cause,
             has_leader: self.leader(group).is_some_and(|leader| !leader.is_none()),
         }

@@ -1,5 +1,6 @@
 //! The hooks through which an application extends the runtime.
 
+use super::readiness::CatchingUp;
 use super::shared::Shared;
 use super::slots::GroupSlot;
 use crate::StateMachine;
@@ -44,6 +45,18 @@ pub enum Observation<'a, M: StateMachine> {
     Installing(&'a InstallStep),
     /// A reply to a Raft snapshot fetch is being sent to the given peer.
     ChunkSent(NodeId, &'a NodeMessage),
+    /// Some replicas have yet to catch up. This repeats every few seconds until they have.
+    CatchingUp {
+        /// The number of such replicas.
+        count: usize,
+        /// The names of the first few of their groups.
+        names: &'a [String],
+        /// Why the first of them is not served.
+        first: &'a CatchingUp,
+    },
+    /// A majority of the peers, of which this one was the last, know this member with another data
+    /// directory. The member is about to stop.
+    DirectoryRefused(NodeId),
     /// An idle group was evicted from memory.
     Evicted,
     /// The connection to this peer was lost.

@@ -321,14 +321,7 @@ impl<F: Frontend> Streams<F> {
                     if id == self.node
                         && self.majority_refuses(peer, &refusal, shared.io.clock.now()) =>
                 {
-                    tracing::error!(
-                        "remote-peer-id" = %peer,
-                        "local-member-id" = %self.node,
-                        "this member's data directory is not the one registered with the cluster, \
-                         so its disk was wiped or replaced. Remove the member, add it again, and \
-                         start it with an empty data directory and --initial-cluster-state \
-                         existing"
-                    );
+                    F::observe(&shared, Observation::DirectoryRefused(peer));
                     shared.end(ExitReason::IncarnationRefused);
                 }
                 Refusal::RemovedMember { id } if id == self.node => {

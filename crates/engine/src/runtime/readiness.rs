@@ -19,7 +19,6 @@
 use super::lock;
 use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
-use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -51,15 +50,17 @@ impl Cause {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CatchingUp {
     /// The group's name.
-    pub keyspace: String,
+    pub group: String,
     /// Why the replica has to catch up.
     pub cause: Cause,
     /// Whether this member knows a leader of the group.
     pub has_leader: bool,
 }
 
-impl fmt::Display for CatchingUp {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl CatchingUp {
+    /// Explains why the member does not serve the group. `noun` is the application's word for a
+    /// group.
+    pub fn describe(&self, noun: &str) -> String {
         let cause = match self.cause {
             Cause::UncleanShutdown => "its last shutdown was not clean",
             Cause::NewReplica => "its replica is new",
@@ -71,11 +72,7 @@ impl fmt::Display for CatchingUp {
                  log for refused peer connections"
             }
         };
-        write!(
-            f,
-            "member is catching up in keyspace \"{}\" because {cause}: {waits}",
-            self.keyspace
-        )
+        format!("member is catching up in {noun} \"{}\" because {cause}: {waits}", self.group)
     }
 }
 

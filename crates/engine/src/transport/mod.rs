@@ -41,7 +41,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod tunnel;
-mod wire;
+pub(crate) mod wire;
 
 pub use book::PeerBook;
 pub use frame::PeerFrame;

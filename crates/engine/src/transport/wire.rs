@@ -45,7 +45,8 @@ pub enum StreamError {
     Ended(&'static str),
 }
 
-const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP, so it is an etcd member or a client \
+/// The reason for ending a stream whose other end is an HTTP server.
+pub const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP, so it is an etcd member or a client \
                                URL; etcd and Quorate members cannot be mixed in one cluster (see \
                                docs/migration.md)";
 

@@ -18,13 +18,13 @@ struct Root {
 }
 
 impl Root {
-    fn new(members: u64, keyspaces: u64, copies: u64) -> Root {
+    fn new(members: u64, groups: u64, copies: u64) -> Root {
         let member = |id| Member { id: NodeId(id), ..Member::default() };
         let mut state = ClusterState::founded((1..=members).map(member));
         state.members.values_mut().for_each(|member| member.incarnation = Some(Incarnation(1)));
         let tree = Store::in_memory().tree(GroupId::ROOT, TreeKind(ROOT_TREE));
         let mut root = Root { state, tree, at: LogIndex(1) };
-        (0..keyspaces).for_each(|n| root.create(&format!("k{n}"), copies, &[]).expect("made"));
+        (0..groups).for_each(|n| root.create(&format!("k{n}"), copies, &[]).expect("made"));
         root
     }
 
@@ -154,7 +154,7 @@ fn a_copy_stays_if_its_successor_is_lost_on_the_way() {
 }
 
 #[test]
-fn a_heavy_keyspace_gets_a_member_for_itself() {
+fn a_heavy_group_gets_a_member_for_itself() {
     let mut root = Root::new(3, 9, 1);
     for (weight, copies) in [(20, [1, 4, 4]), (0, [3, 3, 3])] {
         root.run(PlaceCommand::Weigh { group: G, weight }).expect("placed");
