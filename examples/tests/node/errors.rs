@@ -2,7 +2,10 @@
 
 use crate::harness::*;
 use crate::machine::{POISON, Shard};
-use quorate_engine::{Config, Error, ExitError, Node, PeerTls, StartError};
+use quorate_engine::{
+    Config, Error, ExitError, InMemory, LoadError, MemoryMachine, Node, PeerTls, StartError,
+};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 async fn refusal(config: &Config, change: impl FnOnce(&mut Config)) -> StartError {
@@ -127,4 +130,41 @@ async fn an_error_of_the_state_machine_stops_the_member_with_that_reason() {
     for exit in [node.exited().await, node.shutdown().await] {
         assert!(matches!(&exit, Err(ExitError::Storage(it)) if it.to_string().contains(POISON)));
     }
+}
+
+/// A command that postcard cannot decode if its field is `None`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Sparse {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<u64>,
+}
+
+#[derive(Default)]
+struct Echo;
+
+impl MemoryMachine for Echo {
+    type Command = Sparse;
+    type Reply = Option<u64>;
+
+    fn apply(&mut self, command: Sparse) -> Option<u64> {
+        command.value
+    }
+
+    fn save(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn load(_: &[u8]) -> Result<Echo, LoadError> {
+        Ok(Echo)
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_does_not_decode_is_refused_as_such() {
+    let dir = TempDir::new("undecodable");
+    let node = Node::<InMemory<Echo>>::start(dir.configs(&[free_url()]).remove(0)).await.unwrap();
+    let echo = async |value| settle(async || node.propose(Sparse { value }).await).await;
+    assert_eq!(echo(None).await, Err(Error::UndecodableCommand.into()));
+    assert_eq!(echo(Some(7)).await, Ok(Some(7)));
+    node.shutdown().await.unwrap();
 }

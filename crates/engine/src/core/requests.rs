@@ -190,8 +190,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Registers and dispatches a client's encoded proposal. It answers with an error instead if
-    /// the proposal is too large, `admission` refuses it, too many bytes are already waiting, or
-    /// the disk is full.
+    /// the proposal is too large or does not decode, `admission` refuses it, too many bytes are
+    /// already waiting, or the disk is full.
     fn submit(
         &mut self,
         group: GroupId,
@@ -201,11 +201,13 @@ impl<M: StateMachine> Core<M> {
     ) {
         let Admission { growth, refusal, adds_metadata, may_be_oversized, is_decodable } =
             admission;
-        // The decoder has its own limits, and a committed entry that exceeds them would stop every
-        // member.
-        let decodes = || is_decodable || M::Extension::decode(&data).is_ok();
-        if data.len() > self.config.request_bytes_max && !may_be_oversized || !decodes() {
+        if data.len() > self.config.request_bytes_max && !may_be_oversized {
             return self.reply(token, Err(Error::RequestTooLarge));
+        }
+        // A committed entry that does not decode would stop every member. That can happen if it
+        // exceeds the decoder's own limits, or if the command's type does not suit the encoding.
+        if !is_decodable && M::Extension::decode(&data).is_err() {
+            return self.reply(token, Err(Error::UndecodableCommand));
         }
         if let Some(error) = refusal {
             return self.respond(token, Err(error));

@@ -12,6 +12,12 @@ pub enum Error {
     /// The command is larger than the request size limit.
     #[error("the command is larger than the request size limit")]
     RequestTooLarge,
+    /// The encoded command cannot be decoded again, so no member could apply it.
+    #[error(
+        "the command cannot be decoded after encoding; its type may use a serde attribute that \
+         postcard does not support, such as `flatten`, `untagged`, `tag` or `skip_serializing_if`"
+    )]
+    UndecodableCommand,
     /// Too many requests are pending; try again later.
     #[error("too many requests are pending; try again later")]
     TooManyRequests,
