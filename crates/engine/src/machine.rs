@@ -68,4 +68,13 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
     fn state_hash(&self) -> u64 {
         0
     }
+
+    /// Returns whether `command` only removes data. A member accepts such a command even when its
+    /// quota is reached or its disk is nearly full, and refuses all others with
+    /// [`Error::NoSpace`](crate::Error::NoSpace). The default marks no command.
+    ///
+    /// An extension other than `()` uses `ApplyHooks::growth` instead.
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
+    }
 }

@@ -36,6 +36,13 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
 
     /// Restores the state from the output of `save`. An error stops the member.
     fn load(bytes: &[u8]) -> Result<Self, LoadError>;
+
+    /// Returns whether `command` only removes data. A member accepts such a command even when its
+    /// quota is reached or its disk is nearly full, and refuses all others with
+    /// [`Error::NoSpace`](crate::Error::NoSpace). The default marks no command.
+    fn frees_space(_command: &Self::Command) -> bool {
+        false
+    }
 }
 
 /// Serializes a value in the postcard format, for [`MemoryMachine::save`].
@@ -122,6 +129,10 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
 
     fn trees(&mut self) -> Vec<&mut Tree> {
         vec![&mut self.tree]
+    }
+
+    fn frees_space(command: &T::Command) -> bool {
+        T::frees_space(command)
     }
 
     fn flush(&mut self) -> Result<(), StorageError> {

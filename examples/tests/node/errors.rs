@@ -2,6 +2,7 @@
 
 use crate::harness::*;
 use crate::machine::{POISON, Shard};
+use crate::sharded_kv::Command;
 use quorate_engine::{
     Config, Error, ExitError, InMemory, LoadError, MemoryMachine, Node, PeerTls, StartError,
 };
@@ -167,4 +168,28 @@ async fn a_command_that_does_not_decode_is_refused_as_such() {
     assert_eq!(echo(None).await, Err(Error::UndecodableCommand.into()));
     assert_eq!(echo(Some(7)).await, Ok(Some(7)));
     node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
+    let dir = TempDir::new("frees-space");
+    let mut config = dir.configs(&[free_url()]).remove(0);
+    config.quota_bytes = Some(500_000);
+    let node = start(&config).await;
+    let write = async |key: &str| {
+        settle(async || node.propose(put_command(key, &"x".repeat(90_000))).await).await
+    };
+    let mut keys = 0;
+    let full = eventually("the quota is reached", async || {
+        keys += 1;
+        write(&keys.to_string()).await.err()
+    });
+    assert_eq!(full.await, Error::NoSpace.into());
+
+    for key in 1..=keys {
+        let delete = async || node.propose(Command::Delete { key: key.to_string() }).await;
+        settle(delete).await.unwrap();
+    }
+    eventually("the freed space is usable", async || write("again").await.ok()).await;
+    stop_all([node]).await;
 }

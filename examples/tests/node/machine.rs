@@ -51,6 +51,10 @@ impl StateMachine for Shard {
     fn trees(&mut self) -> Vec<&mut Tree> {
         self.inner.trees()
     }
+
+    fn frees_space(command: &Command) -> bool {
+        matches!(command, Command::Delete { .. })
+    }
 }
 
 impl Drop for Shard {

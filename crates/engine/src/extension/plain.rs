@@ -38,6 +38,10 @@ where
     fn run_job(_: &mut Applier<M>, job: Infallible) -> Result<Effect<M>, StorageError> {
         match job {}
     }
+
+    fn growth(command: &M::Command) -> u64 {
+        u64::from(!M::frees_space(command))
+    }
 }
 
 impl<M: StateMachine> CoreHooks<M> for ()

@@ -53,8 +53,9 @@ pub struct Config {
     pub command_bytes_max: usize,
     /// The memory for caching B+tree pages, shared by all groups; at least 1 MiB. Default: 256 MiB.
     pub cache_bytes: usize,
-    /// The size of the store at which this member refuses every command, including those that
-    /// would free space, with [`Error::NoSpace`](crate::Error::NoSpace). Default: no quota.
+    /// The size of the store at which this member refuses commands with
+    /// [`Error::NoSpace`](crate::Error::NoSpace), except those that
+    /// [`StateMachine::frees_space`] marks. Default: no quota.
     pub quota_bytes: Option<u64>,
     /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
     pub evict_after: Duration,
