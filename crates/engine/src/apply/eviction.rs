@@ -103,7 +103,7 @@ impl<M: StateMachine> Applier<M> {
         meta: GroupMeta,
     ) -> Result<(), StorageError> {
         let machine: M = open_machine(group, &self.store)?;
-        self.begun.push((group, meta.applied, machine.view()));
+        self.opened.push((group, meta.applied, machine.view()));
         self.groups.insert(group, GroupState::new(group, machine, meta));
         Ok(())
     }

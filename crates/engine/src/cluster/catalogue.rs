@@ -59,7 +59,7 @@ pub struct Catalogue {
     pub sites: BTreeMap<NodeId, Site>,
 }
 
-const GROUP: u8 = b'g';
+pub(super) const GROUP: u8 = b'g';
 const NEWEST: u8 = b'n';
 const SITE: u8 = b's';
 

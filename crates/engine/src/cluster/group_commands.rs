@@ -1,14 +1,12 @@
 //! Applies the cluster commands that create, change and destroy groups in the catalogue.
 
-use super::catalogue::{Catalogue, CatalogueEntry, Verdict, unnamed};
+use super::catalogue::{CatalogueEntry, Verdict};
 use super::state::ClusterState;
 use crate::types::ClusterReply;
 use crate::types::group::{LoadId, is_group_name};
 use crate::types::placement::Placement;
-use crate::types::{Error, GroupId, GroupInfo, NodeId, Phase, limits};
-use bytes::Bytes;
+use crate::types::{Error, GroupId, GroupInfo, Phase, limits};
 use quorate_storage::btree::Tree;
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 impl ClusterState {
@@ -95,9 +93,15 @@ impl ClusterState {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cluster::catalogue::Catalogue;
+    use crate::cluster::catalogue::GROUP;
+    use crate::cluster::catalogue::unnamed;
+    use crate::types::NodeId;
     use crate::types::group::Limits;
     use crate::types::{ClusterCommand, LogIndex, Member};
+    use bytes::Bytes;
     use quorate_storage::btree::{Store, TreeKind};
+    use std::collections::BTreeSet;
 
     fn root() -> (ClusterState, Tree) {
         let member = Member { id: NodeId(1), ..Member::default() };

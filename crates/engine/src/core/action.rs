@@ -9,7 +9,7 @@ use crate::apply::{AppliedBatch, AppliedEntry, Pressure};
 use crate::cluster::membership::MembershipChange;
 use crate::extension::{ActionOf, ErrorOf, QueryAnswerOf, ResponseOf};
 use crate::multiraft::output::BatchId;
-use crate::multiraft::wire::NodeMessage;
+use crate::multiraft::wire::{NodeMessage, VersionReport};
 use crate::types::version::ClusterVersion;
 use crate::types::{
     ClusterCommand, ClusterReply, Entry, GroupId, Incarnation, LogIndex, Member, NodeId, Term,
@@ -356,10 +356,10 @@ pub struct MemberVersion {
 }
 
 impl MemberVersion {
-    fn supports(&self, version: ClusterVersion) -> bool {
+    pub(super) fn supports(&self, version: ClusterVersion) -> bool {
         self.supported.is_some_and(|supported| supported >= version)
     }
-    fn has_prepared(&self, version: ClusterVersion) -> bool {
+    pub(super) fn has_prepared(&self, version: ClusterVersion) -> bool {
         self.report.is_some_and(|report| report.prepared >= version)
     }
 }

@@ -14,6 +14,7 @@
 use super::action::{
     Action, AnswerOf, INTERNAL_SEQ, NotAdmitted, RequestResult, StopReason, Token,
 };
+use super::events::Event;
 use crate::StateMachine;
 use crate::apply::{AppliedBatch, AppliedEntry, Outcome, Pressure};
 use crate::cluster::state::ClusterState;

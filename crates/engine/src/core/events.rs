@@ -275,14 +275,14 @@ mod tests {
         let before = root(&[(1, "a", false, true), (2, "b", true, true), (3, "c", false, true)]);
         let after = root(&[(1, "x", false, true), (2, "b", false, true), (4, "d", true, false)]);
         let names = |before, after| -> Vec<(u64, &str)> {
-            let id = |news: &Event| match news {
+            let id = |event: &Event| match event {
                 Event::MemberAdded(m) | Event::MemberRemoved(m) | Event::MemberPromoted(m) => {
                     m.id.0
                 }
                 Event::MemberUrlsChanged(m) | Event::MemberPublished(m) => m.id.0,
                 other => panic!("{other:?}"),
             };
-            of_members(before, after).iter().map(|news| (id(news), news.name())).collect()
+            of_members(before, after).iter().map(|event| (id(event), event.name())).collect()
         };
         let expected =
             [(3, "MemberRemoved"), (1, "MemberMoved"), (2, "MemberPromoted"), (4, "MemberAdded")];

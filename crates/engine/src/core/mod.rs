@@ -308,8 +308,8 @@ impl<M: StateMachine> Core<M> {
         // reads that Raft drops are retried only on the next tick or leader change.
         loop {
             self.flush();
-            let Some(turn) = self.host.drain() else { break };
-            self.handle_raft_output(turn);
+            let Some(output) = self.host.drain() else { break };
+            self.handle_raft_output(output);
         }
         let mut effects = std::mem::take(&mut self.out);
         effects.extend(self.host.seal().map(|batch| Effect::Log(WalJob::Write(batch))));

@@ -29,46 +29,46 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    pub(super) fn handle_raft_output(&mut self, turn: crate::multiraft::output::HostOutput) {
-        for message in turn.messages {
+    pub(super) fn handle_raft_output(&mut self, output: crate::multiraft::output::HostOutput) {
+        for message in output.messages {
             self.outbox.raft(message);
         }
-        let applies = turn.applies.into_iter().map(ApplyWorkerJob::Apply);
+        let applies = output.applies.into_iter().map(ApplyWorkerJob::Apply);
         self.out.extend(applies.map(Effect::State));
-        let reads = turn.log_reads.into_iter().map(WalJob::Read);
+        let reads = output.log_reads.into_iter().map(WalJob::Read);
         self.out.extend(reads.map(Effect::Log));
-        for (group, note) in turn.notes {
+        for (group, note) in output.notes {
             if let quorate_raft::Note::OlderCopy { acked, last } = note {
                 let stop = StopReason::OlderCopy { acked, last };
                 self.shutdown.stop_outdated_copy(stop, self.now_ms + self.config.election_ms());
             }
             self.out.push(Effect::Report(Event::Raft(group, note)));
         }
-        for (group, conf) in turn.confs {
+        for (group, conf) in output.confs {
             self.group_mut(group).conf = conf;
         }
-        for (group, context, index) in turn.reads_ready {
+        for (group, context, index) in output.reads_ready {
             self.group_mut(group).reads.ready(context, index);
             self.serve_reads(group);
         }
-        for (group, context) in turn.reads_dropped {
+        for (group, context) in output.reads_dropped {
             let now = self.now_ms;
             self.group_mut(group).reads.dropped(context, now);
             self.groups_to_flush.insert(group);
         }
-        for (group, data, reason) in turn.dropped {
+        for (group, data, reason) in output.dropped {
             self.proposals_dropped(group, data, reason);
         }
-        for (group, change, reason) in turn.conf_dropped {
+        for (group, change, reason) in output.conf_dropped {
             self.conf_dropped(group, &change, reason);
         }
-        for soft in turn.soft {
+        for soft in output.soft {
             self.soft_state(soft);
         }
-        for (group, to) in turn.snapshots_wanted {
+        for (group, to) in output.snapshots_wanted {
             self.out.push(Effect::State(ApplyWorkerJob::Pin { group, to }));
         }
-        for wanted in turn.installs_wanted {
+        for wanted in output.installs_wanted {
             self.begin_fetch(wanted);
         }
     }

@@ -14,7 +14,6 @@ use super::TlsOptions;
 use super::certificate::CertificateSummary;
 use super::material::{Material, read};
 use super::verify::Rules;
-use super::x509::{self};
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::server::{ProducesTickets, ServerSessionMemoryCache, StoresServerSessions};
 use std::os::unix::fs::MetadataExt as _;
