@@ -2,7 +2,11 @@
 
 use crate::harness::*;
 use crate::machine::{POISON, Shard};
-use quorate_engine::{Config, Error, ExitError, Node, PeerTls, StartError};
+use crate::sharded_kv::Command;
+use quorate_engine::{
+    Config, Error, ExitError, InMemory, LoadError, MemoryMachine, Node, PeerTls, StartError,
+};
+use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
 async fn refusal(config: &Config, change: impl FnOnce(&mut Config)) -> StartError {
@@ -127,4 +131,65 @@ async fn an_error_of_the_state_machine_stops_the_member_with_that_reason() {
     for exit in [node.exited().await, node.shutdown().await] {
         assert!(matches!(&exit, Err(ExitError::Storage(it)) if it.to_string().contains(POISON)));
     }
+}
+
+/// A command that postcard cannot decode if its field is `None`.
+#[derive(Debug, Serialize, Deserialize)]
+struct Sparse {
+    #[serde(skip_serializing_if = "Option::is_none")]
+    value: Option<u64>,
+}
+
+#[derive(Default)]
+struct Echo;
+
+impl MemoryMachine for Echo {
+    type Command = Sparse;
+    type Reply = Option<u64>;
+
+    fn apply(&mut self, command: Sparse) -> Option<u64> {
+        command.value
+    }
+
+    fn save(&self) -> Vec<u8> {
+        Vec::new()
+    }
+
+    fn load(_: &[u8]) -> Result<Echo, LoadError> {
+        Ok(Echo)
+    }
+}
+
+#[tokio::test]
+async fn a_command_that_does_not_decode_is_refused_as_such() {
+    let dir = TempDir::new("undecodable");
+    let node = Node::<InMemory<Echo>>::start(dir.configs(&[free_url()]).remove(0)).await.unwrap();
+    let echo = async |value| settle(async || node.propose(Sparse { value }).await).await;
+    assert_eq!(echo(None).await, Err(Error::UndecodableCommand.into()));
+    assert_eq!(echo(Some(7)).await, Ok(Some(7)));
+    node.shutdown().await.unwrap();
+}
+
+#[tokio::test]
+async fn a_member_that_is_out_of_space_accepts_deletes_and_then_writes() {
+    let dir = TempDir::new("frees-space");
+    let mut config = dir.configs(&[free_url()]).remove(0);
+    config.quota_bytes = Some(500_000);
+    let node = start(&config).await;
+    let write = async |key: &str| {
+        settle(async || node.propose(put_command(key, &"x".repeat(90_000))).await).await
+    };
+    let mut keys = 0;
+    let full = eventually("the quota is reached", async || {
+        keys += 1;
+        write(&keys.to_string()).await.err()
+    });
+    assert_eq!(full.await, Error::NoSpace.into());
+
+    for key in 1..=keys {
+        let delete = async || node.propose(Command::Delete { key: key.to_string() }).await;
+        settle(delete).await.unwrap();
+    }
+    eventually("the freed space is usable", async || write("again").await.ok()).await;
+    stop_all([node]).await;
 }

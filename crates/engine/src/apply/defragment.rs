@@ -16,6 +16,7 @@
 //! A file that is much larger than its contents is defragmented automatically.
 
 use super::Applier;
+pub use super::reports::Defragmented;
 use crate::StateMachine;
 use crate::extension::ApplyHooks;
 use crate::types::{GroupId, StorageError};
@@ -35,17 +36,6 @@ const ROUNDS_MAX: u32 = 4;
 /// Defragmentation ends once a pass over the trees shrinks the file by at most 1/`GAIN_DIVISOR`, or
 /// once at most 1/`GAIN_DIVISOR` of the file is free.
 const GAIN_DIVISOR: u64 = 16;
-
-/// The result of a finished defragmentation.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Defragmented {
-    /// The store's sizes when the defragmentation began.
-    pub before: Sizes,
-    /// The store's sizes when the defragmentation ended.
-    pub after: Sizes,
-    /// Whether a client requested the defragmentation, as opposed to an automatic one.
-    pub asked: bool,
-}
 
 /// The state of the defragmentation in progress.
 #[derive(Debug)]
@@ -107,7 +97,7 @@ impl<M: StateMachine> Applier<M> {
     /// Begins an automatic defragmentation if the file is much larger than its contents
     /// (`is_too_long`) and no checkpoint is waiting for disk space.
     pub fn defragment_if_worth_it(&mut self) {
-        if self.defragmentation.is_none() && self.is_too_long() && !self.is_held_back() {
+        if self.defragmentation.is_none() && self.is_too_long() && !self.is_checkpoint_postponed() {
             self.begin_defragmentation(false);
         }
     }
@@ -127,7 +117,7 @@ impl<M: StateMachine> Applier<M> {
     /// compactions, which the driver runs anyway.
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
-        if self.is_held_back() {
+        if self.is_checkpoint_postponed() {
             // The disk is full, so the next step will give up. Delay that step while compactions
             // are running, because they may free enough space.
             return self.compacting().next().is_none();
@@ -151,7 +141,7 @@ impl<M: StateMachine> Applier<M> {
             return Ok(None);
         }
         let Some(mut running) = self.defragmentation.take() else { return Ok(None) };
-        if self.is_held_back() {
+        if self.is_checkpoint_postponed() {
             self.store.pack(None);
             let Defragmentation { before, asked, .. } = running;
             return Ok(Some(Defragmented { before, after: self.store.sizes(), asked }));

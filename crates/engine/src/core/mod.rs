@@ -13,15 +13,18 @@
 //! Start with [`action`] and [`effect`], the core's inputs and outputs.
 
 pub mod action;
+mod admission;
 mod applied;
 mod backpressure;
 pub mod config;
+mod disk_report;
 pub mod effect;
 pub mod events;
 pub mod full_disk;
 mod group;
 mod hash_check;
 mod leader_balance;
+mod leaderless;
 mod leadership;
 mod lifecycle;
 mod membership;
@@ -40,8 +43,10 @@ mod trim;
 pub mod upgrade;
 mod weights;
 
+use crate::workers::jobs::{ApplyWorkerJob, WalJob};
+pub use admission::Admission;
 pub use group::Group;
-pub use requests::{Admission, PendingQuery};
+pub use requests::PendingQuery;
 pub use tick::SCAN_MS;
 
 use crate::StateMachine;
@@ -54,8 +59,6 @@ use crate::multiraft::outbox::Outbox;
 use crate::multiraft::output::SoftState;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, HardState, LogIndex};
-use crate::workers::apply::StateJob;
-use crate::workers::wal::WalJob;
 use action::{Action, Answer, AnswerOf, RequestResult, Token};
 use backpressure::Backpressure;
 use config::CoreConfig;
@@ -305,8 +308,8 @@ impl<M: StateMachine> Core<M> {
         // reads that Raft drops are retried only on the next tick or leader change.
         loop {
             self.flush();
-            let Some(turn) = self.host.drain() else { break };
-            self.handle_raft_output(turn);
+            let Some(output) = self.host.drain() else { break };
+            self.handle_raft_output(output);
         }
         let mut effects = std::mem::take(&mut self.out);
         effects.extend(self.host.seal().map(|batch| Effect::Log(WalJob::Write(batch))));
@@ -317,7 +320,7 @@ impl<M: StateMachine> Core<M> {
             let (roles, stepped) = (std::mem::take(&mut self.roles), self.host.take_stepped());
             effects.insert(0, Effect::Roles { roles, stepped });
         }
-        effects.sort_by_key(Effect::place);
+        effects.sort_by_key(Effect::sort_key);
         self.check();
         effects
     }
@@ -434,7 +437,7 @@ impl<M: StateMachine> Core<M> {
 
     /// Queues `job` for the apply worker, which passes it to `ApplyHooks::run_job`.
     pub fn run_on_apply_worker(&mut self, job: JobOf<M>) {
-        self.out.push(Effect::State(StateJob::Extension(Box::new(job))));
+        self.out.push(Effect::State(ApplyWorkerJob::Extension(Box::new(job))));
     }
 
     /// Answers a client whose request is not registered as pending.

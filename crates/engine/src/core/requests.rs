@@ -12,9 +12,10 @@ mod timeouts;
 pub use queries::PendingQuery;
 
 use super::Core;
-use super::action::{Answer, AnswerOf, Token};
-use super::effect::{Effect, LogEvent};
-use super::events::ClusterEvent;
+use super::action::{Answer, AnswerOf, INTERNAL_SEQ, Token};
+use super::admission::Admission;
+use super::effect::Effect;
+use super::events::Event;
 use crate::StateMachine;
 use crate::apply::{AppliedEntry, Outcome};
 use crate::cluster::membership::MembershipChange;
@@ -29,11 +30,6 @@ use bytes::Bytes;
 use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
 use std::collections::{BTreeMap, VecDeque};
-
-/// First sequence number of the core's internal requests; lower numbers belong to clients. A client
-/// request's sequence number is its `Token`, so the apply worker can answer the client without
-/// asking the core.
-pub(super) const INTERNAL_SEQ: u64 = 1 << 63;
 
 /// A request that has not been answered yet.
 #[derive(Debug)]
@@ -53,7 +49,7 @@ struct Request<M: StateMachine> {
 pub(super) enum RequestKind<M: StateMachine> {
     Proposal,
     /// This member's `PublishMember` command. Other proposals wait until members have published
-    /// their data directory IDs (`Core::is_bound`). This one must not wait, because it publishes
+    /// their data directory IDs (`Core::has_published_incarnations`). This one must not wait, because it publishes
     /// that ID.
     Publish,
     /// A request of the extension that does not go through the log.
@@ -68,35 +64,6 @@ pub(super) enum RequestKind<M: StateMachine> {
     /// An applied compaction request that is waiting for the data to be physically removed. The
     /// core does not time it out; only the client's own deadline applies.
     Compacting,
-}
-
-/// The result of an extension's checks on a command, before the command is proposed.
-#[derive(Debug)]
-pub struct Admission<E> {
-    /// Estimated bytes that the command adds to the store.
-    pub growth: u64,
-    /// The error to refuse the command with, if any. If the command is also too large,
-    /// `RequestTooLarge` takes precedence.
-    pub refusal: Option<E>,
-    /// Whether the command adds data that no quota counts. It is refused on an exhausted disk.
-    pub adds_metadata: bool,
-    /// Whether the command may exceed `CoreConfig::request_bytes_max`.
-    pub may_be_oversized: bool,
-    /// Whether the encoded command is certain to decode, so that the core can skip its trial
-    /// decoding.
-    pub is_decodable: bool,
-}
-
-impl<E> Default for Admission<E> {
-    fn default() -> Admission<E> {
-        Admission {
-            growth: 0,
-            refusal: None,
-            adds_metadata: false,
-            may_be_oversized: false,
-            is_decodable: false,
-        }
-    }
 }
 
 /// The pending requests of all groups, other than reads, by sequence number.
@@ -223,8 +190,8 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Registers and dispatches a client's encoded proposal. It answers with an error instead if
-    /// the proposal is too large, `admission` refuses it, too many bytes are already waiting, or
-    /// the disk is full.
+    /// the proposal is too large or does not decode, `admission` refuses it, too many bytes are
+    /// already waiting, or the disk is full.
     fn submit(
         &mut self,
         group: GroupId,
@@ -234,11 +201,13 @@ impl<M: StateMachine> Core<M> {
     ) {
         let Admission { growth, refusal, adds_metadata, may_be_oversized, is_decodable } =
             admission;
-        // The decoder has its own limits, and a committed entry that exceeds them would stop every
-        // member.
-        let decodes = || is_decodable || M::Extension::decode(&data).is_ok();
-        if data.len() > self.config.request_bytes_max && !may_be_oversized || !decodes() {
+        if data.len() > self.config.request_bytes_max && !may_be_oversized {
             return self.reply(token, Err(Error::RequestTooLarge));
+        }
+        // A committed entry that does not decode would stop every member. That can happen if it
+        // exceeds the decoder's own limits, or if the command's type does not suit the encoding.
+        if !is_decodable && M::Extension::decode(&data).is_err() {
+            return self.reply(token, Err(Error::UndecodableCommand));
         }
         if let Some(error) = refusal {
             return self.respond(token, Err(error));
@@ -284,8 +253,7 @@ impl<M: StateMachine> Core<M> {
     fn log_dropped_proposal(&mut self, from: NodeId) {
         if self.now_ms >= self.requests.log_dropped_at_ms {
             self.requests.log_dropped_at_ms = self.now_ms + self.config.election_ms();
-            self.out
-                .push(Effect::Report(LogEvent::Cluster(ClusterEvent::ProposalDropped { from })));
+            self.out.push(Effect::Report(Event::ProposalDropped { from }));
         }
     }
 
@@ -393,7 +361,7 @@ impl<M: StateMachine> Core<M> {
             RequestKind::Publish | RequestKind::Membership { .. } | RequestKind::Compacting => {
                 false
             }
-            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.is_bound(),
+            RequestKind::Proposal | RequestKind::ForQuery(_) => !self.has_published_incarnations(),
         };
         let is_client_write =
             request.token.is_some() && matches!(request.kind, RequestKind::Proposal);
@@ -402,9 +370,9 @@ impl<M: StateMachine> Core<M> {
         }
         // Do not forward to a disconnected leader. The proposal would be lost and never resent, so
         // the client would wait until its deadline.
-        let away = self.is_leader_disconnected(group);
+        let is_disconnected = self.is_leader_disconnected(group);
         let entry = self.groups.get_mut(&group).expect("a request's group is known to the core");
-        if gated || away || entry.soft.leader.is_none() {
+        if gated || is_disconnected || entry.soft.leader.is_none() {
             entry.parked.push_back(seq);
             return;
         }
@@ -431,7 +399,7 @@ impl<M: StateMachine> Core<M> {
     /// Client writes wait for this. Until its ID is published, a member could lose its disk and
     /// rejoin undetected. It could then vote for a candidate that lacks writes that it had
     /// acknowledged.
-    pub(super) fn is_bound(&self) -> bool {
+    pub(super) fn has_published_incarnations(&self) -> bool {
         let bound = |id| self.root.members.get(&id).and_then(|member| member.incarnation);
         bound(self.config.node) == Some(self.config.incarnation)
             && quorum::holds(&self.groups[&GroupId::ROOT].conf, |id| bound(id).is_some())

@@ -100,7 +100,7 @@ where
         // membership and catalogue, which the core may publish later than the state machine's view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
-            && shared.slot(self.id).is_some_and(|it| it.standing.alone.load(Ordering::Acquire))
+            && shared.slot(self.id).is_some_and(|it| it.status.alone.load(Ordering::Acquire))
         {
             return Ok(());
         }
@@ -131,7 +131,7 @@ where
         match receiver.await {
             Ok(Ok(())) => Ok(()),
             Ok(Err(why)) if !shared.is_stopping() => {
-                Err(RequestError::CatchingUp { group: why.keyspace, has_leader: why.has_leader })
+                Err(RequestError::CatchingUp { group: why.group, has_leader: why.has_leader })
             }
             _ => Err(Error::Stopped.into()),
         }

@@ -4,6 +4,7 @@
 //! many read. Locks are held only briefly. This module makes no decisions.
 
 use super::Frontend;
+pub use super::lock;
 use super::mailbox::Mailbox;
 use super::peers::Streams;
 use super::readiness::Readiness;
@@ -17,17 +18,11 @@ use crate::extension::ErrorOf;
 use crate::io::Io;
 use crate::types::limits::PENDING_PROPOSALS_MAX;
 use crate::types::{ClusterId, Error, LogIndex, NodeId, StorageError};
-use crate::workers::apply::StateJob;
+use crate::workers::apply::ApplyWorkerJob;
 use quorate_storage::types::map::Map;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use tokio::sync::{Notify, oneshot};
-
-/// Locks the mutex and ignores poisoning. Use it only for data that a panic cannot leave
-/// inconsistent.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
 
 /// Number of lock shards for the map of waiting requests, so that answering a batch rarely contends
 /// with registering new requests.
@@ -134,7 +129,7 @@ pub struct Shared<F: Frontend> {
     /// The core's input queue.
     pub core: Mailbox<Action<F::Machine>>,
     /// The apply worker's input queue.
-    pub state: Mailbox<StateJob>,
+    pub state: Mailbox<ApplyWorkerJob>,
     /// The requests that are waiting for a response.
     pub waiters: Waiters<F::Machine>,
     pub(super) slots: Slots<F>,
@@ -149,7 +144,7 @@ pub struct Shared<F: Frontend> {
     pub election_ms: AtomicU64,
     /// Number of iterations of the core's loop. It grows at least once per tick unless the core is
     /// stuck.
-    pub turns: AtomicU64,
+    pub iterations: AtomicU64,
     /// The reason why the member is stopping. The first reason wins.
     ended: Mutex<Option<ExitReason>>,
     stopping: AtomicBool,
@@ -180,7 +175,7 @@ impl<F: Frontend> Shared<F> {
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),
             election_ms: AtomicU64::new(1_000),
-            turns: AtomicU64::new(0),
+            iterations: AtomicU64::new(0),
             ended: Mutex::new(None),
             stopping: AtomicBool::new(false),
             on_stop: Notify::new(),
