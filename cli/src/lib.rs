@@ -1,9 +1,9 @@
 //! The command-line programs: the server and its two tools.
 //!
 //! `server_config` turns the server's arguments, environment and configuration file into a
-//! validated `Config`. `logging` sets up the log output, and `serve` runs a member with that
-//! configuration. `ctl` and `utl` implement `quoratectl` and `quorateutl`. The member's own logic
-//! is in the `quorate` crate.
+//! validated `Config`. `server::logging` sets up the log output, and `server::serve` runs a member
+//! with that configuration. `ctl` and `utl` implement `quoratectl` and `quorateutl`. The member's
+//! own logic is in the `quorate` crate.
 
 #![allow(
     clippy::disallowed_methods,
@@ -12,7 +12,6 @@
 )]
 
 // Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
-
 #[macro_use]
 pub mod common;
 
@@ -52,6 +51,12 @@ impl Tool {
             _ => (Tool::Server, args),
         }
     }
+}
+
+/// Returns the definitions of both tools, because each can generate the completion script for the
+/// whole binary.
+fn tool_commands() -> common::man_pages::ToolCommands {
+    common::man_pages::ToolCommands { ctl: ctl::command(), utl: utl::command() }
 }
 
 /// Returns the output of a tool's `version` command. A tool that is invoked as `etcdctl` or

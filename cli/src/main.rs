@@ -24,13 +24,13 @@ fn serve(args: Vec<OsString>) -> ExitCode {
         Ok(checked) => checked,
         Err(exit) => return exit.finish(),
     };
-    if let Err(error) = cli::logging::install(&config.log) {
+    if let Err(error) = cli::server::logging::install(&config.log) {
         return Exit::fail(1, format!("quorate: {error}\n")).finish();
     }
     for warning in warnings {
         tracing::warn!("{warning}");
     }
-    match cli::serve::serve(&config) {
+    match cli::server::serve(&config) {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
             let code = if failure.is_final { cli::EXIT_NO_RESTART } else { 1 };

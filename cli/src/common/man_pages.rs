@@ -1,7 +1,6 @@
 //! Generates man pages and shell completions from the definitions that parse the command lines.
 
 use crate::server::config::flag_table::{Flag, GROUPS, Support, Value};
-use crate::{ctl, utl};
 use clap::{Arg, ArgAction, Command};
 use clap_complete::Shell;
 use std::io;
@@ -42,15 +41,25 @@ fn server() -> Command {
     Command::new("quorate").about(about).long_about(more).args(groups)
 }
 
-fn all() -> [Command; 3] {
-    [server(), ctl::command(), utl::command()]
+/// The clap definitions of the two tools, which the `quorate` binary also has as subcommands.
+pub struct ToolCommands {
+    pub ctl: Command,
+    pub utl: Command,
 }
 
-/// Returns the completion script for the name under which the program was invoked.
-pub fn completion_as_called(tool: Command, shell: Shell) -> String {
+impl ToolCommands {
+    /// Describes the whole `quorate` binary: the server's flags, `ctl` and `utl`.
+    fn with_server(&self) -> Command {
+        server().subcommands([self.ctl.clone().name("ctl"), self.utl.clone().name("utl")])
+    }
+}
+
+/// Returns the completion script for the name under which the program was invoked. `tool` is the
+/// tool that is running.
+pub fn completion_as_called(tool: Command, tools: ToolCommands, shell: Shell) -> String {
     let called = std::env::args_os().next().unwrap_or_default();
     match Path::new(&called).file_name().and_then(|name| name.to_str()) {
-        Some("quorate") => completion(server(), shell),
+        Some("quorate") => completion(tools.with_server(), shell),
         Some("etcdctl") => completion(tool.name("etcdctl"), shell),
         Some("etcdutl") => completion(tool.name("etcdutl"), shell),
         _ => completion(tool, shell),
@@ -59,23 +68,23 @@ pub fn completion_as_called(tool: Command, shell: Shell) -> String {
 
 fn completion(mut command: Command, shell: Shell) -> String {
     let name = command.get_name().to_string();
-    if name == "quorate" {
-        command = command.subcommands([ctl::command().name("ctl"), utl::command().name("utl")]);
-    }
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut command, name, &mut script);
     String::from_utf8(script).expect("a script is text")
 }
 
 /// Writes all man pages and completion scripts into `dir`, creating it if necessary.
-pub fn write(dir: &Path) -> io::Result<()> {
+pub fn write(dir: &Path, tools: ToolCommands) -> io::Result<()> {
     std::fs::create_dir_all(dir)?;
-    for command in all() {
+    for command in [tools.with_server(), tools.ctl.clone(), tools.utl.clone()] {
         let name = command.get_name().to_string();
         for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
             let script = completion(command.clone(), shell);
             std::fs::write(dir.join(format!("{name}.{shell}")), script)?;
         }
+    }
+    // The tools have their own man pages, so the server's page has no subcommands.
+    for command in [server(), tools.ctl, tools.utl] {
         clap_mangen::generate_to(command, dir)?;
     }
     // clap_mangen titles a command's `after_help` text "EXTRA". Here that text holds the examples.
@@ -96,7 +105,7 @@ mod tests {
     #[test]
     fn every_tool_has_its_pages() {
         let dir = std::env::temp_dir().join(format!("quorate-manual-{}", std::process::id()));
-        write(&dir).expect("it can be written");
+        write(&dir, crate::tool_commands()).expect("it can be written");
         let read = |name: &str| std::fs::read_to_string(dir.join(name)).expect(name);
         assert!(read("quorate.1").contains("initial\\-cluster"));
         assert!(read("quoratectl-snapshot-save.1").contains("FILE"));

@@ -3,9 +3,9 @@
 use super::address::{Address, Scheme};
 use super::password::{self, Input};
 use super::{BAD_CONNECTION, Failure, text};
+use crate::common::dns_srv;
 use crate::common::go_duration::nanos_or_zero;
 use crate::common::progress::Progress;
-use crate::server::discovery;
 use bytes::Bytes;
 use clap::{ArgAction, Args};
 use http_body::Frame;
@@ -260,7 +260,7 @@ impl Connection {
     pub async fn resolve_endpoints(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
         let service = self.discovery_srv_name.as_deref().unwrap_or("");
-        let mut found = discovery::servers("etcd-client", domain, service).await?;
+        let mut found = dns_srv::servers("etcd-client", domain, service).await?;
         found.retain(|url| self.insecure_discovery || url.scheme().is_secure());
         Ok(found.iter().map(ToString::to_string).collect())
     }

@@ -38,16 +38,15 @@ mod upgrade;
 mod watch;
 
 use super::Exit;
-use super::common::{help_examples, man_pages, normalize_args, terminal};
+use super::common::parse_args::{parse_as, parse_command_line, suggestion};
+use super::common::{help_examples, man_pages, terminal};
 use super::utl::SnapshotFile;
-use clap::builder::{BoolishValueParser, Resettable};
-use clap::error::{ContextKind, ErrorKind};
-use clap::{ArgAction, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{Args, CommandFactory, FromArgMatches, Parser, Subcommand};
 use connection::{ClientChannel, Connection};
 use output::{Format, Printable, Renderings};
 use password::Input;
 use quorate_engine::io::biased_select;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::fmt::Arguments;
 use std::future::Future;
 use std::pin::Pin;
@@ -259,7 +258,7 @@ pub(super) fn text(status: Status) -> String {
 /// output.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quoratectl");
-    let cli: Cli = match read(command(), args) {
+    let cli: Cli = match parse_command_line(command(), args) {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -294,81 +293,11 @@ fn unknown_variables(set: impl Iterator<Item = String>) -> Vec<String> {
     unknown.map(warning).collect()
 }
 
-/// Returns the suffix `: did you mean X?` if a known word is close to `typed`, and otherwise an
-/// empty string.
-fn suggestion<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
-    let nearest = known.map(|one| (strsim::damerau_levenshtein(typed, one), one)).min();
-    let near = nearest.filter(|(distance, _)| *distance <= 2);
-    near.map_or(String::new(), |(_, one)| format!(": did you mean {one}?"))
-}
-
-/// Parses a tool's command line. Returns `Err` with the help text or the usage error to print.
-pub(super) fn read<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
-    let words = || args.iter().filter_map(|word| word.to_str());
-    let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
-    parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
-        // As in etcd's tools, a missing subcommand prints the help and succeeds.
-        _ if !error.use_stderr()
-            || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand =>
-        {
-            Exit::print(error.to_string())
-        }
-        _ if error.kind() == ErrorKind::MissingSubcommand => {
-            Exit::print(at().clone().render_help().to_string())
-        }
-        Some(typed) if error.kind() == ErrorKind::InvalidSubcommand => {
-            let at = at();
-            let (typed, known) =
-                (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
-            let (name, suggestion) = (at.get_name(), suggestion(&typed, known));
-            Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{suggestion}\n"))
-        }
-        _ => Exit::fail(1, error.to_string()),
-    })
-}
-
 /// Parses a line of input to `txn` or `watch --interactive`.
 fn parse<T: CommandFactory + FromArgMatches>(
     args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
 ) -> Result<T, clap::Error> {
     parse_as(T::command(), args)
-}
-
-/// Parses arguments by the rules of Go's flags: a boolean flag accepts a value (`--prefix=false`),
-/// and the last occurrence of a repeated flag wins.
-fn parse_as<T: FromArgMatches>(
-    command: clap::Command,
-    args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
-) -> Result<T, clap::Error> {
-    fn with_values(command: clap::Command) -> clap::Command {
-        let names: Vec<String> =
-            command.get_subcommands().map(|one| one.get_name().to_string()).collect();
-        // An empty variable counts as unset, as in etcdctl.
-        let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
-        let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
-            true => arg.env(Resettable::Reset),
-            false => arg,
-        });
-        let command = command.mut_args(|arg| match arg.get_action() {
-            ArgAction::SetTrue => arg
-                .action(ArgAction::Set)
-                .num_args(0..=1)
-                .require_equals(true)
-                .value_name("BOOL")
-                .value_parser(BoolishValueParser::new())
-                .default_value("false")
-                .default_missing_value("true")
-                .hide_default_value(true)
-                .hide_possible_values(true),
-            _ if arg.get_value_parser().type_id() == std::any::TypeId::of::<bool>() => {
-                arg.value_parser(BoolishValueParser::new())
-            }
-            _ => arg,
-        });
-        names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
-    }
-    let args = normalize_args::normalize(&command, args.into_iter().map(Into::into).collect());
-    T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
 }
 
 impl Cli {
@@ -439,7 +368,8 @@ impl Cli {
                 Ok(())
             }
             Command::Completion(completion) => {
-                say!("{}", man_pages::completion_as_called(command(), completion.shell));
+                let tools = super::tool_commands();
+                say!("{}", man_pages::completion_as_called(command(), tools, completion.shell));
                 Ok(())
             }
             Command::Options => {

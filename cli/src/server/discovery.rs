@@ -6,12 +6,12 @@
 //! code depends on where the list came from. The records and keys have etcd's format, so both etcd
 //! and Quorate members can read them.
 
-use super::config::flag_reader::FlagReader;
+use super::config::discovery::Discovery;
 use super::config::{Config, InitialMember, joined, parse_cluster};
-use crate::ctl::connection::{Connection, Secret};
+use crate::common::dns_srv::{records, resolver};
+use crate::ctl::connection::Connection;
 use crate::ctl::text;
 use hickory_resolver::TokioResolver;
-use hickory_resolver::proto::rr::{RData, RecordType};
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::request_op::Request;
 use quorate::api::proto::etcdserverpb::response_op::Response;
@@ -26,59 +26,6 @@ use std::time::Duration;
 /// Interval between polls for newly registered members, and between retries when the discovery
 /// service does not respond.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Discovery {
-    /// SRV records of `_etcd-server[-ssl][-SERVICE]._tcp.DOMAIN`.
-    Dns { domain: String, service: String },
-    /// Keys with the prefix `/_etcd/registry/TOKEN` in a running etcd.
-    Registry { connection: Box<Connection>, token: String },
-}
-
-impl Discovery {
-    pub(crate) fn read(flags: &mut FlagReader<'_>) -> Option<Discovery> {
-        let domain = flags.text("discovery-srv");
-        let service = flags.text("discovery-srv-name");
-        let endpoints = flags.list("discovery-endpoints");
-        let token = flags.text("discovery-token");
-        let is_listed = !flags.text("initial-cluster").is_empty();
-        let ways = [is_listed, !domain.is_empty(), !endpoints.is_empty()];
-        if ways.iter().filter(|way| **way).count() > 1 {
-            flags.add_error(
-                "multiple discovery or bootstrap flags are set. Choose one of \"initial-cluster\", \
-                 \"discovery-endpoints\" or \"discovery-srv\"",
-            );
-        }
-        if token.is_empty() != endpoints.is_empty() {
-            flags.add_error("both --discovery-token and --discovery-endpoints must be set");
-        }
-        let (cert_file, key_file) = (flags.path("discovery-cert"), flags.path("discovery-key"));
-        if cert_file.is_some() != key_file.is_some() {
-            flags.add_error("--discovery-cert and --discovery-key must both be given");
-        }
-        let (mut user, password) = (flags.text("discovery-user"), flags.text("discovery-password"));
-        if !password.is_empty() {
-            user = format!("{user}:{password}");
-        }
-        let command_timeout = Duration::from_millis(flags.duration_ms("discovery-request-timeout"));
-        match (domain.is_empty(), endpoints.is_empty()) {
-            (true, true) => None,
-            (false, _) => Some(Discovery::Dns { domain, service }),
-            (true, false) => {
-                let connection = Connection {
-                    endpoints,
-                    command_timeout,
-                    cacert: flags.path("discovery-cacert"),
-                    cert_file,
-                    key_file,
-                    user: Some(user).filter(|user| !user.is_empty()).map(Secret),
-                    ..Connection::default()
-                };
-                Some(Discovery::Registry { connection: Box::new(connection), token })
-            }
-        }
-    }
-}
 
 /// Returns `config` with the discovered members as its `initial_cluster`, or unchanged if discovery
 /// is not configured. Called only for a member that has no data yet.
@@ -100,52 +47,6 @@ pub async fn discover_members<'a>(config: &'a Config, io: &Io) -> Result<Cow<'a,
         );
     }
     Ok(Cow::Owned(Config { initial_cluster: found, ..config.clone() }))
-}
-
-fn resolver() -> Result<TokioResolver, String> {
-    let resolver = TokioResolver::builder_tokio().and_then(|builder| builder.build());
-    resolver.map_err(|error| format!("--discovery-srv: {error}"))
-}
-
-/// Looks up the URLs in a domain's SRV records, with the system's DNS configuration.
-pub async fn servers(kind: &str, domain: &str, service: &str) -> Result<Vec<Url>, String> {
-    records(&resolver()?, kind, domain, service).await
-}
-
-/// Returns the SRV records of `_KIND-ssl[-SERVICE]._tcp.DOMAIN` and `_KIND[-SERVICE]._tcp.DOMAIN`
-/// as URLs.
-async fn records(
-    resolver: &TokioResolver,
-    kind: &str,
-    domain: &str,
-    service: &str,
-) -> Result<Vec<Url>, String> {
-    let suffix = if service.is_empty() { String::new() } else { format!("-{service}") };
-    let (mut urls, mut failures) = (Vec::new(), Vec::new());
-    for (scheme, service) in [("https", format!("{kind}-ssl")), ("http", kind.to_string())] {
-        let name = format!("_{service}{suffix}._tcp.{}.", domain.trim_end_matches('.'));
-        match resolver.lookup(name.as_str(), RecordType::SRV).await {
-            Ok(found) => {
-                for record in found.answers() {
-                    let RData::SRV(srv) = &record.data else { continue };
-                    let host = srv.target.to_utf8();
-                    let host = host.trim_end_matches('.');
-                    urls.push(Url::parse(&format!("{scheme}://{host}:{}", srv.port))?);
-                }
-            }
-            Err(error) => failures.push(error.to_string()),
-        }
-    }
-    if urls.is_empty() {
-        return Err(format!(
-            "error querying DNS SRV records for _{kind}-ssl{suffix}._tcp.{domain} and \
-             _{kind}{suffix}._tcp.{domain}: {}",
-            failures.join("; ")
-        ));
-    }
-    urls.sort();
-    urls.dedup();
-    Ok(urls)
 }
 
 async fn discover_by_dns(
@@ -296,7 +197,7 @@ mod tests {
     use hickory_resolver::config::{ConnectionConfig, NameServerConfig, ResolverConfig};
     use hickory_resolver::net::runtime::TokioRuntimeProvider;
     use hickory_resolver::proto::op::{Message, OpCode, ResponseCode};
-    use hickory_resolver::proto::rr::{Name, Record, rdata::SRV};
+    use hickory_resolver::proto::rr::{Name, RData, Record, rdata::SRV};
     use quorate_engine::io::tokio_backend;
     use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 

@@ -1,12 +1,12 @@
 //! Log file rotation. A full `q.log` is renamed to `q-2026-01-02T03-04-05.678.log` and optionally
 //! compressed, and the oldest rotated files are deleted.
 
-use super::logging::timestamp;
+use chrono::{DateTime, Utc};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 /// The size at which a log file is rotated, and how many rotated files are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +87,8 @@ impl RotatingFile {
 
     fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
         let (before, after) = self.name_parts();
-        let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
         // Use millisecond precision, and avoid colons, which some file systems reject.
-        let when = timestamp(micros)[..23].replace(':', "-");
+        let when = DateTime::<Utc>::from(now).format("%Y-%m-%dT%H-%M-%S%.3f");
         let rotated = self.path.with_file_name(format!("{before}{when}{after}"));
         std::fs::rename(&self.path, &rotated)?;
         if self.rotation.compress {

@@ -269,7 +269,7 @@ fn put_string(out: &mut String, text: &str) {
 }
 
 /// Formats microseconds since the Unix epoch as an RFC 3339 time in UTC.
-pub(crate) fn timestamp(micros: u64) -> String {
+fn timestamp(micros: u64) -> String {
     let seconds = micros / 1_000_000;
     let (year, month, day) = civil_date(seconds / 86_400);
     let of_day = seconds % 86_400;

@@ -17,7 +17,7 @@ use super::common::format::human_bytes;
 use super::common::progress::Progress;
 use super::common::{help_examples, man_pages};
 use super::ctl::output::Format;
-use super::ctl::read;
+use super::common::parse_args::parse_command_line;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_engine::boot;
 use quorate_engine::boot::rewrite::rewrite;
@@ -151,7 +151,7 @@ enum Snapshot {
 /// output.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quorateutl");
-    let cli: Cli = match read(command(), args) {
+    let cli: Cli = match parse_command_line(command(), args) {
         Ok(cli) => cli,
         Err(exit) => return exit,
     };
@@ -222,9 +222,10 @@ impl Cli {
         match &self.command {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
             Command::Completion(completion) => {
-                Ok(Exit::print(man_pages::completion_as_called(command(), completion.shell)))
+                let tools = super::tool_commands();
+Ok(Exit::print(man_pages::completion_as_called(command(), tools, completion.shell)))
             }
-            Command::Manual { dir } => match man_pages::write(dir) {
+            Command::Manual { dir } => match man_pages::write(dir, super::tool_commands()) {
                 Ok(()) => Ok(Exit::print("")),
                 Err(error) => Err(format!("{}: {error}", dir.display())),
             },

@@ -2,6 +2,7 @@
 //! how to fix the problem.
 
 pub(crate) mod auth_token;
+pub(crate) mod discovery;
 pub(crate) mod file;
 pub(crate) mod flag_reader;
 pub(crate) mod flag_table;
@@ -10,13 +11,13 @@ pub(crate) mod tls;
 pub(crate) mod version;
 pub(crate) mod yaml;
 
-use super::discovery::Discovery;
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
 use super::memory_limit::Memory;
 use crate::common::go_duration::nanos_or_zero;
 use crate::common::go_quote::escape_controls;
 use auth_token::TokenOptions;
+use discovery::Discovery;
 use flag_reader::{FlagReader, parse_url};
 use flags::{RawFlags, parse_bool};
 use quorate::api::monitoring::traces::TraceOptions;

@@ -1,0 +1,78 @@
+//! Parses the command lines of `ctl` and `utl` with clap, by the rules of etcd's tools.
+
+use super::normalize_args;
+use crate::Exit;
+use clap::builder::{BoolishValueParser, Resettable};
+use clap::error::{ContextKind, ErrorKind};
+use clap::{ArgAction, FromArgMatches};
+use std::ffi::{OsStr, OsString};
+
+/// Parses a tool's command line. Returns `Err` with the help text or the usage error to print.
+pub fn parse_command_line<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
+    let words = || args.iter().filter_map(|word| word.to_str());
+    let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
+    parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {
+        // As in etcd's tools, a missing subcommand prints the help and succeeds.
+        _ if !error.use_stderr()
+            || error.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand =>
+        {
+            Exit::print(error.to_string())
+        }
+        _ if error.kind() == ErrorKind::MissingSubcommand => {
+            Exit::print(at().clone().render_help().to_string())
+        }
+        Some(typed) if error.kind() == ErrorKind::InvalidSubcommand => {
+            let at = at();
+            let (typed, known) =
+                (typed.to_string(), at.get_subcommands().map(|one| one.get_name()));
+            let (name, suggestion) = (at.get_name(), suggestion(&typed, known));
+            Exit::fail(1, format!("Error: unknown command {typed:?} for {name:?}{suggestion}\n"))
+        }
+        _ => Exit::fail(1, error.to_string()),
+    })
+}
+
+/// Parses arguments by the rules of Go's flags: a boolean flag accepts a value (`--prefix=false`),
+/// and the last occurrence of a repeated flag wins.
+pub fn parse_as<T: FromArgMatches>(
+    command: clap::Command,
+    args: impl IntoIterator<Item = impl Into<OsString> + Clone>,
+) -> Result<T, clap::Error> {
+    fn with_values(command: clap::Command) -> clap::Command {
+        let names: Vec<String> =
+            command.get_subcommands().map(|one| one.get_name().to_string()).collect();
+        // An empty variable counts as unset, as in etcdctl.
+        let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
+        let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
+            true => arg.env(Resettable::Reset),
+            false => arg,
+        });
+        let command = command.mut_args(|arg| match arg.get_action() {
+            ArgAction::SetTrue => arg
+                .action(ArgAction::Set)
+                .num_args(0..=1)
+                .require_equals(true)
+                .value_name("BOOL")
+                .value_parser(BoolishValueParser::new())
+                .default_value("false")
+                .default_missing_value("true")
+                .hide_default_value(true)
+                .hide_possible_values(true),
+            _ if arg.get_value_parser().type_id() == std::any::TypeId::of::<bool>() => {
+                arg.value_parser(BoolishValueParser::new())
+            }
+            _ => arg,
+        });
+        names.iter().fold(command, |command, name| command.mut_subcommand(name, with_values))
+    }
+    let args = normalize_args::normalize(&command, args.into_iter().map(Into::into).collect());
+    T::from_arg_matches(&with_values(command).args_override_self(true).try_get_matches_from(args)?)
+}
+
+/// Returns the suffix `: did you mean X?` if a known word is close to `typed`, and otherwise an
+/// empty string.
+pub fn suggestion<'a>(typed: &str, known: impl Iterator<Item = &'a str>) -> String {
+    let nearest = known.map(|one| (strsim::damerau_levenshtein(typed, one), one)).min();
+    let near = nearest.filter(|(distance, _)| *distance <= 2);
+    near.map_or(String::new(), |(_, one)| format!(": did you mean {one}?"))
+}
