@@ -1,5 +1,16 @@
 //! Log file rotation. A full `q.log` is renamed to `q-2026-01-02T03-04-05.678.log` and optionally
 //! compressed, and the oldest rotated files are deleted.
+//!
+//! The file names and settings are those of lumberjack, the Go library that etcd uses, because
+//! operators' log collectors and cleanup jobs match on those names. These crates cannot replace
+//! this module:
+//!
+//! - `file-rotate` 0.8, `logroller` 0.1 and `rolling-file` 0.2 append their suffix after the
+//!   extension (`q.log.1`). `file-rotate` accepts a custom naming scheme, but that scheme would have
+//!   to name, list and prune the files, which is most of the code here.
+//! - `flexi_logger` 0.31 always joins the parts of a name with `_`. Like `file-rotate`, it limits
+//!   either the number or the age of the rotated files, but not both.
+//! - `tracing-appender` 0.2 rotates only by time.
 
 use chrono::{DateTime, Utc};
 use std::collections::BTreeMap;
