@@ -30,6 +30,7 @@ mod inputs;
 mod insight;
 mod install;
 mod keyspaces;
+mod lock_command;
 mod membership;
 mod night;
 mod notebook;

@@ -13,10 +13,12 @@ use quorate::api::proto::v3electionpb::{CampaignRequest, LeaderRequest};
 use quorate::api::proto::v3lockpb::LockRequest;
 use quorate::api::proto::v3lockpb::lock_client::LockClient;
 use quorate_engine::io::biased_select;
+use rustix::process::{Pid, WaitId, WaitIdOptions, kill_process, waitid};
 use std::cell::Cell;
 use std::future::Future;
 use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt as _;
 
 /// TTL of an election's lease, in seconds.
@@ -122,17 +124,20 @@ impl Lock {
             ));
         };
         let interrupted = interrupted()?;
+        // Listen before requesting the lock, so that a SIGTERM that arrives together with the lock
+        // still reaches the command.
+        let sigterm = signal(SignalKind::terminate())?;
         let session = Session::begin(ctl, self.ttl).await?;
         let stop = async {
             interrupted.await;
             if session.has_won.get() && !exec.is_empty() {
-                // Keep the lock while the child process runs. A terminal sends the signal to the
-                // child too, and the child decides whether to exit.
+                // Keep the lock while the child process runs. A terminal sends SIGINT to the child
+                // too, and `run` forwards SIGTERM. The child decides whether to exit.
                 std::future::pending().await
             }
         };
         let done = biased_select! {
-            done = self.hold(ctl, &session, name, exec) => done,
+            done = self.hold(ctl, &session, name, exec, sigterm) => done,
             () = stop => session.interrupted(),
         };
         session.end(ctl).await;
@@ -145,6 +150,7 @@ impl Lock {
         session: &Session,
         name: &str,
         exec: &[String],
+        sigterm: Signal,
     ) -> CommandResult {
         let request = LockRequest { name: name.to_string().into(), lease: session.lease };
         let mut client = LockClient::new(session.member.clone());
@@ -164,7 +170,7 @@ impl Lock {
         command.args(args).env("ETCD_LOCK_KEY", String::from_utf8_lossy(&locked.key).as_ref());
         command.env("ETCD_LOCK_REV", locked.header.unwrap_or_default().revision.to_string());
         // The lock is held until the child process exits, even after an interrupt.
-        let mut running = std::pin::pin!(run(command));
+        let mut running = std::pin::pin!(run(command, sigterm));
         let ended = biased_select! {
             ended = running.as_mut() => ended?,
             () = session.keep_alive_until_lost(ctl) => {
@@ -184,13 +190,30 @@ fn expired() -> Failure {
     Failure::new(1, "session expired")
 }
 
-/// Runs a child process and waits for it without blocking the async runtime.
-async fn run(mut command: Command) -> Result<ExitStatus, Failure> {
+/// Runs a child process and waits for it without blocking the async runtime. Each SIGTERM that
+/// `sigterm` receives is forwarded to the child.
+async fn run(mut command: Command, mut sigterm: Signal) -> Result<ExitStatus, Failure> {
     let mut child = command.spawn().map_err(|error| Failure::new(1, error.to_string()))?;
-    let (sender, ended) = tokio::sync::oneshot::channel();
-    std::thread::spawn(move || sender.send(child.wait()));
-    let ended = ended.await.map_err(|_| Failure::new(1, "cannot get the command's exit status"))?;
-    ended.map_err(|error| Failure::new(1, error.to_string()))
+    let pid = Pid::from_child(&child);
+    let (sender, mut exited) = tokio::sync::oneshot::channel();
+    std::thread::spawn(move || {
+        // Wait without reaping the child, so that its process ID cannot be reused while the loop
+        // below may still signal it. If this call fails, `child.wait()` reports the error.
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+        let _ = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options));
+        sender.send(())
+    });
+    loop {
+        biased_select! {
+            _ = &mut exited => break,
+            _ = sigterm.recv() => {
+                if let Err(error) = kill_process(pid, rustix::process::Signal::TERM) {
+                    eprintln!("cannot forward SIGTERM to the command: {error}");
+                }
+            },
+        }
+    }
+    child.wait().map_err(|error| Failure::new(1, error.to_string()))
 }
 
 impl Elect {

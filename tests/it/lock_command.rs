@@ -1,0 +1,63 @@
+//! Tests how `quorate ctl lock NAME COMMAND` handles signals while the command runs.
+
+use crate::harness::{Cluster, CommandOutput, WAIT_TIMEOUT, tools};
+use rustix::process::{Pid, Signal, kill_process};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+/// Creates the file `started`, and waits for SIGTERM for about a minute. On SIGTERM it creates the
+/// file `terminating`, and exits with 7 once its standard input is closed.
+const SCRIPT: &str = "trap 'touch terminating; read line; exit 7' TERM; touch started; \
+                      for i in $(seq 600); do sleep 0.1; done";
+
+/// A process that is killed on drop, so that a failed test does not leave it running.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+fn ctl(cluster: &Cluster, args: &[&str]) -> Command {
+    let mut command = Command::new(tools().join("quoratectl"));
+    command.args(["--endpoints", &cluster.endpoints()]).args(args).current_dir(cluster.dir.path());
+    command
+}
+
+fn is_locked(cluster: &Cluster) -> bool {
+    let output = ctl(cluster, &["get", "job/", "--prefix", "--keys-only"]).output();
+    let output = CommandOutput::from(output.expect("quoratectl runs"));
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stdout.contains("job/")
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !condition() {
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
+        std::thread::sleep(Duration::from_millis(10));
+    }
+}
+
+#[test]
+fn sigterm_is_forwarded_and_the_lock_is_held_until_the_command_exits() {
+    let cluster = Cluster::start("lock-sigterm", 1, &[]);
+    let exists = |name: &str| cluster.dir.path().join(name).exists();
+    // The lease outlasts the test, so only an explicit release can remove the lock's key.
+    let mut command = ctl(&cluster, &["lock", "--ttl=3600", "job", "--", "sh", "-c", SCRIPT]);
+    let mut holder = KillOnDrop(command.stdin(Stdio::piped()).spawn().expect("quoratectl starts"));
+    let holder = &mut holder.0;
+    wait_until("the command starts", || exists("started"));
+
+    kill_process(Pid::from_child(holder), Signal::TERM).expect("SIGTERM is sent");
+    wait_until("the command receives SIGTERM", || exists("terminating"));
+    assert!(is_locked(&cluster), "the lock was released while the command was running");
+    assert_eq!(holder.try_wait().expect("a status"), None, "quoratectl did not wait");
+
+    drop(holder.stdin.take());
+    wait_until("quoratectl exits", || holder.try_wait().expect("a status").is_some());
+    assert_eq!(holder.wait().expect("a status").code(), Some(7));
+    assert!(!is_locked(&cluster), "the lock was not released");
+}
