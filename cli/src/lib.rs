@@ -19,7 +19,6 @@ pub mod allocator;
 mod compat;
 pub mod ctl;
 pub mod server;
-#[cfg(not(fuzzing))]
 pub mod utl;
 
 #[doc(hidden)]
@@ -114,18 +113,18 @@ pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(server::config::Config, Vec<String>), Exit> {
-    let mut typed = server::config::flags::parse(args, env)?;
-    if let Some(path) = typed.path("config-file") {
-        typed = server::config::file::read(&path, typed);
+    let mut raw_flags = server::config::flags::parse(args, env)?;
+    if let Some(path) = raw_flags.path("config-file") {
+        raw_flags = server::config::file::read(&path, raw_flags);
     }
-    let mut warnings = typed.warnings.clone();
-    let checked = server::config::Config::new(&typed, &mut warnings);
+    let mut warnings = raw_flags.warnings.clone();
+    let checked = server::config::Config::new(&raw_flags, &mut warnings);
     // Exit with 2 for a usage error, by shell convention, and with 1 for an invalid configuration,
     // as etcd does.
-    let code = if typed.problems.is_empty() { 1 } else { 2 };
+    let code = if raw_flags.problems.is_empty() { 1 } else { 2 };
     let escaped = |text: &String| common::go_quote::escape_controls(text, &[]);
     let warnings = warnings.iter().map(escaped).collect();
-    let mut problems: Vec<String> = typed.problems.iter().map(escaped).collect();
+    let mut problems: Vec<String> = raw_flags.problems.iter().map(escaped).collect();
     match checked {
         Ok(config) if problems.is_empty() => return Ok((config, warnings)),
         Ok(_) => {}

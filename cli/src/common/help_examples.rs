@@ -121,10 +121,10 @@ mod tests {
     use super::*;
     use crate::{ctl, utl};
 
-    fn lacking(command: &Command) -> Vec<String> {
+    fn missing(command: &Command) -> Vec<String> {
         let shown = command.get_subcommands().filter(|one| !one.is_hide_set());
         let of = |one: &Command| match one.get_after_help() {
-            Some(_) => lacking(one),
+            Some(_) => missing(one),
             None => vec![one.get_name().to_string()],
         };
         shown.flat_map(of).collect()
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn every_command_has_one_and_each_can_be_typed() {
         for (tool, all) in [(ctl::command(), CTL), (utl::command(), UTL)] {
-            assert_eq!(lacking(&tool), ["version"]);
+            assert_eq!(missing(&tool), ["version"]);
             for line in all.lines() {
                 let words = line.split(' ').take_while(|word| !["<", ">"].contains(word));
                 let read = tool.clone().try_get_matches_from(["tool"].into_iter().chain(words));

@@ -11,7 +11,7 @@ use std::os::unix::ffi::OsStrExt as _;
 /// Commands that etcd's tools and earlier Quorate releases do not have. An abbreviation matches one
 /// of these only if it matches no other command, so that they make no existing abbreviation
 /// ambiguous.
-const OWN_COMMANDS: [&str; 8] =
+const NEWER_COMMANDS: [&str; 8] =
     ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
 /// Commands for which etcd's tools ignore arguments.
@@ -168,7 +168,7 @@ impl<'a> CommandPath<'a> {
                 it.get_all_aliases().chain([it.get_name()]).any(|name| name.starts_with(word))
             });
             let (own, etcd_commands): (Vec<_>, Vec<_>) =
-                begin.partition(|it| OWN_COMMANDS.contains(&it.get_name()));
+                begin.partition(|it| NEWER_COMMANDS.contains(&it.get_name()));
             match (&etcd_commands[..], &own[..]) {
                 ([only], _) | ([], [only]) => Some(*only),
                 _ => None,

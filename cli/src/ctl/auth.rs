@@ -200,15 +200,15 @@ impl User {
     pub async fn run(&self, ctl: &Ctl) -> CommandResult {
         match self {
             User::Add { args, interactive, new_user_password, no_password } => {
-                let typed = one(args, "user add command requires user name as its argument")?;
-                let (name, password) = match typed.split_once(':') {
-                    _ if *no_password => (typed.clone(), String::new()),
+                let argument = one(args, "user add command requires user name as its argument")?;
+                let (name, password) = match argument.split_once(':') {
+                    _ if *no_password => (argument.clone(), String::new()),
                     _ if !new_user_password.is_empty() => {
-                        (typed.clone(), new_user_password.clone())
+                        (argument.clone(), new_user_password.clone())
                     }
                     Some(("", _)) => return Err(Failure::usage("empty user name is not allowed")),
                     Some((name, password)) => (name.to_string(), password.to_string()),
-                    None => (typed.clone(), new_password(typed, *interactive)?),
+                    None => (argument.clone(), new_password(argument, *interactive)?),
                 };
                 let options = Some(UserAddOptions { no_password: *no_password });
                 let hashed_password = String::new();

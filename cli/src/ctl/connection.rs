@@ -422,7 +422,7 @@ impl Connection {
             Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
             stated => stated == Scheme::Tls,
         };
-        let side = is_tls.then(|| self.side(port)).transpose()?;
+        let tls_context = is_tls.then(|| self.tls_context(port)).transpose()?;
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
         // verified. That is the case on a Unix socket, and if --insecure-skip-tls-verify is the
         // only TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
@@ -444,10 +444,10 @@ impl Connection {
         // A `--dial-timeout` of 0 falls back to the command timeout.
         let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
         let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
-        Ok((builder, Connect { place, host, side, may_be_plain }))
+        Ok((builder, Connect { place, host, tls_context, may_be_plain }))
     }
 
-    fn side(&self, port: Port) -> Result<Arc<TlsContext>, String> {
+    fn tls_context(&self, port: Port) -> Result<Arc<TlsContext>, String> {
         let options = TlsOptions {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
@@ -514,7 +514,7 @@ struct Connect {
     place: SocketAddress,
     /// The host name that the member's certificate must be valid for.
     host: String,
-    side: Option<Arc<TlsContext>>,
+    tls_context: Option<Arc<TlsContext>>,
     /// Whether to fall back to plaintext if the server does not speak TLS.
     may_be_plain: bool,
 }
@@ -528,10 +528,10 @@ impl Service<Uri> for Connect {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Connect { place, host, side, may_be_plain } = self.clone();
+        let Connect { place, host, tls_context, may_be_plain } = self.clone();
         Box::pin(async move {
-            if let Some(side) = side {
-                match side.dial(sockets::dial(&place).await?, &host).await {
+            if let Some(tls_context) = tls_context {
+                match tls_context.dial(sockets::dial(&place).await?, &host).await {
                     // Do not fall back after a certificate error, which shows that the server
                     // speaks TLS.
                     Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}

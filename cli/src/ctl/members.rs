@@ -65,8 +65,8 @@ fn id(args: &[String]) -> Result<u64, Failure> {
     })
 }
 
-fn urls(typed: &str) -> Result<Vec<String>, Failure> {
-    match typed {
+fn urls(list: &str) -> Result<Vec<String>, Failure> {
+    match list {
         "" => Err(Failure::usage("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_string).collect()),
     }

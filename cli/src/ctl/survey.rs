@@ -136,13 +136,13 @@ impl Ctl {
             members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect();
         // Also probe the configured endpoints, because a member behind a tunnel is not reachable at
         // its advertised URL.
-        let is_advertised = |typed: &String| {
-            all.iter().any(|url| url.ends_with(&format!("//{typed}")) || url == typed)
+        let is_advertised = |given: &String| {
+            all.iter().any(|url| url.ends_with(&format!("//{given}")) || url == given)
         };
         let others: Vec<String> = named
             .iter()
-            .map(|typed| without_user(typed))
-            .filter(|typed| !is_advertised(typed))
+            .map(|given| without_user(given))
+            .filter(|given| !is_advertised(given))
             .collect();
         all.extend(others);
         let mut probing = JoinSet::new();

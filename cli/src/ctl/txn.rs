@@ -125,8 +125,8 @@ fn request(line: &str) -> Result<pb::RequestOp, String> {
     if words.len() < 2 {
         return Err(format!("invalid txn compare request: {line}"));
     }
-    let typed: InputLine = parse(words).map_err(|_| invalid())?;
-    let request = match &typed {
+    let input_line: InputLine = parse(words).map_err(|_| invalid())?;
+    let request = match &input_line {
         InputLine::Get(get) => get.request().map(Request::RequestRange),
         // The value cannot come from standard input, which holds the transaction.
         InputLine::Put(put) => put.request(|| Ok(Vec::new())).map(Request::RequestPut),

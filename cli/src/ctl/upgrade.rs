@@ -119,13 +119,13 @@ fn name(member: &UpgradeMember) -> String {
     }
 }
 
-/// Returns the comma-separated names of the members that satisfy `is_meant`, or `None` if no member
+/// Returns the comma-separated names of the members that satisfy `is_selected`, or `None` if no member
 /// does.
 fn names(
     status: &UpgradeStatusResponse,
-    is_meant: impl Fn(&UpgradeMember) -> bool,
+    is_selected: impl Fn(&UpgradeMember) -> bool,
 ) -> Option<String> {
-    let names: Vec<String> = status.members.iter().filter(|it| is_meant(it)).map(name).collect();
+    let names: Vec<String> = status.members.iter().filter(|it| is_selected(it)).map(name).collect();
     (!names.is_empty()).then(|| names.join(", "))
 }
 

@@ -117,10 +117,10 @@ impl Watch {
 /// Runs `watch --interactive`, which reads one `watch` or `progress` command per line.
 async fn run_interactive(ctl: &Ctl, mut watches: Watches<'_>) -> CommandResult {
     // Reading standard input blocks, so it needs its own thread.
-    let (typed, mut lines) = unbounded_channel();
+    let (line_sender, mut lines) = unbounded_channel();
     std::thread::spawn(move || {
         let lines = std::io::stdin().lock().lines().map_while(Result::ok);
-        lines.take_while(|line| typed.send(line.clone()).is_ok()).for_each(drop);
+        lines.take_while(|line| line_sender.send(line.clone()).is_ok()).for_each(drop);
     });
     let mut execs: Vec<Vec<String>> = Vec::new();
     loop {

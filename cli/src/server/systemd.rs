@@ -21,10 +21,10 @@ pub fn stopping() {
 /// member that hangs, for example on an unresponsive disk, stops pinging. Never returns.
 pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
-    let mut turns = None;
+    let mut last_iterations = None;
     loop {
         let now = handle.turns();
-        if turns.replace(now) != Some(now) {
+        if last_iterations.replace(now) != Some(now) {
             notify_or_warn(NotifyState::Watchdog);
         }
         io.clock.sleep_until(io.clock.now() + limit / 2).await;

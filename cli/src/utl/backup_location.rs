@@ -153,7 +153,7 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
 /// variables are dropped, because `object_store` would also take generic names such as `token` and
 /// `region` as options, although they may be set for another purpose.
 fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
-    let is_meant = |name: &str| {
+    let is_provider_variable = |name: &str| {
         // Azure's managed identities use `IDENTITY_ENDPOINT`, which has no prefix.
         ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
             || name == "IDENTITY_ENDPOINT"
@@ -161,7 +161,7 @@ fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, St
     // Effectively disable the HTTP client's timeout, because it would limit the time for a whole
     // download. `Store` times out only when no data arrives.
     let defaults = [("timeout".to_string(), "30days".to_string())];
-    defaults.into_iter().chain(variables.filter(|(name, _)| is_meant(name))).collect()
+    defaults.into_iter().chain(variables.filter(|(name, _)| is_provider_variable(name))).collect()
 }
 
 fn entries(directory: &Path) -> impl Iterator<Item = std::fs::DirEntry> + use<> {

@@ -109,10 +109,10 @@ impl Cluster {
     }
 
     fn site(&self, member: &str) -> Result<&pb::Site, String> {
-        let is_meant = |site: &&pb::Site| {
+        let is_match = |site: &&pb::Site| {
             site.name == member || u64::from_str_radix(member, 16) == Ok(site.id)
         };
-        match self.member_list.sites.iter().filter(is_meant).collect::<Vec<_>>()[..] {
+        match self.member_list.sites.iter().filter(is_match).collect::<Vec<_>>()[..] {
             [site] => Ok(site),
             [] => Err(format!(
                 "there is no member {member}: run `keyspace members` to list the member names \

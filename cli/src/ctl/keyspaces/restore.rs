@@ -219,12 +219,12 @@ impl NewKeyspace {
         group: GroupId,
         settings: Settings,
     ) -> CommandResult {
-        let mut pieces = snapshot.pieces(group, self.rev, self.bump_revision)?;
+        let mut chunks = snapshot.pieces(group, self.rev, self.bump_revision)?;
         // These inputs determine the data to load. If a killed command is rerun with the same
         // inputs, the server resumes its load.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
-        self.create(ctl, &format!("{load_inputs:?}"), &mut || pieces.next_chunk(), settings).await
+        self.create(ctl, &format!("{load_inputs:?}"), &mut || chunks.next_chunk(), settings).await
     }
 
     /// Creates the keyspace and loads `chunks` into it. `load_inputs` describes every input that
@@ -294,9 +294,9 @@ async fn load(
 ) -> Result<pb::Keyspace, Failure> {
     let mut client = KeyspacesClient::new(ctl.member().await?);
     let mut progress = Progress::of_bytes("restore", 0);
-    while let Some(piece) = chunks()? {
+    while let Some(chunk) = chunks()? {
         let mut bytes = BytesMut::new();
-        encode_chunk(&piece, &mut bytes);
+        encode_chunk(&chunk, &mut bytes);
         let pb::Keyspace { name, cluster_id, .. } = keyspace;
         let request = pb::KeyspaceLoadRequest { name, cluster_id, piece: bytes.freeze() };
         let until = Instant::now() + CHUNK_RETRY_TIMEOUT;
@@ -305,7 +305,7 @@ async fn load(
                 // Apply the quota and limits just before the last chunk, which opens the keyspace
                 // to clients. Any earlier, they would hinder the load: the source keyspace may have
                 // been at its quota, and rate limits would slow the load down.
-                if piece.end.is_some() {
+                if chunk.end.is_some() {
                     settings.apply(ctl, &request.name).await?;
                 }
                 client.load(request.clone()).await

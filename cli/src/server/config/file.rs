@@ -87,23 +87,23 @@ pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
     let read = std::fs::File::open(path)
         .and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     let parsed = read.map_err(|error| error.to_string()).and_then(|_| parse(bytes));
-    let mut typed = parsed.unwrap_or_else(|why| {
+    let mut raw_flags = parsed.unwrap_or_else(|why| {
         let mut nothing = RawFlags::default();
         nothing.problems.push(format!("--config-file={}: {why}", path.display()));
         nothing
     });
-    typed.check_support();
-    typed.problems.splice(0..0, flags.problems);
-    typed.warnings.splice(0..0, flags.warnings);
-    typed
+    raw_flags.check_support();
+    raw_flags.problems.splice(0..0, flags.problems);
+    raw_flags.warnings.splice(0..0, flags.warnings);
+    raw_flags
 }
 
 /// Parses the content of a configuration file. Returns `Err` unless it is a YAML mapping or empty.
 pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     let document = yaml::parse(bytes.as_ref())?;
-    let mut typed = RawFlags::default();
+    let mut raw_flags = RawFlags::default();
     let settings = match &*document {
-        Node::Null => return Ok(typed),
+        Node::Null => return Ok(raw_flags),
         Node::Map(settings) => settings,
         _ => return Err("the file must be a YAML mapping of \"flag: value\" entries".to_string()),
     };
@@ -111,13 +111,13 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     for (key, value) in settings {
         let key = key.to_lowercase();
         let Some(map) = MAPS.iter().find(|(map, _)| *map == key) else {
-            set(&mut typed, &key, &key, value, &mut unknown);
+            set(&mut raw_flags, &key, &key, value, &mut unknown);
             continue;
         };
         match &**value {
-            Node::Map(inner) => set_nested(&mut typed, map, "", inner, &mut unknown),
+            Node::Map(inner) => set_nested(&mut raw_flags, map, "", inner, &mut unknown),
             Node::Null => {}
-            _ => typed.problems.push(format!("{key} must be a mapping of nested settings")),
+            _ => raw_flags.problems.push(format!("{key} must be a mapping of nested settings")),
         }
     }
     if !unknown.is_empty() {
@@ -129,22 +129,22 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
         if unknown.len() > named.len() {
             named.push(format!("and {} more", unknown.len() - named.len()));
         }
-        typed.warnings.push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
+        raw_flags.warnings.push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
     }
     // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. In a file,
     // the default advertised URL applies instead.
-    if typed.given("listen-client-urls").is_some() && typed.given("advertise-client-urls").is_none()
+    if raw_flags.given("listen-client-urls").is_some() && raw_flags.given("advertise-client-urls").is_none()
     {
-        typed.set("advertise-client-urls", typed.value("advertise-client-urls").to_string());
+        raw_flags.set("advertise-client-urls", raw_flags.value("advertise-client-urls").to_string());
     }
-    Ok(typed)
+    Ok(raw_flags)
 }
 
 /// Sets the flags for `settings`, which is all or part of one of the nested maps in `MAPS`.
 /// `within` is the dotted path of `settings` inside that map, with a trailing dot, or empty at the
 /// map's top level.
 fn set_nested(
-    typed: &mut RawFlags,
+    raw_flags: &mut RawFlags,
     map: &(&str, &[(&str, &str)]),
     within: &str,
     settings: &Settings,
@@ -155,11 +155,11 @@ fn set_nested(
         let deeper = format!("{key}.");
         match &**value {
             Node::Map(settings) if map.1.iter().any(|(name, _)| name.starts_with(&deeper)) => {
-                set_nested(typed, map, &deeper, settings, unknown);
+                set_nested(raw_flags, map, &deeper, settings, unknown);
             }
             value => {
                 let flag = map.1.iter().find(|(name, _)| *name == key).map_or("", |(_, flag)| flag);
-                set(typed, flag, &format!("{}.{key}", map.0), value, unknown);
+                set(raw_flags, flag, &format!("{}.{key}", map.0), value, unknown);
             }
         }
     }
@@ -167,7 +167,7 @@ fn set_nested(
 
 /// Sets `flag` to `value`, which was found at the key `path`. Null keeps the default, and so does
 /// an empty string for most flags.
-fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
+fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut Vec<String>) {
     // etcd spells this one key differently from its flag.
     let name = match flag {
         "experimental-snapshot-catch-up-entries" => "snapshot-catchup-entries",
@@ -185,7 +185,7 @@ fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut
             let parts: Option<Vec<String>> = parts.iter().map(|part| string(part)).collect();
             // A common name may contain a comma: "Example, Inc."
             if let (Some(parts), "peer-cert-allowed-cn") = (&parts, flag.name) {
-                typed.set_list(flag.name, parts.clone());
+                raw_flags.set_list(flag.name, parts.clone());
                 return;
             }
             parts.map(|parts| parts.join(","))
@@ -198,7 +198,7 @@ fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut
             })
         }
         Node::Plain(text) if flag.value.is_integer() || flag.value.is_duration() => {
-            typed.warnings.extend(octal_warning(path, text));
+            raw_flags.warnings.extend(octal_warning(path, text));
             let unit = if flag.value.is_duration() { "ns" } else { "" };
             Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
         }
@@ -211,12 +211,12 @@ fn set(typed: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: &mut
     };
     match (flag.name, text.as_deref()) {
         (_, None) => {
-            typed.problems.push(format!("{path} must be a string, a number or a list of them"));
+            raw_flags.problems.push(format!("{path} must be a string, a number or a list of them"));
         }
         ("self-signed-cert-validity", Some("0")) => {}
         // An empty token is kept, because the cluster ID and member IDs are derived from it.
         (name, Some("")) if name != "initial-cluster-token" => {}
-        (name, Some(text)) => drop(typed.set(name, text.to_string())),
+        (name, Some(text)) => drop(raw_flags.set(name, text.to_string())),
     }
 }
 
@@ -269,8 +269,8 @@ discovery-config:
 
     #[test]
     fn etcds_keys_units_and_nesting() {
-        let typed = parse(FILE).expect("YAML");
-        assert_eq!((typed.warnings.as_slice(), typed.problems.as_slice()), (&[][..], &[][..]));
+        let raw_flags = parse(FILE).expect("YAML");
+        assert_eq!((raw_flags.warnings.as_slice(), raw_flags.problems.as_slice()), (&[][..], &[][..]));
         for (flag, value) in [
             ("name", Some("a")),
             ("data-dir", None),
@@ -292,14 +292,14 @@ discovery-config:
             ("discovery-cacert", Some("ca")),
             ("advertise-client-urls", Some("http://localhost:2379")),
         ] {
-            assert_eq!(typed.given(flag), value, "{flag}");
+            assert_eq!(raw_flags.given(flag), value, "{flag}");
         }
     }
 
     #[test]
     fn json_and_empty_files_are_accepted() {
-        let typed = parse(r#"{"name": "a", "max-learners": 2}"#).expect("JSON");
-        assert_eq!((typed.given("name"), typed.given("max-learners")), (Some("a"), Some("2")));
+        let raw_flags = parse(r#"{"name": "a", "max-learners": 2}"#).expect("JSON");
+        assert_eq!((raw_flags.given("name"), raw_flags.given("max-learners")), (Some("a"), Some("2")));
         assert_eq!(parse("").expect("empty"), RawFlags::default());
         assert_eq!(parse("# nothing\n").expect("empty"), RawFlags::default());
     }
@@ -320,22 +320,22 @@ discovery-config:
             ("x: &x {name: a}\n<<: *x", "name", "a"),
             ("ClientTLSInfo: {CRLFile: c}", "client-crl-file", "c"),
         ] {
-            let typed = parse(text).expect(text);
-            assert_eq!((typed.given(flag), typed.problems.len()), (Some(value), 0), "{text}");
+            let raw_flags = parse(text).expect(text);
+            assert_eq!((raw_flags.given(flag), raw_flags.problems.len()), (Some(value), 0), "{text}");
         }
-        let typed = parse("peer-transport-security: {allowed-cn: ['A, Inc.', b]}").expect("YAML");
-        assert_eq!(typed.list("peer-cert-allowed-cn"), ["A, Inc.", "b"]);
+        let raw_flags = parse("peer-transport-security: {allowed-cn: ['A, Inc.', b]}").expect("YAML");
+        assert_eq!(raw_flags.list("peer-cert-allowed-cn"), ["A, Inc.", "b"]);
     }
 
     #[test]
     fn errors_and_unknown_keys_are_reported() {
         assert!(parse("name: [").is_err());
         assert!(parse("- a").expect_err("a list").contains("must be a YAML mapping"));
-        let typed = parse("nmae: a\nsocket-options: {x: 1}\nname: {b: 1}").expect("YAML");
+        let raw_flags = parse("nmae: a\nsocket-options: {x: 1}\nname: {b: 1}").expect("YAML");
         assert_eq!(
-            typed.warnings,
+            raw_flags.warnings,
             ["unrecognized keys in --config-file: nmae (did you mean name?), socket-options.x"]
         );
-        assert_eq!(typed.problems, ["name must be a string, a number or a list of them"]);
+        assert_eq!(raw_flags.problems, ["name must be a string, a number or a list of them"]);
     }
 }

@@ -23,7 +23,7 @@ const ZERO_IS_DEFAULT: [&str; 7] = [
 
 /// Reads and validates flag values, and accumulates errors and warnings.
 pub(crate) struct FlagReader<'a> {
-    pub typed: &'a RawFlags,
+    pub raw_flags: &'a RawFlags,
     pub problems: Vec<String>,
     pub warnings: Vec<String>,
 }
@@ -42,14 +42,14 @@ impl FlagReader<'_> {
     }
 
     pub fn text(&self, name: &str) -> String {
-        self.typed.value(name).to_string()
+        self.raw_flags.value(name).to_string()
     }
     pub fn path(&self, name: &str) -> Option<PathBuf> {
-        self.typed.path(name)
+        self.raw_flags.path(name)
     }
     /// Returns the elements of a comma-separated flag.
     pub fn list(&self, name: &str) -> Vec<String> {
-        self.typed.list(name)
+        self.raw_flags.list(name)
     }
 
     /// Parses an integer flag with a lower bound. Returns the flag's default if the value is
@@ -58,7 +58,7 @@ impl FlagReader<'_> {
     where
         T: TryFrom<i128> + PartialOrd + fmt::Display,
     {
-        let text = self.typed.value(name);
+        let text = self.raw_flags.value(name);
         self.warnings.extend(octal_warning(&format!("--{name}"), text));
         let mut value = integer(text);
         let default = || integer(RawFlags::default().value(name));
@@ -89,7 +89,7 @@ impl FlagReader<'_> {
     }
 
     fn warn_default_used(&mut self, name: &str) {
-        let (text, defaults) = (self.typed.value(name), RawFlags::default());
+        let (text, defaults) = (self.raw_flags.value(name), RawFlags::default());
         let default = defaults.value(name);
         self.warnings.push(format!(
             "--{name}={text} is not above zero, so the flag's default value {default} is used"
@@ -97,7 +97,7 @@ impl FlagReader<'_> {
     }
 
     pub fn switch(&mut self, name: &str) -> bool {
-        let text = self.typed.value(name);
+        let text = self.raw_flags.value(name);
         parse_bool(text).unwrap_or_else(|| {
             self.add_error(format!("--{name}={text} is not a boolean: expected true or false"));
             false
@@ -107,7 +107,7 @@ impl FlagReader<'_> {
     /// Parses a flag that accepts one of two words, and returns the value paired with that word.
     /// Any other word is an error and yields the first value.
     pub fn choice<T>(&mut self, name: &str, [first, second]: [(&str, T); 2]) -> T {
-        let text = self.typed.value(name);
+        let text = self.raw_flags.value(name);
         if text == second.0 {
             return second.1;
         }
@@ -122,7 +122,7 @@ impl FlagReader<'_> {
 
     /// Parses a duration flag into milliseconds, rounded up.
     pub fn duration_ms(&mut self, name: &str) -> u64 {
-        let text = self.typed.value(name);
+        let text = self.raw_flags.value(name);
         match millis(text) {
             Some(0) if ZERO_IS_DEFAULT.contains(&name) => self.warn_default_used(name),
             Some(ms) => return ms,
@@ -133,7 +133,7 @@ impl FlagReader<'_> {
         millis(RawFlags::default().value(name)).unwrap_or_default()
     }
     pub fn duration_ms_at_least(&mut self, name: &str, min: &str) -> u64 {
-        let text = self.typed.value(name);
+        let text = self.raw_flags.value(name);
         if nanos(text).is_some_and(|time| Some(time) < nanos(min)) {
             self.add_error(format!("--{name}={text} is too small: it must be at least {min}"));
         }
@@ -143,7 +143,7 @@ impl FlagReader<'_> {
     /// Parses a comma-separated list of URLs, sorted and deduplicated. The list may be empty.
     pub fn urls(&mut self, flag: &str) -> Vec<Url> {
         let mut list = Vec::new();
-        for part in self.typed.value(flag).split(',').filter(|part| !part.is_empty()) {
+        for part in self.raw_flags.value(flag).split(',').filter(|part| !part.is_empty()) {
             match parse_url(part) {
                 Ok(url) => list.push(url),
                 Err(why) => self.add_error(format!("--{flag}: {why}")),

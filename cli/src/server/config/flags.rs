@@ -183,7 +183,7 @@ pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<RawFlags, Exit> {
-    let mut typed = RawFlags::default();
+    let mut raw_flags = RawFlags::default();
     let mut args = args.into_iter().peekable();
     if let Some(command @ ("gateway" | "grpc-proxy")) = args.peek().and_then(|arg| arg.to_str()) {
         return Err(Exit::fail(
@@ -201,7 +201,7 @@ pub fn parse(
         let arg = raw.to_string_lossy();
         // `--` ends the flags, and the server takes no other arguments.
         if arg == "--" {
-            typed.problems.extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
+            raw_flags.problems.extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
             break;
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
@@ -211,7 +211,7 @@ pub fn parse(
             } else {
                 String::new()
             };
-            typed.problems.push(format!("'{arg}' is not a valid flag{hint}"));
+            raw_flags.problems.push(format!("'{arg}' is not a valid flag{hint}"));
             continue;
         };
         let name = flag.split('=').next().unwrap_or_default();
@@ -229,7 +229,7 @@ pub fn parse(
             Some(flag) => flag.value == Value::Switch,
             None if OBSOLETE.contains(&name) => true,
             None => {
-                typed.problems.push(match closest_flag(name) {
+                raw_flags.problems.push(match closest_flag(name) {
                     Some(near) => format!("unknown flag --{name}: did you mean --{near}?"),
                     None => format!("unknown flag --{name}: 'quorate --help' lists all flags"),
                 });
@@ -249,40 +249,40 @@ pub fn parse(
             None => match args.next() {
                 Some(value) => value,
                 None => {
-                    typed.problems.push(format!("--{name} needs a value"));
+                    raw_flags.problems.push(format!("--{name} needs a value"));
                     continue;
                 }
             },
         };
         given_names.insert(name.to_string());
-        typed.set_raw(name, value);
+        raw_flags.set_raw(name, value);
     }
     let env: Vec<(OsString, OsString)> = env.into_iter().collect();
-    if typed.path("config-file").is_none()
+    if raw_flags.path("config-file").is_none()
         && let Some((_, path)) = env.iter().find(|(name, _)| name == "ETCD_CONFIG_FILE")
     {
-        typed.set_raw("config-file", path.clone());
+        raw_flags.set_raw("config-file", path.clone());
     }
-    if typed.path("config-file").is_some() {
-        let names = typed.values.keys().filter(|name| **name != "config-file");
+    if raw_flags.path("config-file").is_some() {
+        let names = raw_flags.values.keys().filter(|name| **name != "config-file");
         let ignored: Vec<String> = names.map(|name| format!("--{name}")).collect();
         if !ignored.is_empty() {
-            typed.warnings.push(format!(
+            raw_flags.warnings.push(format!(
                 "--config-file is set, so these flags are ignored: {}",
                 ignored.join(", ")
             ));
         }
-        typed.values.retain(|name, _| *name == "config-file");
-        return Ok(typed);
+        raw_flags.values.retain(|name, _| *name == "config-file");
+        return Ok(raw_flags);
     }
-    add_env(&mut typed, &given_names, env);
-    typed.check_support();
-    Ok(typed)
+    add_env(&mut raw_flags, &given_names, env);
+    raw_flags.check_support();
+    Ok(raw_flags)
 }
 
-fn add_env(typed: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
+fn add_env(raw_flags: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
-    let by_flag: BTreeSet<&'static str> = typed.values.keys().copied().collect();
+    let by_flag: BTreeSet<&'static str> = raw_flags.values.keys().copied().collect();
     let mut set: Vec<(String, OsString)> = env
         .into_iter()
         .filter_map(|(k, v)| Some((k.into_string().ok()?, v)))
@@ -297,7 +297,7 @@ fn add_env(typed: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsStr
             continue;
         };
         if given_names.contains(name) {
-            typed.problems.push(format!(
+            raw_flags.problems.push(format!(
                 "conflicting environment variable \"{variable}\" is shadowed by corresponding \
                  command-line flag (either unset environment variable or disable flag)"
             ));
@@ -310,13 +310,13 @@ fn add_env(typed: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsStr
             // `experimental-` name. etcd treats the two names as different flags, so warn instead
             // of reporting a conflict.
             Some(flag) => {
-                typed.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
+                raw_flags.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
             }
-            None => typed.set_raw(name, value),
+            None => raw_flags.set_raw(name, value),
         }
     }
     if !unknown.is_empty() {
-        typed.warnings.push(format!("unrecognized environment variable: {}", unknown.join(", ")));
+        raw_flags.warnings.push(format!("unrecognized environment variable: {}", unknown.join(", ")));
     }
 }
 
@@ -390,21 +390,21 @@ mod tests {
             &["-name", "a", "-quota-backend-bytes=-1"],
             &["--name", "x", "--name", "a", "--quota-backend-bytes=-1"],
         ] {
-            let typed = run(args, &[]).expect("valid");
-            assert_eq!(typed.given("name"), Some("a"), "{args:?}");
-            assert_eq!(typed.given("quota-backend-bytes"), Some("-1"), "{args:?}");
+            let raw_flags = run(args, &[]).expect("valid");
+            assert_eq!(raw_flags.given("name"), Some("a"), "{args:?}");
+            assert_eq!(raw_flags.given("quota-backend-bytes"), Some("-1"), "{args:?}");
         }
-        let typed = run(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "7"), ("HOME", "/")]).expect("valid");
-        assert_eq!(typed.value("quota-backend-bytes"), "7");
-        assert_eq!(typed.value("name"), "default");
-        assert!(typed.warnings.is_empty());
+        let raw_flags = run(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "7"), ("HOME", "/")]).expect("valid");
+        assert_eq!(raw_flags.value("quota-backend-bytes"), "7");
+        assert_eq!(raw_flags.value("name"), "default");
+        assert!(raw_flags.warnings.is_empty());
     }
 
     #[test]
     fn a_flag_is_known_by_the_name_it_had_as_an_experiment() {
         let progress = "watch-progress-notify-interval";
-        let typed = run(&["--experimental-watch-progress-notify-interval=5s"], &[]).expect("valid");
-        assert_eq!(typed.given(progress), Some("5s"));
+        let raw_flags = run(&["--experimental-watch-progress-notify-interval=5s"], &[]).expect("valid");
+        assert_eq!(raw_flags.given(progress), Some("5s"));
         let both = [
             ("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "6s"),
             ("ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL", "5s"),
@@ -416,16 +416,16 @@ mod tests {
     #[test]
     fn a_config_file_overrides_flags_and_variables() {
         let args = ["--config-file=a", "--name=b"];
-        let typed = run(&args, &[("ETCD_NAME", "c"), ("ETCD_NOPE", "d")]).expect("valid");
-        assert_eq!((typed.given("config-file"), typed.given("name")), (Some("a"), None));
-        assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
+        let raw_flags = run(&args, &[("ETCD_NAME", "c"), ("ETCD_NOPE", "d")]).expect("valid");
+        assert_eq!((raw_flags.given("config-file"), raw_flags.given("name")), (Some("a"), None));
+        assert_eq!((raw_flags.warnings.len(), raw_flags.problems.len()), (1, 0));
         assert!(
-            typed.warnings[0].ends_with("these flags are ignored: --name"),
+            raw_flags.warnings[0].ends_with("these flags are ignored: --name"),
             "{:?}",
-            typed.warnings
+            raw_flags.warnings
         );
-        let typed = run(&["--name=b"], &[("ETCD_CONFIG_FILE", "e")]).expect("valid");
-        assert_eq!((typed.given("config-file"), typed.given("name")), (Some("e"), None));
+        let raw_flags = run(&["--name=b"], &[("ETCD_CONFIG_FILE", "e")]).expect("valid");
+        assert_eq!((raw_flags.given("config-file"), raw_flags.given("name")), (Some("e"), None));
     }
 
     #[test]
@@ -440,9 +440,9 @@ mod tests {
     #[test]
     fn unknown_variables_are_one_warning() {
         let env = [("ETCD_NOPE", "1"), ("ETCD_NAME", ""), ("ETCD_ALSO_NOT", "1")];
-        let typed = run(&[], &env).expect("valid");
-        assert_eq!(typed.warnings, ["unrecognized environment variable: ETCD_ALSO_NOT, ETCD_NOPE"]);
-        assert_eq!(typed.given("name"), None);
+        let raw_flags = run(&[], &env).expect("valid");
+        assert_eq!(raw_flags.warnings, ["unrecognized environment variable: ETCD_ALSO_NOT, ETCD_NOPE"]);
+        assert_eq!(raw_flags.given("name"), None);
     }
 
     #[test]
@@ -478,20 +478,20 @@ mod tests {
         for flag in flags().filter(|flag| flag.value == Value::Switch) {
             let name = format!("--{}", flag.name);
             for value in ["false", "F", "0", "true", "True", "1"] {
-                let typed = run(&[&name, value, "--name", "a", "--"], &[]).expect("valid");
-                assert_eq!(typed.problems, [""; 0], "{name} {value}");
-                assert_eq!((typed.given(flag.name), typed.given("name")), (Some(value), Some("a")));
+                let raw_flags = run(&[&name, value, "--name", "a", "--"], &[]).expect("valid");
+                assert_eq!(raw_flags.problems, [""; 0], "{name} {value}");
+                assert_eq!((raw_flags.given(flag.name), raw_flags.given("name")), (Some(value), Some("a")));
             }
-            let typed = run(&[&name, "--name", "false"], &[]).expect("valid");
-            assert_eq!((typed.value(flag.name), typed.value("name")), ("true", "false"));
+            let raw_flags = run(&[&name, "--name", "false"], &[]).expect("valid");
+            assert_eq!((raw_flags.value(flag.name), raw_flags.value("name")), ("true", "false"));
         }
         assert_eq!(problems(&["--pre-vote", "no"], &[]), ["'no' is not a valid flag"]);
     }
 
     #[test]
     fn ignored_flags_cause_one_warning_unless_at_their_default() {
-        let typed = run(&["--max-wals", "9", "--enable-pprof", "--vv"], &[]).expect("valid");
-        assert_eq!(typed.warnings, ["flags without effect in quorate: --enable-pprof; --max-wals"]);
+        let raw_flags = run(&["--max-wals", "9", "--enable-pprof", "--vv"], &[]).expect("valid");
+        assert_eq!(raw_flags.warnings, ["flags without effect in quorate: --enable-pprof; --max-wals"]);
         let defaults = [
             "--pre-vote",
             "--max-wals=5",
@@ -501,12 +501,12 @@ mod tests {
         ];
         assert_eq!(run(&defaults, &[]).expect("valid").warnings, [""; 0]);
         // Like etcd 3.5, warn about v2 flags whatever their value.
-        let typed = run(&["--enable-v2=false", "--proxy=off"], &[]).expect("valid");
-        assert_eq!((typed.warnings.len(), typed.problems.len()), (1, 0));
+        let raw_flags = run(&["--enable-v2=false", "--proxy=off"], &[]).expect("valid");
+        assert_eq!((raw_flags.warnings.len(), raw_flags.problems.len()), (1, 0));
         for flag in ["--enable-v2", "--proxy"] {
             let expected =
                 format!("{flag} is deprecated in 3.5 and will be decommissioned in 3.6.");
-            assert!(typed.warnings[0].contains(&expected), "{:?}", typed.warnings);
+            assert!(raw_flags.warnings[0].contains(&expected), "{:?}", raw_flags.warnings);
         }
     }
 

@@ -163,8 +163,8 @@ fn invalid<T>(text: impl Into<String>) -> Result<T, ConfigError> {
 
 impl Config {
     /// Validates the raw flags. The error has one line per problem.
-    pub fn new(typed: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
-        let mut reader = FlagReader { typed, problems: Vec::new(), warnings: Vec::new() };
+    pub fn new(raw_flags: &RawFlags, warnings: &mut Vec<String>) -> Result<Config, ConfigError> {
+        let mut reader = FlagReader { raw_flags, problems: Vec::new(), warnings: Vec::new() };
         let config = Config::read(&mut reader);
         warnings.append(&mut reader.warnings);
         let lines: Vec<_> = reader.problems.iter().map(|it| escape_controls(it, &[])).collect();
@@ -185,7 +185,7 @@ impl Config {
         let listen_metrics_urls = flags.listen_urls("listen-metrics-urls");
         let advertise_peer_urls = flags.advertised_urls("initial-advertise-peer-urls");
         let advertise_client_urls = flags.advertised_urls("advertise-client-urls");
-        let given = |name| flags.typed.given(name).is_some();
+        let given = |name| flags.raw_flags.given(name).is_some();
         if given("listen-client-urls") && !given("advertise-client-urls") {
             flags.add_error(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly: \
@@ -206,7 +206,7 @@ impl Config {
         let data_dir = flags.path("data-dir");
         let fallback_data_dir = data_dir.is_none().then(|| PathBuf::from(format!("{name}.etcd")));
         let data_dir = data_dir.unwrap_or_else(|| PathBuf::from(format!("{name}.quorate")));
-        let initial_cluster = match flags.typed.given("initial-cluster") {
+        let initial_cluster = match flags.raw_flags.given("initial-cluster") {
             None => vec![this_member],
             Some("") if discovery.is_some() => vec![this_member],
             Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
@@ -264,7 +264,7 @@ impl Config {
         flags.duration_ms("corrupt-check-time");
         flags.duration_ms_at_least("compact-hash-check-time", "1ns");
         flags.duration_ms("grpc-keepalive-min-time");
-        let validity = flags.typed.value("self-signed-cert-validity");
+        let validity = flags.raw_flags.value("self-signed-cert-validity");
         let makes_certificate = |tls: &TlsOptions| tls.auto && tls.cert_file.is_none();
         if validity == "0" && (makes_certificate(&client_tls) || makes_certificate(&peer_tls)) {
             flags.add_error(
@@ -306,7 +306,7 @@ impl Config {
             finalize_upgrade_after_ms: flags.duration_ms_at_least("finalize-upgrade-after", "1s"),
             strict_reconfig: flags.switch("strict-reconfig-check"),
             quota_bytes,
-            cache_bytes: match flags.typed.given("cache-bytes") {
+            cache_bytes: match flags.raw_flags.given("cache-bytes") {
                 Some(_) => flags.number("cache-bytes", 1 << 20),
                 None => Memory::of_this_process().cache_bytes(),
             },
@@ -333,7 +333,7 @@ impl Config {
             cors: flags.list("cors"),
             host_whitelist: flags.list("host-whitelist"),
             keyspace_domain: {
-                let domain = flags.typed.value("keyspace-domain");
+                let domain = flags.raw_flags.value("keyspace-domain");
                 let domain =
                     (!domain.is_empty()).then(|| keyspace_selection::domain(domain)).transpose();
                 flags.or_fallback(
@@ -354,7 +354,7 @@ impl Config {
                 flags.or_fallback(urls, Vec::new())
             },
             auth_token: {
-                let token = TokenOptions::parse(flags.typed.value("auth-token"));
+                let token = TokenOptions::parse(flags.raw_flags.value("auth-token"));
                 flags.or_fallback(token, TokenOptions::Simple)
             },
             auth_token_ttl_ms: flags.number("auth-token-ttl", 1u64).saturating_mul(1000),
@@ -390,7 +390,7 @@ impl Config {
             warning_apply_ms: flags.duration_ms("warning-apply-duration"),
             warning_request_ms: flags.duration_ms("warning-unary-request-duration"),
             traces: traces(flags),
-            metrics_extensive: match flags.typed.value("metrics") {
+            metrics_extensive: match flags.raw_flags.value("metrics") {
                 "basic" => false,
                 "extensive" => true,
                 other => {
@@ -442,19 +442,19 @@ impl Config {
 }
 
 fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
-    let text = flags.typed.value("log-level");
+    let text = flags.raw_flags.value("log-level");
     let level = logging::level(text).unwrap_or_else(|| {
         flags.add_error(format!(
             "--log-level={text} is invalid: expected debug, info, warn, error, panic or fatal"
         ));
         tracing::level_filters::LevelFilter::INFO
     });
-    let format = match flags.typed.value("log-format") {
+    let format = match flags.raw_flags.value("log-format") {
         "" => Format::Json,
         _ => flags.choice("log-format", [("json", Format::Json), ("console", Format::Console)]),
     };
-    if flags.typed.value("logger") != "zap" {
-        let logger = flags.typed.value("logger");
+    if flags.raw_flags.value("logger") != "zap" {
+        let logger = flags.raw_flags.value("logger");
         flags.add_error(format!("--logger={logger} is not supported: expected zap"));
     }
     let mut outputs = Vec::new();
@@ -476,7 +476,7 @@ fn log_options(flags: &mut FlagReader<'_>) -> LogOptions {
                 "--log-outputs requires a single file path when --enable-log-rotation is set",
             );
         }
-        let text = flags.typed.value("log-rotation-config-json");
+        let text = flags.raw_flags.value("log-rotation-config-json");
         match Rotation::parse(text) {
             Ok((rotation, ignored)) => {
                 if !ignored.is_empty() {
@@ -518,8 +518,8 @@ fn traces(flags: &mut FlagReader<'_>) -> Option<TraceOptions> {
 
 /// Parses the `--auto-compaction-*` flags. In periodic mode a bare number means hours, as in etcd.
 fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
-    let text = flags.typed.value("auto-compaction-retention");
-    match flags.typed.value("auto-compaction-mode") {
+    let text = flags.raw_flags.value("auto-compaction-retention");
+    match flags.raw_flags.value("auto-compaction-mode") {
         "periodic" | "revision" | "" if text.is_empty() => None,
         "periodic" | "" => {
             let ms = match text.parse::<u64>() {
@@ -576,7 +576,7 @@ const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"
 fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
     let mut enabled = BTreeSet::new();
     for (gate, switch) in GATES {
-        if switch.is_some_and(|switch| flags.typed.given(switch).is_some() && flags.switch(switch))
+        if switch.is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
         {
             enabled.insert(gate);
         }
@@ -655,8 +655,8 @@ pub(crate) mod tests {
     use std::ffi::OsString;
 
     pub fn config(args: &[&str]) -> Result<Config, ConfigError> {
-        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
-        Config::new(&typed, &mut Vec::new())
+        let raw_flags = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        Config::new(&raw_flags, &mut Vec::new())
     }
 
     fn boot(args: &[&str]) -> Result<(), ConfigError> {
@@ -778,9 +778,9 @@ pub(crate) mod tests {
             "--listen-client-urls=http://0.0.0.0:2379",
             "--advertise-client-urls=http://0.0.0.0:2379",
         ];
-        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        let raw_flags = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
         let mut warnings = Vec::new();
-        Config::new(&typed, &mut warnings).expect("valid");
+        Config::new(&raw_flags, &mut warnings).expect("valid");
         assert!(
             warnings[0].contains("other machines cannot connect to http://0.0.0.0:2379"),
             "{warnings:?}"
@@ -841,9 +841,9 @@ pub(crate) mod tests {
     #[test]
     fn gates_that_are_always_on_cause_a_warning() {
         let args = ["--feature-gates=CompactHashCheck=false,LeaseCheckpointPersist=true"];
-        let typed = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
+        let raw_flags = flags::parse(args.iter().map(OsString::from), []).expect("flags parse");
         let mut warnings = Vec::new();
-        Config::new(&typed, &mut warnings).expect("valid");
+        Config::new(&raw_flags, &mut warnings).expect("valid");
         let warnings = warnings.join("; ");
         assert_eq!(warnings.matches("(this feature is always on)").count(), 2, "{warnings}");
     }
