@@ -19,7 +19,7 @@ const ROUNDS: usize = 5;
 
 /// Returns the factor by which a counter may vary between runs. Most counters depend on how many
 /// puts share a sync, which depends on other load on the machine.
-fn noise(name: &str) -> f64 {
+fn tolerance(name: &str) -> f64 {
     if name == "log-bytes" { 1.05 } else { 1.5 }
 }
 
@@ -84,7 +84,7 @@ fn compare(costs: &Costs, baseline: &Costs) -> bool {
         }
         let ratio = now / before;
         println!("{members:>7}  {name:<18} {before:>10.4} {now:>10.4} {ratio:>6.2}");
-        if ratio > noise(name) {
+        if ratio > tolerance(name) {
             regressions.push(format!("{name} with {members}"));
         }
     }

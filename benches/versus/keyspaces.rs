@@ -269,9 +269,9 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
             .call::<_, quoratepb::Keyspace>("/quorate.Keyspaces/Change", &change)
             .await
             .expect("limits");
-        let noise = noise(&heavy, keys);
+        let heavy_load = heavy_load(&heavy, keys);
         let p99 = bystander_p99_ms(cluster, seconds).await;
-        drop(noise);
+        drop(heavy_load);
         // Wait until the keyspace's rate limits admit the status request.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let alarms = status(&heavy).await.errors;
@@ -283,11 +283,11 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
 
 /// Puts load on the keyspace `heavy` until the returned tasks are dropped: 100 clients write new
 /// keys, one client lists all keys repeatedly, and 10,000 watchers stay open.
-fn noise(heavy: &Connection, keys: u64) -> JoinSet<()> {
-    let mut noise = JoinSet::new();
+fn heavy_load(heavy: &Connection, keys: u64) -> JoinSet<()> {
+    let mut heavy_load = JoinSet::new();
     for first in 0..100 {
         let heavy = heavy.clone();
-        noise.spawn_local(async move {
+        heavy_load.spawn_local(async move {
             let watch = |n| {
                 let key = format!("key-{:012}", keys + first * 100 + n).into();
                 let create = pb::WatchCreateRequest { key, ..Default::default() };
@@ -304,12 +304,12 @@ fn noise(heavy: &Connection, keys: u64) -> JoinSet<()> {
         });
     }
     let heavy = heavy.clone();
-    noise.spawn_local(async move {
+    heavy_load.spawn_local(async move {
         let all =
             pb::RangeRequest { key: "\0".into(), range_end: "\0".into(), ..Default::default() };
         loop {
             let _ = heavy.measure("/etcdserverpb.KV/Range", &all).await;
         }
     });
-    noise
+    heavy_load
 }

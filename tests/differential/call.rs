@@ -130,7 +130,7 @@ pub enum Answer {
     Reply(Reply),
     Refused(Code, String),
     /// A response from a stream or the JSON gateway, as text.
-    Told(String),
+    Text(String),
     /// A transport failure, or a response that etcd's encoder could not have produced.
     Broken(String),
 }

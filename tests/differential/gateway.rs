@@ -38,7 +38,7 @@ pub fn post(server: &Server, call: &Call) -> Answer {
     let (_, path) = PATHS.iter().find(|(path, _)| *path == call.path()).expect("see `has`");
     let json = json_of(call);
     match http(&server.address, "POST", path, &json) {
-        Ok((200, body)) => Answer::Told(normalise_json(body, server)),
+        Ok((200, body)) => Answer::Text(normalise_json(body, server)),
         Ok((status, body)) => refusal(status, &body),
         Err(text) => Answer::Broken(text),
     }

@@ -11,7 +11,7 @@ mod recipes;
 mod watch;
 
 use crate::gateway;
-use crate::play::Op;
+use crate::runner::Op;
 use crate::symbols::{COMPACTED, NOW};
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -33,7 +33,7 @@ pub enum Scenario {
 }
 
 impl Scenario {
-    /// Returns whether the scenario creates users or members, which `play::reset` does not remove.
+    /// Returns whether the scenario creates users or members, which `runner::reset` does not remove.
     pub fn leaves_state(self) -> bool {
         matches!(self, Scenario::Auth | Scenario::Cluster)
     }

@@ -1,7 +1,7 @@
 //! Differential test: sends the same generated requests to Quorate and to etcd 3.5, and compares
 //! every response field by field, and every error by code and text.
 //!
-//! `generate` creates sequences of operations, and `play` sends them to both servers in lockstep.
+//! `generate` creates sequences of operations, and `runner` sends them to both servers in lockstep.
 //! `normalise` masks the fields in which correct responses may differ (IDs, terms, sizes), and
 //! `known` lists the intended differences. The first sequence that differs is shrunk and printed
 //! with both responses.
@@ -31,7 +31,7 @@ mod harness;
 mod inputs;
 mod known;
 mod normalise;
-mod play;
+mod runner;
 mod servers;
 mod shrink;
 mod symbols;
@@ -39,7 +39,7 @@ mod watch;
 
 use generate::{SCENARIOS, Scenario, sequence};
 use known::Differences;
-use play::{Op, Runner};
+use runner::{Op, Runner};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate::api::routing::rpc_table::{RPCS, find};
@@ -88,7 +88,7 @@ fn quorate_answers_as_etcd_does() {
             ops.retain(|op| !pair.is_named_keyspace || !is_of_cluster(op));
             let mut runner = Runner::new(&pair, &mut known);
             if seen > 0
-                && let Some(difference) = runner.run(&play::reset()).await
+                && let Some(difference) = runner.run(&runner::reset()).await
             {
                 panic!("after seed {}, resetting: {difference:#?}", seed - 1);
             }
@@ -144,7 +144,7 @@ fn failure_report(
     seed: u64,
     is_reproducible: bool,
     ops: &[Op],
-    difference: &play::Difference,
+    difference: &runner::Difference,
 ) -> String {
     let mut text = format!("seed {seed}: etcd and Quorate differ\n");
     if !is_reproducible {

@@ -53,7 +53,7 @@ pub fn answer(answer: Answer, server: &Server) -> Answer {
         Answer::Refused(code, text) => {
             return Answer::Refused(code, text.replace(&server.member_id.to_string(), "MEMBER"));
         }
-        other @ (Answer::Told(_) | Answer::Broken(_)) => return other,
+        other @ (Answer::Text(_) | Answer::Broken(_)) => return other,
     };
     if let Some(head) = reply.header_mut() {
         header(head, server);

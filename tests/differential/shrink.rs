@@ -2,7 +2,7 @@
 //! and then request fields. Every attempt runs on fresh servers.
 
 use crate::known::Differences;
-use crate::play::{Difference, Op, Runner};
+use crate::runner::{Difference, Op, Runner};
 use crate::servers::Pair;
 use std::path::Path;
 
@@ -100,9 +100,9 @@ fn simpler(op: &Op) -> Vec<Op> {
             };
             return simpler.map(as_json).collect();
         }
-        Op::As(who, op) => {
+        Op::As(user, op) => {
             let simpler = simpler(op).into_iter();
-            return simpler.map(|op| Op::As(who, Box::new(op))).collect();
+            return simpler.map(|op| Op::As(user, Box::new(op))).collect();
         }
         Op::ShortLease(_) | Op::KeepAlive(_) | Op::Watch { .. } | Op::Login { .. } => {
             return Vec::new();

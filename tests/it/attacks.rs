@@ -349,7 +349,7 @@ fn memory(pid: u32, name: &str) -> u64 {
 }
 
 #[test]
-fn nobody_stops_or_starves_the_others() {
+fn an_abusive_client_does_not_starve_the_others() {
     let is_long = std::env::var("QUORATE_ATTACKS").is_ok_and(|how| how == "long");
     let scale = if is_long { LONG } else { SHORT };
     println!(

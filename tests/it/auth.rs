@@ -220,7 +220,7 @@ async fn watches_are_answered_in_order() {
 }
 
 #[tokio::test]
-async fn no_rpc_was_forgotten() {
+async fn every_rpc_checks_permissions() {
     let cluster = Cluster::start("auth", 1, &["--bcrypt-cost=4"]);
     let channel = channel(&cluster.endpoints());
     enable(&channel).await;
@@ -274,7 +274,7 @@ async fn no_rpc_was_forgotten() {
 /// Lock, Campaign and Proclaim grant a lease if the request has none. A refused request must not
 /// leave that lease behind.
 #[tokio::test]
-async fn who_is_refused_leaves_no_lease_behind() {
+async fn a_refused_request_leaves_no_lease() {
     let cluster = Cluster::start("auth-leases", 1, &["--bcrypt-cost=4"]);
     let channel = channel(&cluster.endpoints());
     enable(&channel).await;

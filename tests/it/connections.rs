@@ -2,7 +2,7 @@
 //! each port serves.
 
 use crate::harness::{Cluster, free_port, http_get};
-use crate::web::{Web, b64};
+use crate::http_client::{Web, b64};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -23,7 +23,7 @@ fn idle(address: &str, count: usize) -> Vec<TcpStream> {
 }
 
 #[test]
-fn idle_connections_cost_a_member_neither_its_log_nor_its_life() {
+fn idle_connections_do_not_starve_the_wal_or_stop_the_member() {
     raise_own_limit();
     let mut cluster = Cluster::prepare("idle", 1, &[]);
     cluster.members[0].files_max = Some(400);
@@ -95,7 +95,7 @@ fn ports_serve_what_they_are_for() {
 /// A client that vanishes is detected by TCP keepalive. The kernel's timer for an idle connection,
 /// read from `/proc/net/tcp`, must be at most 20 s.
 #[test]
-fn silent_clients_are_asked_whether_they_are_there() {
+fn idle_connections_use_tcp_keepalive() {
     let cluster = Cluster::start("keepalive", 1, &[]);
     for port in [cluster.members[0].client_port, cluster.members[0].peer_port] {
         let own = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
@@ -125,7 +125,7 @@ fn silent_clients_are_asked_whether_they_are_there() {
 /// `--max-concurrent-streams` limits all in-flight JSON requests together, as if they shared one
 /// connection, which they do in etcd's gateway. Further requests wait.
 #[test]
-fn json_requests_wait_beyond_the_bound_of_a_connection() {
+fn json_requests_wait_at_the_stream_limit() {
     let cluster = Cluster::start("streams", 1, &["--max-concurrent-streams=2"]);
     let web = Web::new(&cluster.members[0].client());
     let watch = || {

@@ -3,7 +3,7 @@
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
-use crate::web::Web;
+use crate::http_client::Web;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;

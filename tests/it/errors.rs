@@ -71,7 +71,7 @@ fn txn_of(ops: Vec<pb::PutRequest>) -> pb::TxnRequest {
 }
 
 #[tokio::test]
-async fn every_row_is_met_on_the_wire_or_argued_away() {
+async fn every_error_is_provoked_or_exempted() {
     let mut seen = SeenErrors::new();
     one_member(&mut seen).await;
     three_members(&mut seen).await;

@@ -1,7 +1,7 @@
 //! The JSON gateway, as clients without gRPC use it.
 
 use crate::harness::{Cluster, Member};
-use crate::web::{Stream, Web, b64};
+use crate::http_client::{Stream, Web, b64};
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn ids(web: &Web) -> (String, String, String) {
 }
 
 #[test]
-fn bodies_to_the_letter() {
+fn response_bodies_match_exactly() {
     let (_cluster, web) = start("gateway-kv", &[]);
     let (cluster_id, member_id, term) = ids(&web);
     let header = |revision: u32| {
@@ -129,7 +129,7 @@ fn bodies_to_the_letter() {
 
 /// Sends an empty message to every gateway route on a new member, and checks the HTTP status.
 #[test]
-fn every_path_leads_somewhere() {
+fn every_route_is_served() {
     let (_cluster, web) = start("gateway-paths", &[]);
     // Two election routes need a non-empty request to fail instead of blocking: both get an
     // election name, and `campaign` also gets an unknown lease.
@@ -210,7 +210,7 @@ fn result(stream: &mut Stream) -> Value {
 }
 
 #[test]
-fn watches_are_told_line_by_line() {
+fn watch_responses_are_streamed_as_lines() {
     let (_cluster, web) = start("gateway-watch", &[]);
     for value in ["one", "two"] {
         web.ok("/v3/kv/put", &json!({ "key": b64("a"), "value": b64(value) }).to_string());
@@ -398,7 +398,7 @@ fn metadata_reaches_the_service() {
 
 /// A response that is too large to buffer is streamed, and must still be valid JSON.
 #[test]
-fn a_long_answer_is_json_all_the_same() {
+fn a_large_response_is_valid_json() {
     let (_cluster, web) = start("gateway-long", &[]);
     let value = |n: usize| b64(&"v".repeat(10_000 + n));
     for n in 0..150 {

@@ -2,7 +2,7 @@
 //! etcd-compatible names in `/metrics`.
 
 use crate::harness::{Cluster, Member};
-use crate::web::Web;
+use crate::http_client::Web;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

@@ -33,7 +33,7 @@ fn row(member: &Member, name: &str) -> Vec<String> {
 }
 
 #[test]
-fn a_keyspace_keeps_as_much_history_as_it_is_told() {
+fn a_keyspace_keeps_its_configured_history() {
     let mut cluster = Cluster::start("keyspace-history", 1, &["--auto-compaction-retention=1s"]);
     let names = ["all", "long", "suspended", "plain", "back"];
     let member = &cluster.members[0];
@@ -592,7 +592,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
 }
 
 #[test]
-fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
+fn a_killed_restore_resumes_only_with_the_same_file() {
     let cluster = Cluster::start("resumed", 1, &[]);
     let member = &cluster.members[0];
     let [file, other] =
@@ -629,7 +629,7 @@ fn a_restore_that_was_killed_goes_on_with_the_same_file_alone() {
 }
 
 #[test]
-fn a_keyspace_that_has_left_the_memory_comes_back_as_it_was() {
+fn an_evicted_keyspace_is_loaded_unchanged() {
     let cluster = Cluster::start("folded", 1, &[]);
     let member = &cluster.members[0];
     let within = |name: &str, args: &[&str]| ctl(member, &[&["--keyspace", name], args].concat());

@@ -20,7 +20,7 @@ fn variable(text: &str, name: &str) -> String {
 
 /// Retries the command until it succeeds. A membership change requires that the members have
 /// published their names and have been connected for five seconds.
-fn once_healthy(ctl: &Etcdctl, args: &[&str]) -> String {
+fn retry_until_ok(ctl: &Etcdctl, args: &[&str]) -> String {
     let begun = Instant::now();
     loop {
         let ran = ctl.run(args);
@@ -44,7 +44,7 @@ fn add(cluster: &mut Cluster, ctl: &Etcdctl, name: &str, learner: bool) -> usize
     if learner {
         args.push("--learner");
     }
-    let output = once_healthy(ctl, &args);
+    let output = retry_until_ok(ctl, &args);
     assert!(output.contains(" added to cluster "), "{output}");
     assert_eq!(variable(&output, "ETCD_NAME"), name);
     assert_eq!(variable(&output, "ETCD_INITIAL_CLUSTER_STATE"), "existing");
@@ -150,7 +150,7 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     // The member can rejoin with an empty data directory and a new ID.
     std::fs::remove_dir_all(&cluster.members[third].data_dir).expect("the old data goes");
     let urls = format!("--peer-urls={}", cluster.members[third].peer_url());
-    let output = once_healthy(&ctl, &["member", "add", "m3", &urls]);
+    let output = retry_until_ok(&ctl, &["member", "add", "m3", &urls]);
     let initial = variable(&output, "ETCD_INITIAL_CLUSTER");
     cluster.members[third].set_flag("--initial-cluster", &initial);
     cluster.members[third].start();
@@ -262,7 +262,7 @@ fn leaders_move_and_are_removed() {
     // leader gets the request itself. With etcd another member gets it, because a removed etcd
     // leader may exit before it responds.
     let ctl = all[if is_quorate() { next } else { first }].ctl();
-    once_healthy(&ctl, &["member", "remove", &target]);
+    retry_until_ok(&ctl, &["member", "remove", &target]);
     let status = cluster.members[next].wait_for_exit(WAIT_TIMEOUT);
     if is_quorate() {
         assert!(!status.success(), "{status:?}");
@@ -379,7 +379,7 @@ fn too_few_started_members_and_the_last_one() {
 }
 
 #[test]
-fn who_does_not_fit_the_cluster_does_not_join_it() {
+fn a_misconfigured_member_cannot_join() {
     if !is_quorate() {
         return;
     }
@@ -554,7 +554,7 @@ fn a_majority_that_has_moved_is_a_quorum_still() {
 
 #[requires(etcdctl)]
 #[test]
-fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
+fn a_survivor_forces_a_new_cluster_which_grows_again() {
     let mut cluster = Cluster::start("alone", 3, &[]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     for n in 0..40 {
@@ -593,7 +593,7 @@ fn a_survivor_is_forced_to_stand_alone_and_the_cluster_grows_again() {
 
 #[requires(etcdctl)]
 #[test]
-fn first_members_find_each_other_through_a_cluster_that_runs() {
+fn initial_members_find_each_other_through_a_discovery_service() {
     let registry = Cluster::start("registry", 1, &[]);
     let endpoint = registry.members[0].client();
     let registry_ctl = Etcdctl { endpoints: endpoint.clone() };

@@ -15,7 +15,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// that are commented out in the unit's defaults file. The test plays systemd, and receives the
 /// member's notifications.
 #[test]
-fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
+fn the_debian_unit_starts_and_notifies_systemd() {
     if !is_quorate() {
         return;
     }
@@ -61,7 +61,7 @@ fn debians_unit_starts_it_and_systemd_hears_how_it_is() {
 
 #[requires(etcdctl)]
 #[test]
-fn a_configuration_file_is_all_that_counts() {
+fn a_configuration_file_overrides_everything_else() {
     let mut cluster = Cluster::prepare("file", 1, &[]);
     let (dir, member) = (cluster.dir.path(), &mut cluster.members[0]);
     let (client, peer) = (member.client_port, member.peer_port);
@@ -221,7 +221,7 @@ fn kubeadms_manifests_start_a_first_and_a_joining_control_plane() {
 /// Peer URLs match if one has a host name and the other has that host's IP address.
 #[requires(etcdctl, host_address)]
 #[test]
-fn members_are_compared_by_where_they_are() {
+fn peer_urls_are_compared_by_resolved_address() {
     let name = Command::new("hostname").output().expect("a host name");
     let name = String::from_utf8(name.stdout).expect("UTF-8").trim().to_string();
     let address = std::net::ToSocketAddrs::to_socket_addrs(&(name.as_str(), 1))
@@ -276,7 +276,7 @@ fn the_data_directory_decides_who_a_member_is() {
 }
 
 #[test]
-fn the_log_may_have_a_disk_of_its_own() {
+fn the_wal_may_have_its_own_directory() {
     let mut cluster = Cluster::prepare("wal-dir", 1, &[]);
     let wal = cluster.dir.path().join("fast/log");
     let member = &mut cluster.members[0];

@@ -21,13 +21,13 @@ pub fn commands(page: &str) -> String {
 
 /// Runs the commands of the docs page `page`, after starting the example cluster of
 /// docs/recovery/README.md. The members listen on the IP addresses `{net}.1` to `{net}.3`.
-pub fn works(page: &str, net: &str) {
-    runs(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
+pub fn run_page(page: &str, net: &str) {
+    run_script(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
 }
 
 /// Runs `commands` in bash and asserts that they succeed. The directories in `more` are prepended
 /// to the `PATH`. The test needs `#[requires(etcdctl)]`.
-pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
+pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
     if !is_quorate() {
         return;
     }
@@ -54,43 +54,43 @@ pub fn runs(page: &str, commands: &str, net: &str, more: &[&Path]) {
 #[requires(etcdctl)]
 #[test]
 fn members() {
-    works("members.md", "127.3.8");
+    run_page("members.md", "127.3.8");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn placement() {
-    works("placement.md", "127.3.31");
+    run_page("placement.md", "127.3.31");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn keyspaces() {
-    works("keyspaces.md", "127.3.11");
+    run_page("keyspaces.md", "127.3.11");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn users() {
-    works("users.md", "127.3.9");
+    run_page("users.md", "127.3.9");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn disk_full() {
-    works("disk-full.md", "127.3.10");
+    run_page("disk-full.md", "127.3.10");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn upgrade() {
-    works("upgrade.md", "127.3.32");
+    run_page("upgrade.md", "127.3.32");
 }
 
 #[requires(etcdctl, openssl)]
 #[test]
 fn certificates() {
-    runs("tls.md", &commands("tls.md"), "127.3.12", &[]);
+    run_script("tls.md", &commands("tls.md"), "127.3.12", &[]);
 }
 
 #[test]

@@ -157,7 +157,7 @@ fn send_term(connection: &mut PeerConnection, from: NodeId, to: NodeId, term: u6
 }
 
 #[test]
-fn no_voice_makes_a_term_leap() {
+fn no_peer_message_makes_the_term_jump() {
     let mut cluster = Cluster::start("leap", 3, &[]);
     let roster = roster(&cluster.members[0]).expect("the member sends its roster");
     let ids: Vec<NodeId> = cluster.members.iter().map(|m| id_of(&roster, m)).collect();
@@ -250,7 +250,7 @@ fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
 }
 
 #[test]
-fn no_stranger_ends_a_member_by_refusing_it() {
+fn a_refusal_by_an_unknown_peer_does_not_stop_a_member() {
     for members in [2, 3] {
         let mut cluster = Cluster::start("refuse", members, &[]);
         let roster = roster(&cluster.members[0]).expect("the member sends its roster");
@@ -283,7 +283,7 @@ fn no_stranger_ends_a_member_by_refusing_it() {
 }
 
 #[test]
-fn strangers_are_answered_and_forgotten() {
+fn unknown_peers_are_answered_and_forgotten() {
     const HELLOS: u64 = 4_000;
     let cluster = Cluster::start("strangers", 1, &[]);
     let member = &cluster.members[0];

@@ -120,7 +120,7 @@ fn a_keyspace_moves_ten_times_and_no_request_fails() {
 }
 
 #[test]
-fn a_lost_member_is_made_up_for_and_gets_its_share_back() {
+fn replicas_of_a_lost_member_are_replaced_and_later_rebalanced() {
     let mut cluster = Cluster::start("lost", 4, &["--keyspace-lost-after=2s"]);
     let [first, .., last] = &mut cluster.members[..] else { unreachable!("there are four") };
     for n in 0..4 {
@@ -149,7 +149,7 @@ fn a_lost_member_is_made_up_for_and_gets_its_share_back() {
 }
 
 #[test]
-fn a_member_answers_for_what_it_does_not_have() {
+fn a_member_serves_keyspaces_that_it_does_not_host() {
     let flags = ["--keyspace-domain=kv.test", "--bcrypt-cost=4"];
     let mut cluster = Cluster::start("relay", 3, &flags);
     let [here, _, there] = &mut cluster.members[..] else { unreachable!("there are three") };

@@ -124,13 +124,13 @@ fn words(line: &str) -> Vec<String> {
 }
 
 fn run(program: &Path, endpoint: &str, line: &str) -> CommandOutput {
-    let (args, typed) = line.split_once(" < ").unwrap_or((line, ""));
+    let (args, input) = line.split_once(" < ").unwrap_or((line, ""));
     let mut command = Command::new(program);
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoint}")).args(words(args));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
     // A command that reads no input may have exited already.
-    let _ = child.stdin.take().expect("piped").write_all(typed.replace(';', "\n").as_bytes());
+    let _ = child.stdin.take().expect("piped").write_all(input.replace(';', "\n").as_bytes());
     let out = child.wait_with_output().expect("it ends");
     CommandOutput {
         code: out.status.code().unwrap_or(-1),
@@ -165,7 +165,7 @@ fn normalize(text: &str) -> Vec<String> {
 
 #[requires(etcd)]
 #[test]
-fn says_what_etcdctl_says() {
+fn output_matches_etcdctl() {
     let etcd = etcd_server();
     if !is_quorate() {
         return;

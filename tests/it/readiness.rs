@@ -3,7 +3,7 @@
 
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port, http, http_get};
 use crate::keyspaces::ok;
-use crate::web::{Web, b64};
+use crate::http_client::{Web, b64};
 use serde_json::Value;
 use std::time::Instant;
 

@@ -4,43 +4,43 @@
 mod snapshots;
 
 use crate::harness::etcd_server;
-use crate::pages::{commands, runs, works};
+use crate::pages::{commands, run_script, run_page};
 use quorate_requires::requires;
 
 #[requires(etcdctl)]
 #[test]
 fn one_member() {
-    works("recovery/one-member.md", "127.3.1");
+    run_page("recovery/one-member.md", "127.3.1");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn majority() {
-    works("recovery/majority.md", "127.3.2");
+    run_page("recovery/majority.md", "127.3.2");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn from_a_backup() {
-    works("recovery/from-a-backup.md", "127.3.3");
+    run_page("recovery/from-a-backup.md", "127.3.3");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn store_file() {
-    works("recovery/store-file.md", "127.3.41");
+    run_page("recovery/store-file.md", "127.3.41");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn machine_images() {
-    works("recovery/machine-images.md", "127.3.4");
+    run_page("recovery/machine-images.md", "127.3.4");
 }
 
 #[requires(etcdctl)]
 #[test]
 fn bad_deploy() {
-    works("recovery/bad-deploy.md", "127.3.5");
+    run_page("recovery/bad-deploy.md", "127.3.5");
 }
 
 /// A continuous backup includes leases and users, although watch events do not carry them. A
@@ -97,7 +97,7 @@ fn continuous_backups_are_whole_or_refused() {
         refused restored early.db --data-dir five --wal-dir six; grep "expected sha256" refusal
         test ! -e five; test ! -e six
     "#;
-    runs("whole", commands, "127.3.7", &[]);
+    run_script("whole", commands, "127.3.7", &[]);
 }
 
 #[requires(etcd, etcdctl)]
@@ -108,5 +108,5 @@ fn moving_in_and_out() {
     // A restore onto etcd's data directory is refused, and leaves etcd's files in place.
     let onto = "if quorateutl snapshot restore out.db --data-dir old >refusal 2>&1; then exit 1; fi
         grep 'not empty' refusal; test -e old/member/snap/db; test ! -e old/member-etcd";
-    runs("migration", &(commands("migration.md") + onto), "127.3.6", &[beside]);
+    run_script("migration", &(commands("migration.md") + onto), "127.3.6", &[beside]);
 }

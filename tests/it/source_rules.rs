@@ -22,7 +22,7 @@ impl Source {
         self.path.ends_with("/tests.rs") || self.path.contains("/tests/")
     }
     /// Returns the numbered lines of non-test code, that is, those before a trailing test module.
-    fn program(&self) -> impl Iterator<Item = (usize, &str)> {
+    fn non_test_lines(&self) -> impl Iterator<Item = (usize, &str)> {
         let end = self.code.find("#[cfg(test)]\nmod tests {").unwrap_or(self.code.len());
         self.code[..end].lines().enumerate().map(|(at, line)| (at + 1, line))
     }
@@ -194,7 +194,7 @@ fn violations(bans: &[Ban], exempt_modules: &[&str]) -> Vec<String> {
         }
         let exception = EXCEPTIONS.iter().find(|it| it.0 == path);
         let allowed = exception.map(|it| it.1).unwrap_or_default();
-        for (line, code) in source.program() {
+        for (line, code) in source.non_test_lines() {
             for Ban { words, reason } in bans {
                 for &word in *words {
                     if has_word(code, word) && !allowed.contains(&word) {
@@ -237,7 +237,7 @@ fn every_public_function_of_the_server_is_used() {
     all.retain(|source| !source.is_test() && !is_for_tests(&source.path));
     let is_gap = |c: char| !c.is_alphanumeric() && c != '_';
     let mut uses = BTreeMap::<&str, usize>::new();
-    for word in all.iter().flat_map(Source::program).flat_map(|(_, code)| code.split(is_gap)) {
+    for word in all.iter().flat_map(Source::non_test_lines).flat_map(|(_, code)| code.split(is_gap)) {
         *uses.entry(word).or_default() += 1;
     }
     // A function that an earlier release exported must stay public, so count it as used.
@@ -251,7 +251,7 @@ fn every_public_function_of_the_server_is_used() {
     let mut unused = Vec::new();
     let is_checked = |path: &str| !path.starts_with("crates/") && !path.ends_with("/compat.rs");
     for source in all.iter().filter(|source| is_checked(&source.path)) {
-        for ((_, before), (line, code)) in source.program().zip(source.program().skip(1)) {
+        for ((_, before), (line, code)) in source.non_test_lines().zip(source.non_test_lines().skip(1)) {
             let name =
                 code.trim().strip_prefix("pub fn ").and_then(|rest| rest.split(is_gap).next());
             if let Some(name) = name.filter(|name| uses[name] == 1 && !before.contains("#[cfg(")) {

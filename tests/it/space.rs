@@ -48,7 +48,7 @@ fn newest_revision(ctl: &Etcdctl) -> String {
 
 #[requires(etcdctl)]
 #[test]
-fn a_quota_that_was_met_is_left_by_the_runbooks_commands() {
+fn the_runbook_recovers_from_an_exceeded_quota() {
     let cluster = Cluster::start("quota", 1, &["--quota-backend-bytes=4194304"]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     let value = "x".repeat(100_000);
@@ -203,7 +203,7 @@ async fn a_file_system_without_a_size_is_not_full() {
 
 #[requires(etcdctl, mount)]
 #[tokio::test]
-async fn a_full_disk_still_takes_what_makes_room() {
+async fn a_full_disk_accepts_requests_that_free_space() {
     let dir = TempDir::new("full-disk");
     let disk = SmallDisk::new(dir.path(), 320);
     let ports = (free_port(), free_port());

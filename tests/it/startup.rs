@@ -5,7 +5,7 @@
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, etcd_server, free_port};
 use crate::keyspaces::{ctl, ok, tool};
 use crate::membership::leader;
-use crate::notebook::linked;
+use crate::runbook::linked;
 use quorate_requires::requires;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -49,19 +49,19 @@ fn snapshots<const N: usize>(dir: &Path, values: [&str; N]) -> [PathBuf; N] {
 }
 
 /// Every file and directory below `dir`, with its contents.
-fn image(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
-    let (mut image, mut paths) = (BTreeMap::new(), vec![dir.to_path_buf()]);
+fn directory_contents(dir: &Path) -> BTreeMap<PathBuf, Option<Vec<u8>>> {
+    let (mut directory_contents, mut paths) = (BTreeMap::new(), vec![dir.to_path_buf()]);
     while let Some(path) = paths.pop() {
         paths.extend(std::fs::read_dir(&path).into_iter().flatten().flatten().map(|it| it.path()));
-        image.insert(path.clone(), std::fs::read(&path).ok());
+        directory_contents.insert(path.clone(), std::fs::read(&path).ok());
     }
-    image
+    directory_contents
 }
 
 /// Asserts that the server and `utl verify` both fail with `cause`, and change no files.
 #[track_caller]
 fn refused(member: &mut Member, cause: &str) {
-    let before = image(&member.data_dir);
+    let before = directory_contents(&member.data_dir);
     let _ = std::fs::remove_file(&member.log);
     member.start();
     assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
@@ -69,7 +69,7 @@ fn refused(member: &mut Member, cause: &str) {
     let mut args = vec!["verify", text(&member.data_dir)];
     args.extend(member.args.iter().map(String::as_str).filter(|arg| arg.starts_with("--wal-dir=")));
     tool("quorateutl", &args).fails(cause);
-    assert!(image(&member.data_dir) == before, "the files were changed");
+    assert!(directory_contents(&member.data_dir) == before, "the files were changed");
 }
 
 #[track_caller]
@@ -282,9 +282,9 @@ fn force_new_cluster_on_a_removed_member_is_refused_and_changes_nothing() {
     cluster.members[removed].wait_for_exit(WAIT_TIMEOUT);
     cluster.members[1 - removed].kill();
     let member = &mut cluster.members[removed];
-    let before = image(&member.data_dir);
+    let before = directory_contents(&member.data_dir);
     member.add_flag("--force-new-cluster");
     member.start();
     assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
-    assert!(image(&member.data_dir) == before, "the files were changed: {}", member.log_text());
+    assert!(directory_contents(&member.data_dir) == before, "the files were changed: {}", member.log_text());
 }

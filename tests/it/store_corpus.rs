@@ -124,7 +124,7 @@ fn every_input_of_the_corpus_replays() {
 }
 
 #[test]
-fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
+fn seed_inputs_match_their_names_and_are_committed() {
     for (name, is_clean, bytes) in seeds() {
         assert_eq!(fuzz_open(&bytes), is_clean, "{name}");
         let committed = std::fs::read(corpus().join(name)).unwrap_or_default();
@@ -143,7 +143,7 @@ fn a_store_of_an_earlier_format_is_whole() {
 /// Changes one byte at a time in every seed input of the fuzzing corpus, and opens the result with
 /// its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
 #[test]
-fn neighbours_of_the_corpus_are_opened_or_refused() {
+fn mutated_seeds_are_opened_or_refused() {
     let (mut clean, mut tried) = (0, 0);
     for (_, _, bytes) in seeds() {
         let step = (bytes.len() / 400).max(1);

@@ -7,7 +7,7 @@ mod pki;
 
 use crate::certificates::{CertificateAuthority, Pair, Subject, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
-use crate::web::Web;
+use crate::http_client::Web;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
@@ -17,7 +17,7 @@ fn flag(name: &str, path: &std::path::Path) -> [String; 2] {
 
 /// A member with three ports: a TLS client port, a TLS peer port, and a plaintext client port on
 /// which the test checks that the member is up.
-struct Secured {
+struct TlsMember {
     member: Member,
     /// `host:port` of the TLS client port. `peers` is that of the peer port.
     clients: String,
@@ -27,7 +27,7 @@ struct Secured {
     dir: TempDir,
 }
 
-fn secured(name: &str) -> Secured {
+fn secured(name: &str) -> TlsMember {
     let Cluster { mut members, dir } = Cluster::prepare(name, 1, &[]);
     let mut member = members.remove(0);
     let authority = CertificateAuthority::new(dir.path(), "house");
@@ -50,11 +50,11 @@ fn secured(name: &str) -> Secured {
     member.set_peer_url(&format!("https://{peers}"));
     member.start();
     member.wait_until_serving();
-    Secured { member, clients, peers, authority, server, dir }
+    TlsMember { member, clients, peers, authority, server, dir }
 }
 
 #[test]
-fn who_gets_in_and_what_the_log_says_of_the_others() {
+fn certificates_are_accepted_or_rejected_with_a_logged_reason() {
     let it = secured("tls-matrix");
     let other_ca = CertificateAuthority::new(it.dir.path(), "elsewhere");
     let issue =
@@ -101,7 +101,7 @@ fn who_gets_in_and_what_the_log_says_of_the_others() {
 }
 
 #[test]
-fn plain_callers_hear_what_is_wrong() {
+fn plaintext_clients_get_an_explanation() {
     let it = secured("tls-plain");
     let mut socket = TcpStream::connect(&it.clients).expect("it listens");
     socket.write_all(b"GET /version HTTP/1.1\r\nHost: x\r\n\r\n").expect("sent");
@@ -122,7 +122,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     let it = secured("tls-renewed");
     let guest = it.authority.issue(&Subject::new("guest", 2));
     let connect = || connect(&it.clients, &it.authority.file, Some(&guest)).expect("TCP");
-    let serial = |stream: &crate::certificates::TlsStream| {
+    let leaf_certificate = |stream: &crate::certificates::TlsStream| {
         let chain = stream.conn.peer_certificates().expect("a certificate");
         // Return the whole certificate instead of parsing out its serial number. Callers only
         // compare the results.
@@ -136,13 +136,13 @@ fn changed_certificates_count_from_the_next_handshake_on() {
     std::fs::write(&it.server.certificate, certificate).expect("written");
     let mut half = connect();
     assert_eq!(request(&mut half, "/version", false).expect("answered").0, 200);
-    assert_eq!(serial(&half), serial(&old));
+    assert_eq!(leaf_certificate(&half), leaf_certificate(&old));
     it.member.wait_for_log(&["cannot load the changed certificate files", "does not match"]);
 
     std::fs::write(&it.server.key, key).expect("written");
     let mut new = connect();
     assert_eq!(request(&mut new, "/version", false).expect("answered").0, 200);
-    assert_ne!(serial(&new), serial(&old));
+    assert_ne!(leaf_certificate(&new), leaf_certificate(&old));
     // Existing connections survive the change of certificate.
     assert_eq!(request(&mut old, "/version", false).expect("still there").0, 200);
 
@@ -225,7 +225,7 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
 
 /// The peer port answers HTTP requests as etcd's does, and logs when the caller is an etcd member.
 #[test]
-fn strangers_at_the_peers_port_are_answered() {
+fn the_peer_port_answers_http() {
     let cluster = Cluster::start("tls-strangers", 1, &[]);
     let member = &cluster.members[0];
     let peers = format!("127.0.0.1:{}", member.peer_port);

@@ -115,7 +115,7 @@ fn every_input_of_the_corpus_replays() {
 }
 
 #[test]
-fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
+fn seed_inputs_match_their_names_and_are_committed() {
     for (name, is_log, bytes) in seeds() {
         assert_eq!(fuzz_recover(&bytes), is_log, "{name}");
         let committed = std::fs::read(corpus().join(name)).unwrap_or_default();
@@ -127,7 +127,7 @@ fn the_inputs_made_by_hand_are_what_they_are_called_and_committed() {
 /// Changes one byte at a time in every seed input of the fuzzing corpus, and recovers the result
 /// with its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
 #[test]
-fn neighbours_of_the_corpus_are_opened_or_refused() {
+fn mutated_seeds_are_opened_or_refused() {
     let mut logs = 0;
     for (name, _, bytes) in seeds() {
         let step = if name.starts_with("one-segment") { 1 } else { 7 };

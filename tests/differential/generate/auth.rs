@@ -3,7 +3,7 @@
 
 use super::{Gen, kv, lease, maintenance, or_default, range, watch};
 use crate::call::Call;
-use crate::play::{NOBODY, Op, WatchRequest};
+use crate::runner::{NOBODY, Op, WatchRequest};
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -81,7 +81,7 @@ fn enable() -> Vec<Op> {
 }
 
 fn op() -> Gen<Op> {
-    let who = prop_oneof![
+    let caller = prop_oneof![
         6 => Just("root"),
         6 => select(vec!["u1", "u2"]),
         1 => select(vec!["u3", NOBODY]),
@@ -93,9 +93,9 @@ fn op() -> Gen<Op> {
         1 => maintenance::any_call(),
     ];
     let as_anybody =
-        (who, keys.prop_map(with_safe_ranges)).prop_map(|(who, op)| Op::As(who, Box::new(op)));
+        (caller, keys.prop_map(with_safe_ranges)).prop_map(|(caller, op)| Op::As(caller, Box::new(op)));
     let manager = prop_oneof![8 => Just("root"), 1 => select(vec!["u1", NOBODY])];
-    let as_manager = (manager, manage()).prop_map(|(who, op)| Op::As(who, Box::new(op)));
+    let as_manager = (manager, manage()).prop_map(|(caller, op)| Op::As(caller, Box::new(op)));
     let login =
         (user(), select(PASSWORDS)).prop_map(|(user, password)| Op::Login { user, password });
     prop_oneof![8 => as_anybody, 3 => as_manager, 2 => login].boxed()
@@ -112,7 +112,7 @@ fn with_safe_ranges(mut op: Op) -> Op {
         Op::Call(Call::Range(range)) => order_range(&mut range.key, &mut range.range_end),
         Op::Call(Call::DeleteRange(range)) => order_range(&mut range.key, &mut range.range_end),
         Op::Call(Call::Txn(txn)) => make_txn_ranges_safe(txn),
-        Op::Watch { ask: WatchRequest::Create(create), .. } => {
+        Op::Watch { request: WatchRequest::Create(create), .. } => {
             if &create.range_end[..] == b"\0" {
                 create.range_end = Bytes::from_static(b"\xff\xff\xff");
             }

@@ -7,7 +7,7 @@
 
 use super::Gen;
 use crate::call::Call;
-use crate::play::Op;
+use crate::runner::Op;
 use crate::symbols::{LEARNER, OWN};
 use proptest::prelude::*;
 use proptest::sample::select;

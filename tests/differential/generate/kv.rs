@@ -2,7 +2,7 @@
 
 use super::{Gen, bytes, key, lease_id, or_default, range, revision, value};
 use crate::call::Call;
-use crate::play::Op;
+use crate::runner::Op;
 use bytes::Bytes;
 use pb::compare::TargetUnion;
 use pb::request_op::Request;

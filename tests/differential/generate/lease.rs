@@ -2,7 +2,7 @@
 
 use super::{Gen, lease_id};
 use crate::call::Call;
-use crate::play::Op;
+use crate::runner::Op;
 use proptest::prelude::*;
 use proptest::sample::select;
 use quorate::api::proto::etcdserverpb as pb;

@@ -3,7 +3,7 @@
 
 use super::{Gen, key, kv, lease, revision};
 use crate::call::Call;
-use crate::play::Op;
+use crate::runner::Op;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;

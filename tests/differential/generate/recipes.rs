@@ -3,7 +3,7 @@
 
 use super::Gen;
 use crate::call::Call;
-use crate::play::Op;
+use crate::runner::Op;
 use bytes::Bytes;
 use proptest::prelude::*;
 use proptest::sample::select;
@@ -14,10 +14,10 @@ use quorate::api::proto::v3lockpb;
 /// Pairs of a lock or election name and the lease ID to acquire it with. No call blocks, because
 /// each name is always acquired with the same lease, and acquiring it again with that lease returns
 /// at once. Lease 77 usually does not exist.
-const HELD: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
+const LOCKS_AND_LEASES: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
 
 pub fn op() -> Gen<Op> {
-    let held = || select(HELD).prop_map(|(name, lease)| (Bytes::from(name), lease));
+    let held = || select(LOCKS_AND_LEASES).prop_map(|(name, lease)| (Bytes::from(name), lease));
     let key = || {
         select(vec!["a/1", "b/2", "/3", "c/4d", "a", "b", ""])
             .prop_map(|key| Bytes::from_static(key.as_bytes()))

@@ -1,19 +1,19 @@
 //! Generates watch requests on two streams.
 
 use super::{Gen, key, or_default, range, revision};
-use crate::play::{Op, WatchRequest};
+use crate::runner::{Op, WatchRequest};
 use crate::symbols::{COMPACTED, NOW};
 use proptest::prelude::*;
 use proptest::sample::select;
 use quorate::api::proto::etcdserverpb as pb;
 
 pub fn op() -> Gen<Op> {
-    let ask = prop_oneof![
+    let request = prop_oneof![
         10 => create().prop_map(WatchRequest::Create),
         4 => id().prop_map(WatchRequest::Cancel),
         2 => Just(WatchRequest::Progress),
     ];
-    (0..2_usize, ask).prop_map(|(stream, ask)| Op::Watch { stream, ask }).boxed()
+    (0..2_usize, request).prop_map(|(stream, request)| Op::Watch { stream, request }).boxed()
 }
 
 /// Generates a watch ID to cancel, from the IDs that servers assign and the IDs that `create`

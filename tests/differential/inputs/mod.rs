@@ -94,11 +94,11 @@ pub fn prng() -> Prng {
 
 /// Runs `try_form` on the test inputs in `forms`, and fails if etcd and Quorate differ, unless the
 /// module `intended` lists that difference for the category `area`. By default only a seeded random
-/// sample is tested, whose size is `quick`.
+/// sample is tested, whose size is `sample_size`.
 pub fn compare<F: Send>(
     area: &str,
     mut forms: Vec<(String, F)>,
-    quick: usize,
+    sample_size: usize,
     try_form: impl Fn(&F) -> Trial + Sync,
 ) {
     let selection = std::env::var("QUORATE_INPUTS").ok();
@@ -108,7 +108,7 @@ pub fn compare<F: Send>(
         Some(part) => forms.retain(|(name, _)| name.contains(part)),
         None => {
             let mut prng = prng();
-            while forms.len() > quick {
+            while forms.len() > sample_size {
                 forms.swap_remove(prng.below(forms.len() as u64) as usize);
             }
         }

@@ -151,7 +151,7 @@ fn completions(tool: &Path, words: &[String], start: &str) -> Vec<String> {
 
 /// Returns the subcommands and flags under the command `words` that etcd's tool has and Quorate's
 /// tool lacks.
-fn lacking(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
+fn missing_commands_and_flags(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
     let output = Command::new(ours).args(words).arg("--help").output().expect("it runs");
     if !output.status.success() {
         return vec![words.join(" ")];
@@ -170,7 +170,7 @@ fn lacking(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
         completions(theirs, words, "--").into_iter().filter(|it| it != "--help" && !is_known(it));
     let mut all: Vec<String> = flags.map(|flag| format!("{} {flag}", words.join(" "))).collect();
     for command in completions(theirs, words, "") {
-        all.extend(lacking(theirs, ours, &[words, &[command]].concat()));
+        all.extend(missing_commands_and_flags(theirs, ours, &[words, &[command]].concat()));
     }
     all
 }
@@ -192,12 +192,12 @@ fn the_tools_have_every_command_and_flag() {
         forms.extend(commands.into_iter().map(|it| (format!("{name} {it};"), (*name, tool, it))));
     }
     compare("commands", forms, 3, |(name, tool, command)| {
-        let lacking = lacking(tool, &ours(name), std::slice::from_ref(command));
+        let missing_commands_and_flags = missing_commands_and_flags(tool, &ours(name), std::slice::from_ref(command));
         let complete = Outcome::Accepted(String::new());
-        let quorate = if lacking.is_empty() {
+        let quorate = if missing_commands_and_flags.is_empty() {
             complete.clone()
         } else {
-            Outcome::Refused(lacking.join(", "))
+            Outcome::Refused(missing_commands_and_flags.join(", "))
         };
         Trial { etcd: vec![complete], quorate }
     });

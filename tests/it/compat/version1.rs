@@ -30,13 +30,13 @@ pub struct Directory {
 }
 
 /// A cursor over encoded bytes. Every method returns `None` if the input is malformed.
-struct Scan<'a>(&'a [u8]);
+struct Cursor<'a>(&'a [u8]);
 
 fn require(condition: bool) -> Option<()> {
     condition.then_some(())
 }
 
-impl<'a> Scan<'a> {
+impl<'a> Cursor<'a> {
     fn take(&mut self, length: usize) -> Option<&'a [u8]> {
         self.0.split_off(..length)
     }
@@ -92,7 +92,7 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
 
 /// Returns the bytes of the consecutive pages that an encoded page reference points to.
 fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
-    let (page, pages) = (Scan(reference).fixed(8)?, Scan(reference.get(20..)?).fixed(4)?);
+    let (page, pages) = (Cursor(reference).fixed(8)?, Cursor(reference.get(20..)?).fixed(4)?);
     file.get(page as usize * PAGE..)?.get(..pages as usize * PAGE)
 }
 
@@ -102,7 +102,7 @@ type Leaves<'a> = Vec<(&'a [u8], &'a [u8], bool)>;
 /// `reference`.
 fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
     let node = extent(file, reference)?;
-    let mut header = Scan(node);
+    let mut header = Cursor(node);
     let (kind, level, unused, count) =
         (header.fixed(1)?, header.fixed(1)?, header.fixed(2)?, header.fixed(4)?);
     require(kind == 0xb7 && unused == 0)?;
@@ -110,7 +110,7 @@ fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
     let mut found = Vec::new();
     for _ in 0..count {
         let slot = header.fixed(4)? as usize;
-        let mut entry = Scan(node.get(node.len().checked_sub(slot & 0x7fff_ffff)?..)?);
+        let mut entry = Cursor(node.get(node.len().checked_sub(slot & 0x7fff_ffff)?..)?);
         let (key, value) = (entry.bytes()?, entry.bytes()?);
         if level == 0 {
             found.push((key, value, slot >> 31 == 1));
@@ -125,11 +125,11 @@ fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
 fn free_space_map(file: &[u8], reference: &[u8]) -> Option<()> {
     let index = extent(file, reference)?;
     require(index[..4] == [0xd1, 0, 0, 0])?;
-    let mut chunks = index[32..].chunks(24).take(Scan(&index[4..]).fixed(4)? as usize);
+    let mut chunks = index[32..].chunks(24).take(Cursor(&index[4..]).fixed(4)? as usize);
     chunks.try_for_each(|chunk| require(extent(file, chunk)?.starts_with(&[0xc5, 0, 0, 0])))
 }
 
-fn group_meta(value: &mut Scan) -> Option<()> {
+fn group_meta(value: &mut Cursor) -> Option<()> {
     require(value.varint()? == 1)?;
     value.varints(4)?;
     for _ in ["voters", "learners", "outgoing voters", "next learners"] {
@@ -140,7 +140,7 @@ fn group_meta(value: &mut Scan) -> Option<()> {
 }
 
 /// Parses the record of one version of a key, up to the end of its value.
-fn record(value: &mut Scan, is_head: bool) -> Option<()> {
+fn record(value: &mut Cursor, is_head: bool) -> Option<()> {
     let flags = value.byte_below(16)?;
     let [tombstone, value_apart, leased, key_apart] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
     require(key_apart == is_head && (is_head || !value_apart))?;
@@ -157,14 +157,14 @@ fn record(value: &mut Scan, is_head: bool) -> Option<()> {
     Some(())
 }
 
-fn auth_row(key: &[u8], value: &mut Scan) -> Option<()> {
+fn auth_row(key: &[u8], value: &mut Cursor) -> Option<()> {
     match key {
         b"c" => value.flag().and_then(|_| value.varints(1)),
         [b'u', ..] => {
             if value.flag()? {
                 value.bytes()?;
             }
-            value.list(Scan::bytes).map(drop)
+            value.list(Cursor::bytes).map(drop)
         }
         [b'r', ..] => {
             value.list(|it| Some((it.byte_below(3)?, it.bytes()?, it.bytes()?))).map(drop)
@@ -173,14 +173,14 @@ fn auth_row(key: &[u8], value: &mut Scan) -> Option<()> {
     }
 }
 
-fn keyspace_row(value: &mut Scan) -> Option<()> {
-    let members = |value: &mut Scan| value.list(Scan::varint).map(drop);
+fn keyspace_row(value: &mut Cursor) -> Option<()> {
+    let members = |value: &mut Cursor| value.list(Cursor::varint).map(drop);
     members(value)?;
     // The keyspace's name, quota, phase and limits, and the backup it was restored from, if any.
     value.bytes()?;
     value.varint()?;
     value.byte_below(4)?;
-    require(value.list(Scan::varint)?.len() == 7)?;
+    require(value.list(Cursor::varint)?.len() == 7)?;
     if value.byte_below(3)? == 2 {
         value.varint()?;
     }
@@ -197,13 +197,13 @@ fn keyspace_row(value: &mut Scan) -> Option<()> {
     value.varints(usize::from(!value.0.is_empty()))
 }
 
-fn root_row(tag: u8, value: &mut Scan) -> Option<()> {
+fn root_row(tag: u8, value: &mut Cursor) -> Option<()> {
     match tag {
         b'm' => {
             value.take(8)?;
             value.bytes()?;
-            value.list(Scan::bytes)?;
-            value.list(Scan::bytes)?;
+            value.list(Cursor::bytes)?;
+            value.list(Cursor::bytes)?;
             value.flag()?;
             if value.flag()? {
                 value.take(8)?;
@@ -224,7 +224,7 @@ impl Directory {
     fn read_store(&mut self, file: &[u8]) -> Result<(), String> {
         let metas = [&file[..PAGE], &file[PAGE..2 * PAGE]];
         for meta in metas {
-            let (format, page_bytes) = (Scan(&meta[8..]).fixed(4), Scan(&meta[12..]).fixed(4));
+            let (format, page_bytes) = (Cursor(&meta[8..]).fixed(4), Cursor(&meta[12..]).fixed(4));
             if !meta.starts_with(b"quorate\x01") || format != Some(4) || page_bytes != Some(4096) {
                 return Err(format!("store format {} in a meta page", format.unwrap_or_default()));
             }
@@ -233,11 +233,11 @@ impl Directory {
                 return Err("a new field in a meta page".to_string());
             }
         }
-        let meta = metas.into_iter().max_by_key(|meta| Scan(&meta[16..]).fixed(8)).expect("two");
+        let meta = metas.into_iter().max_by_key(|meta| Cursor(&meta[16..]).fixed(8)).expect("two");
         free_space_map(file, &meta[120..144]).ok_or("an unknown page in the free-space map")?;
         for (key, value, _) in leaves(file, &meta[96..120]).ok_or("an unknown catalogue page")? {
             match (key, key.len(), value.len()) {
-                ([b'G', ..], 9, _) if group_meta(&mut Scan(value)).is_some() => {}
+                ([b'G', ..], 9, _) if group_meta(&mut Cursor(value)).is_some() => {}
                 ([b'T', group @ .., kind], 10, 48) => {
                     let group = u64::from_be_bytes(group.try_into().expect("eight bytes"));
                     let tree = format!("tree kind {kind} of group {group}");
@@ -251,7 +251,7 @@ impl Directory {
                                 value.escape_ascii()
                             )
                         };
-                        self.read_row(group, *kind, key, &mut Scan(value)).ok_or_else(unknown)?;
+                        self.read_row(group, *kind, key, &mut Cursor(value)).ok_or_else(unknown)?;
                         self.rows.insert((group, *kind, key.to_vec()), (value.to_vec(), live));
                     }
                 }
@@ -261,7 +261,7 @@ impl Directory {
         Ok(())
     }
 
-    fn read_row(&mut self, group: u64, kind: u8, key: &[u8], value: &mut Scan) -> Option<()> {
+    fn read_row(&mut self, group: u64, kind: u8, key: &[u8], value: &mut Cursor) -> Option<()> {
         match (kind, key, key.len()) {
             (1, _, 16) => record(value, false)?,
             (BY_KEY | BY_KEY_BUFFER, _, _) => record(value, true)?,
@@ -289,12 +289,12 @@ impl Directory {
         if !file.starts_with(b"QUORWAL\n\x01\0\0\0") {
             return Err(format!("the header {}", file[..12].escape_ascii()));
         }
-        let word = |at: usize| Scan(&file[at..]).fixed(8).expect("a whole word");
+        let word = |at: usize| Cursor(&file[at..]).fixed(8).expect("a whole word");
         let (mut number, mut at) = (word(72), 88 + 56 * word(80) as usize);
         // Stop at the first batch that is out of sequence: a recycled segment still has old batches
         // after the current ones.
         while file[at..].starts_with(b"BTCH") && word(at + 8) == number {
-            let mut records = Scan(&file[at + 24..]);
+            let mut records = Cursor(&file[at + 24..]);
             loop {
                 let offset = file.len() - records.0.len();
                 let unknown =
@@ -309,16 +309,16 @@ impl Directory {
     }
 
     /// Parses one WAL record and returns its kind.
-    fn read_record(&mut self, records: &mut Scan) -> Option<u64> {
+    fn read_record(&mut self, records: &mut Cursor) -> Option<u64> {
         let (length, _crc) = (records.fixed(4)?, records.fixed(4)?);
         let (kind, group) = (records.fixed(1)?, records.fixed(8)?);
-        let mut payload = Scan(records.take(length as usize)?);
+        let mut payload = Cursor(records.take(length as usize)?);
         match (kind, length) {
             (1, 24) | (4 | 8 | 9, 8) | (5 | 6, 16) | (7, 0) | (10, 4) => {}
             (2 | 3, _) => {
                 let (first, _term, count) =
                     (payload.fixed(8)?, payload.fixed(8)?, payload.fixed(4)?);
-                let mut table = Scan(payload.take(9 * count as usize)?);
+                let mut table = Cursor(payload.take(9 * count as usize)?);
                 for index in first..first + count {
                     let (kind, length, _crc) =
                         (table.byte_below(3)?, table.fixed(4)?, table.fixed(4)?);

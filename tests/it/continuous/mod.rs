@@ -4,7 +4,7 @@
 mod store;
 
 use crate::harness::{etcd_server, repository};
-use crate::pages::runs;
+use crate::pages::run_script;
 use quorate_requires::requires;
 
 /// Shell functions for the test scripts. `up DIR` starts a single member, `follow` starts a backup
@@ -46,7 +46,7 @@ const SHELL: &str = r#"
 "#;
 
 fn script(name: &str, net: &str, commands: &str) {
-    runs(name, &format!("{SHELL}{commands}"), net, &[]);
+    run_script(name, &format!("{SHELL}{commands}"), net, &[]);
 }
 
 #[requires(etcdctl)]
@@ -118,7 +118,7 @@ fn a_placed_keyspace_is_followed_and_named_when_it_is_lost() {
         has '"copies":1' ctl keyspace list far -w json
     "#;
     let cluster = crate::pages::commands("recovery/README.md");
-    runs("continuous-placed", &format!("{cluster}{SHELL}{commands}"), "127.3.61", &[]);
+    run_script("continuous-placed", &format!("{cluster}{SHELL}{commands}"), "127.3.61", &[]);
 }
 
 #[requires(etcdctl)]

@@ -36,7 +36,7 @@ fn place(at: &Member, name: &str, on: &str) {
 /// Waits until `key` has `value`. The read is retried because a restored keyspace may still be
 /// moving between members.
 #[track_caller]
-fn has_value(at: &Member, flags: &[&str], key: &str, value: &str) {
+fn wait_for_value(at: &Member, flags: &[&str], key: &str, value: &str) {
     let get = [flags, &["get", key, "--print-value-only"]].concat();
     eventually(&format!("{get:?} is {value}"), || ctl(at, &get).stdout.trim() == value);
 }
@@ -118,14 +118,14 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
     for (name, count) in [("near", 1), ("far", 1), ("pair", 2)] {
         eventually(name, || replicas(at, &[root], name) == (count.to_string(), count));
     }
-    has_value(at, &["--keyspace=near"], "who", "near");
-    has_value(at, &["--keyspace=far"], "who", "far");
+    wait_for_value(at, &["--keyspace=near"], "who", "near");
+    wait_for_value(at, &["--keyspace=far"], "who", "far");
     assert_eq!(hash(at), expected);
     let far = ok(at, &[root, "keyspace", "list", "far"]);
     assert!(["50000000", "keys=100", "history=all"].iter().all(|it| far.contains(it)), "{far}");
     ctl(at, &["--keyspace=pair", "get", "who"]).fails("suspended");
     ok(at, &[root, "keyspace", "resume", "pair"]);
-    has_value(at, &["--keyspace=pair", "--user=root:tenant"], "who", "pair");
+    wait_for_value(at, &["--keyspace=pair", "--user=root:tenant"], "who", "pair");
 }
 
 #[test]
@@ -138,7 +138,7 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     ok(&old.members[0], &["snapshot", "save", &file]);
     old.members[2].kill();
     let here = &old.members[0];
-    has_value(here, &["--keyspace=kept"], "who", "kept");
+    wait_for_value(here, &["--keyspace=kept"], "who", "kept");
     let saved = ctl(here, &["snapshot", "save", &file]);
     saved.fails("it is incomplete: it lacks keyspace \"lost\" (m3: unreachable). ");
     assert!(saved.stderr.contains("keyspace \"alone\" had no quorum"), "{saved:?}");
@@ -161,8 +161,8 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     assert!(restored.code == 0 && restored.stderr.contains("\"lost\" is missing"), "{restored:?}");
     start(&mut new);
     let first = &new.members[0];
-    has_value(first, &["--keyspace=kept"], "who", "kept");
-    has_value(first, &["--keyspace=alone"], "who", "alone");
+    wait_for_value(first, &["--keyspace=kept"], "who", "kept");
+    wait_for_value(first, &["--keyspace=alone"], "who", "alone");
     ctl(first, &["--keyspace=lost", "get", "who"]).fails("keyspace not found");
 
     // The keyspace keeps its replication factor of 2, although one member can hold only one
@@ -198,7 +198,7 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
         let line = ok(member, &["keyspace", "list", name]);
         assert!([", 200000,", "keys=3", "=500"].iter().all(|it| line.contains(it)), "{line}");
         assert_eq!(replicas(member, &[], name).0, "1");
-        has_value(member, &["--keyspace", name], "who", "a");
+        wait_for_value(member, &["--keyspace", name], "who", "a");
     }
     let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
@@ -264,9 +264,9 @@ fn every_tool_reads_a_store_file_with_its_wal() {
     assert!(restored.stderr.contains("entries replayed from the WAL"), "{restored:?}");
     start(&mut new);
     let member = &new.members[0];
-    has_value(member, &[], "k", "newest");
+    wait_for_value(member, &[], "k", "newest");
     assert!(ok(member, &["keyspace", "restore", "u", db, "--from=t"]).contains("50000000"));
-    has_value(member, &["--keyspace=u"], "k", "second");
+    wait_for_value(member, &["--keyspace=u"], "k", "second");
     assert!(std::fs::read(db).expect("a store") == checkpoint, "the source has changed");
 
     let foreign = member.data_dir.join("member/wal").display().to_string();
@@ -281,7 +281,7 @@ fn each_keyspace_is_taken_from_the_image_in_which_it_is_newest() {
     place(&old.members[0], "tenant", "m2");
     place(&old.members[0], "third", "m3");
     ok(&old.members[0], &["put", "k", "older"]);
-    has_value(&old.members[1], &[], "k", "older");
+    wait_for_value(&old.members[1], &[], "k", "older");
     old.members[1].kill();
     eventually("a write without m2", || ctl(&old.members[0], &["put", "k", "newest"]).code == 0);
     old.members.iter_mut().for_each(Member::kill);
@@ -300,8 +300,8 @@ fn each_keyspace_is_taken_from_the_image_in_which_it_is_newest() {
     assert!(from("\"tenant\"").ends_with("m2.data"), "{saved}");
     assert_eq!(restore(&new, &file, &[]).code, 0);
     start(&mut new);
-    has_value(&new.members[0], &[], "k", "newest");
+    wait_for_value(&new.members[0], &[], "k", "newest");
     for name in ["tenant", "third"] {
-        has_value(&new.members[0], &["--keyspace", name], "who", name);
+        wait_for_value(&new.members[0], &["--keyspace", name], "who", name);
     }
 }

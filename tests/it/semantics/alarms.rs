@@ -38,7 +38,7 @@ fn alarms_are_a_set_of_member_and_kind() {
 }
 
 #[test]
-fn without_space_nothing_is_added_and_all_else_goes_on() {
+fn the_nospace_alarm_refuses_only_requests_that_add_data() {
     const NO_SPACE: &str = "etcdserver: mvcc: database space exceeded";
     with_server("sem-nospace", &[], |server| async move {
         server.grant(1, 600).await.expect("a lease");
@@ -82,7 +82,7 @@ fn a_corrupt_cluster_changes_nothing_and_is_still_read() {
 }
 
 #[test]
-fn a_request_has_a_size() {
+fn request_size_is_limited() {
     with_server("sem-size", &["--max-request-bytes=1000"], |server| async move {
         const TOO_LARGE: &str = "etcdserver: request is too large";
         server.set("k", &"x".repeat(900)).await;

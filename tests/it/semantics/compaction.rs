@@ -29,7 +29,7 @@ fn what_may_be_compacted_and_what_is_kept() {
 }
 
 #[test]
-fn a_delete_at_the_compact_revision_is_still_told() {
+fn a_delete_at_the_compact_revision_is_still_delivered() {
     with_server("sem-tombstone", &[], |server| async move {
         server.set("k", "1").await;
         server.delete(delete("k", "")).await.expect("deleted"); // revision 3

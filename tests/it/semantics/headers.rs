@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn each_answer_says_who_where_and_when() {
+fn headers_have_the_ids_revision_and_term() {
     with_server("sem-headers", &[], |server| async move {
         server.set("k", "1").await;
         let mut maintenance = server.maintenance();

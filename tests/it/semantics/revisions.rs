@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_new_store_is_at_one_and_what_changes_nothing_makes_no_revision() {
+fn revisions_start_at_one_and_no_ops_do_not_raise_them() {
     with_server("sem-revisions", &[], |server| async move {
         assert_eq!(server.revision().await, 1);
         assert_eq!(server.set("a", "1").await, 2);
@@ -83,7 +83,7 @@ fn one_txn_is_one_revision_numbered_within() {
 }
 
 #[test]
-fn what_a_put_is_asked_to_keep_and_to_tell() {
+fn put_options() {
     with_server("sem-put", &[], |server| async move {
         server.grant(7, 600).await.expect("a lease");
         let first = pb::PutRequest { prev_kv: true, lease: 7, ..put("k", "1") };

@@ -116,7 +116,7 @@ fn the_inner_range_counts_the_revision_that_is_being_made() {
 }
 
 #[test]
-fn what_is_checked_first_fails_the_whole() {
+fn a_failed_check_fails_the_whole_txn() {
     with_server("sem-preflight", &[], |server| async move {
         let bad = [
             (Op::RequestPut(pb::PutRequest { lease: 99, ..put("b", "") }), NO_LEASE),

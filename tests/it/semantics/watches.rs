@@ -89,7 +89,7 @@ pub fn changed(answer: &pb::WatchResponse) -> Vec<String> {
 }
 
 #[test]
-fn ids_are_counted_and_may_be_chosen() {
+fn watch_ids_are_sequential_or_chosen_by_the_client() {
     with_server("sem-watch-ids", &[], |server| async move {
         let (mut stream, first) = WatchStream::start(&server, on("a", "", 0)).await;
         assert_eq!((first.watch_id, revision_of(&first.header), first.events.len()), (0, 1, 0));
@@ -215,7 +215,7 @@ fn ranges_filters_and_previous_pairs() {
 }
 
 #[test]
-fn the_past_comes_whole_and_in_order_on_a_second_stream() {
+fn history_is_replayed_in_order_on_a_second_stream() {
     with_server("sem-watch-resume", &[], |server| async move {
         // A txn's events are never split across responses, so a watch that resumes on another
         // stream misses nothing.
@@ -323,7 +323,7 @@ fn progress_by_interval_is_of_one_watch() {
 }
 
 #[test]
-fn from_now_on_is_behind_every_write_that_was_answered() {
+fn a_watch_from_now_starts_after_every_acknowledged_write() {
     with_server("sem-watch-now", &[], |server| async move {
         let (mut stream, _) = WatchStream::start(&server, on("elsewhere", "", 0)).await;
         for round in 0..200 {

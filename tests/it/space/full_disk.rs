@@ -20,7 +20,7 @@ fn fill(disk: &SmallDisk) -> PathBuf {
 }
 
 /// Waits until the member has reserved the space that it needs to survive a full disk.
-async fn has_reserves(data_dir: &std::path::Path, wal_dir: &std::path::Path) {
+async fn wait_for_reserves(data_dir: &std::path::Path, wal_dir: &std::path::Path) {
     let is_spare = |it: std::fs::DirEntry| it.file_name().to_string_lossy().starts_with("spare-");
     until("the member has a reserve file and a spare segment", || async {
         std::fs::read_dir(wal_dir).expect("a WAL").flatten().any(is_spare)
@@ -58,7 +58,7 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
             .await
             .expect("the disk has space");
     }
-    has_reserves(&data_dir, &data_dir.join("member/wal")).await;
+    wait_for_reserves(&data_dir, &data_dir.join("member/wal")).await;
     until("all is saved", || async { has_metric(member, "quorate_store_file_age_seconds 0") })
         .await;
     fill(&disk);
@@ -89,7 +89,7 @@ async fn a_large_deletion_is_refused_with_advice_that_empties_the_store() {
 
 #[requires(etcdctl, mount)]
 #[tokio::test]
-async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
+async fn a_full_wal_disk_raises_the_alarm_until_space_is_freed() {
     let dir = TempDir::new("full-wal");
     let disk = SmallDisk::new(dir.path(), 128);
     let wal_dir = disk.0.join("wal");
@@ -98,7 +98,7 @@ async fn a_full_wal_disk_raises_the_alarm_until_it_has_room() {
     let member = &cluster.members[0];
     let (client, ctl) = (Client::new(&member.client()), member.ctl());
     client.put("key", "v").await.expect("the disk has space");
-    has_reserves(&member.data_dir, &wal_dir).await;
+    wait_for_reserves(&member.data_dir, &wal_dir).await;
     let filler = fill(&disk);
     until("the alarm is raised", || async { ctl.ok(&["alarm", "list"]).contains("NOSPACE") }).await;
     assert_eq!(client.put("more", "v").await.expect_err("the disk is full").message(), EXCEEDED);
@@ -133,7 +133,7 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
         clients[0].is_leader().await
     })
     .await;
-    has_reserves(&data_dir, &data_dir.join("member/wal")).await;
+    wait_for_reserves(&data_dir, &data_dir.join("member/wal")).await;
     let filler = fill(&disk);
     until("another member leads", || async {
         clients[1].is_leader().await || clients[2].is_leader().await

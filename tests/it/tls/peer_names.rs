@@ -13,14 +13,14 @@ use std::process::Command;
 
 /// Environment variable that holds the path of the test's hosts file. It is set only after the test
 /// has restarted itself in its own network and mount namespaces.
-const INSIDE: &str = "QUORATE_TEST_HOSTS_FILE";
+const HOSTS_FILE_VARIABLE: &str = "QUORATE_TEST_HOSTS_FILE";
 /// A pod has one name for each headless Service that selects it.
 const NAMES: [&str; 2] = ["m1.clients.test", "m1.peers.test"];
 
 #[requires(openssl, namespaces)]
 #[test]
 fn a_peer_certificate_may_match_any_reverse_name() {
-    let Some(hosts) = std::env::var_os(INSIDE) else { return run_in_namespaces() };
+    let Some(hosts) = std::env::var_os(HOSTS_FILE_VARIABLE) else { return run_in_namespaces() };
     serve_dns();
     let accepts = |name: &str| {
         let mut chain = Chain::default();
@@ -52,7 +52,7 @@ fn run_in_namespaces() {
     command.args(["--map-root-user", "--net", "--mount", "sh", "-c", script, "sh"]);
     command.arg(std::env::current_exe().expect("the test binary"));
     command.args(["--exact", std::thread::current().name().expect("the test's name")]);
-    command.current_dir(dir.path()).env(INSIDE, dir.path().join("hosts"));
+    command.current_dir(dir.path()).env(HOSTS_FILE_VARIABLE, dir.path().join("hosts"));
     let ran = CommandOutput::from(command.output().expect("unshare runs"));
     assert!(ran.code == 0 && ran.stdout.contains(" 1 passed"), "{}{}", ran.stdout, ran.stderr);
 }

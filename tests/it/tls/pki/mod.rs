@@ -41,15 +41,15 @@ fn key_directory() -> PathBuf {
 fn cached(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = key_directory().join(name);
     if !path.exists() {
-        let draft = draft(&make());
-        let _ = std::fs::hard_link(&draft, &path);
-        std::fs::remove_file(draft).expect("removed");
+        let write_scratch_file = write_scratch_file(&make());
+        let _ = std::fs::hard_link(&write_scratch_file, &path);
+        std::fs::remove_file(write_scratch_file).expect("removed");
     }
     std::fs::read(path).expect("the key is there")
 }
 
 /// Writes `contents` to a scratch file that only this thread uses, and returns its path.
-fn draft(contents: &[u8]) -> PathBuf {
+fn write_scratch_file(contents: &[u8]) -> PathBuf {
     let name = format!("draft-{}-{:?}", std::process::id(), std::thread::current().id());
     let path = key_directory().join(name);
     std::fs::write(&path, contents).expect("written");
@@ -135,7 +135,7 @@ impl Key {
         if self.kind.starts_with("ED") {
             // Use a file, because `openssl` cannot read the message for an EdDSA signature from a
             // pipe.
-            let path = draft(message);
+            let path = write_scratch_file(message);
             let name = path.file_name().expect("a file").display();
             let signature = openssl(&format!("pkeyutl -sign -rawin -inkey {file} -in {name}"), b"");
             std::fs::remove_file(path).expect("removed");
@@ -175,7 +175,7 @@ impl Key {
     }
 
     /// Wraps the body of a certificate or of a revocation list with its signature.
-    fn seal(self, signing: Signing, body: Vec<u8>) -> Vec<u8> {
+    fn append_signature(self, signing: Signing, body: Vec<u8>) -> Vec<u8> {
         let signature = [vec![0], self.sign(signing, &body)].concat();
         sequence(&[body, self.algorithm(signing), tagged(3, &signature)])
     }
@@ -257,7 +257,7 @@ impl Spec {
             self.public.unwrap_or(Key::public)(self.key),
             if has_extensions { tagged(0xa3, &sequence(&extensions)) } else { Vec::new() },
         ]);
-        let mut der = issuer.key.seal(self.signing, body);
+        let mut der = issuer.key.append_signature(self.signing, body);
         (self.damage)(&mut der);
         der
     }
@@ -278,6 +278,6 @@ impl Spec {
             time,
             if entries.is_empty() { Vec::new() } else { sequence(&entries) },
         ]);
-        self.key.seal(SHA256, body)
+        self.key.append_signature(SHA256, body)
     }
 }

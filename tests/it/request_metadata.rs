@@ -1,7 +1,7 @@
 //! Tests the request metadata that clients send: deadlines, compression and `:authority`.
 
 use crate::harness::{Cluster, channel};
-use crate::web::{Web, b64};
+use crate::http_client::{Web, b64};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 use tonic::codec::CompressionEncoding;
 
 #[test]
-fn an_rpc_ends_with_the_clients_patience_and_its_work_with_it() {
-    let cluster = Cluster::start("patience", 1, &[]);
+fn an_rpc_and_its_work_end_at_the_deadline() {
+    let cluster = Cluster::start("deadline", 1, &[]);
     let web = Web::new(&cluster.members[0].client());
     let lock = format!("{{\"name\":\"{}\"}}", b64("m"));
     web.ok("/v3/lock/lock", &lock);
@@ -33,7 +33,7 @@ fn an_rpc_ends_with_the_clients_patience_and_its_work_with_it() {
 }
 
 #[tokio::test]
-async fn who_compresses_is_understood_and_answered_so() {
+async fn compressed_requests_get_compressed_responses() {
     let cluster = Cluster::start("gzip", 1, &[]);
     let channel = channel(&cluster.endpoints());
     let plain = KvClient(KvClient::new(channel).0.accept_compressed(CompressionEncoding::Gzip));
@@ -58,7 +58,7 @@ async fn who_compresses_is_understood_and_answered_so() {
 /// The server must accept a request whose `:authority` is not a valid `host:port`. Debian's etcdctl
 /// 3.4 sends its endpoint URL there, and early 3.5 clients send a list of endpoints.
 #[test]
-fn an_authority_that_is_none_is_overlooked() {
+fn an_invalid_authority_is_ignored() {
     use std::io::{Read as _, Write as _};
     let cluster = Cluster::start("authority", 1, &[]);
     for authority in ["127.0.0.1:1", "http://127.0.0.1:2379", "#initially=[http://127.0.0.1:2379]"]

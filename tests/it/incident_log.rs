@@ -3,7 +3,7 @@
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};
-use crate::web::Web;
+use crate::http_client::Web;
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -54,9 +54,9 @@ fn assert_fields(line: &Value, fields: &[&str]) {
 }
 
 #[test]
-fn an_incident_is_told_by_the_log_alone() {
+fn the_log_output_explains_an_incident() {
     let runtime = runtime();
-    let mut cluster = Cluster::start("night", 3, &[]);
+    let mut cluster = Cluster::start("incident", 3, &[]);
     let log = cluster.members[0].log.clone();
     let mut reader = LogReader { log: &log, at: 0 };
     let address = cluster.members[0].client();
@@ -171,7 +171,7 @@ fn grow_and_shrink(
 }
 
 #[test]
-fn what_took_long_is_named_and_counted() {
+fn slow_requests_are_logged_and_counted() {
     // With these thresholds, every request counts as slow.
     let flags = [
         "--warning-apply-duration=0s",

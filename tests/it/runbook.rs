@@ -20,7 +20,7 @@ struct Pki {
 
 impl Pki {
     fn new(dir: &Path) -> Pki {
-        let authority = CertificateAuthority::new(dir, "notebook");
+        let authority = CertificateAuthority::new(dir, "runbook");
         // Outgoing loopback connections come from 127.0.0.1, so the certificate must include it.
         let hosts = ["127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"];
         let pair = authority.issue(&Subject { hosts: &hosts, ..Subject::new("everybody", 1) });
@@ -223,7 +223,7 @@ pub fn linked(name: &str) -> PathBuf {
     dir.join(name)
 }
 
-fn whole_notebook(name: &str, with_certificates: bool) {
+fn follow_runbook(name: &str, with_certificates: bool) {
     if !is_quorate() {
         return;
     }
@@ -343,14 +343,14 @@ fn whole_notebook(name: &str, with_certificates: bool) {
 
 #[requires(etcdctl)]
 #[test]
-fn from_the_first_line_to_the_last() {
-    whole_notebook("notebook", false);
+fn the_runbook_works_without_tls() {
+    follow_runbook("runbook", false);
 }
 
 #[requires(etcdctl)]
 #[test]
-fn and_once_more_with_certificates() {
-    whole_notebook("notebook-tls", true);
+fn the_runbook_works_with_tls() {
+    follow_runbook("runbook-tls", true);
 }
 
 /// A restore derives the cluster and member IDs from the peer URLs and the cluster token. Checks

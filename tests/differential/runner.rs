@@ -31,7 +31,7 @@ pub enum Op {
     /// One request on one of the sequence's watch streams.
     Watch {
         stream: usize,
-        ask: WatchRequest,
+        request: WatchRequest,
     },
     /// Authenticates as `user`, and stores the token for later `Op::As` operations.
     Login {
@@ -147,7 +147,7 @@ impl<'a> Runner<'a> {
                 }
                 let etcd = gateway::post(&self.pair.etcd, &call);
                 let ours = gateway::post(&self.pair.ours, &call);
-                if let Answer::Told(body) = &etcd {
+                if let Answer::Text(body) = &etcd {
                     self.revisions.now = gateway::revision(body).unwrap_or(self.revisions.now);
                     if let Call::Compact(compact) = &call {
                         self.revisions.compacted = compact.revision;
@@ -171,7 +171,7 @@ impl<'a> Runner<'a> {
                 self.current_user = before;
                 done
             }
-            Op::Watch { stream, ask } => self.watch(at, stream, ask).await,
+            Op::Watch { stream, request } => self.watch(at, stream, request).await,
             Op::Alarmed { alarm, member_id, ops } => self.alarmed(at, alarm, member_id, ops).await,
             Op::KeepAlive(ids) => {
                 let [with_etcd, with_ours] = self.credentials();
@@ -194,16 +194,16 @@ impl<'a> Runner<'a> {
         &mut self,
         at: usize,
         stream: usize,
-        ask: WatchRequest,
+        watch_request: WatchRequest,
     ) -> Result<(), Difference> {
         let Revisions { now, compacted } = self.revisions;
-        let request = format!("{ask:?}");
+        let request = format!("{watch_request:?}");
         let credentials = self.credentials();
         let pair = self
             .streams
             .entry((stream, self.current_user))
             .or_insert_with(|| StreamPair::open(&self.pair.etcd, &self.pair.ours, credentials));
-        match ask {
+        match watch_request {
             WatchRequest::Create(mut create) => {
                 self.revisions.resolve(&mut create.start_revision);
                 if pair.create(create, now, compacted).await {
@@ -217,7 +217,7 @@ impl<'a> Runner<'a> {
             }
             WatchRequest::Progress => {
                 let (etcd, ours) = pair.progress(now).await;
-                let as_answers = |revision| vec![Answer::Told(format!("progress {revision:?}"))];
+                let as_answers = |revision| vec![Answer::Text(format!("progress {revision:?}"))];
                 self.compare(at, WATCH, request, as_answers(etcd), as_answers(ours))
             }
         }
@@ -294,8 +294,8 @@ impl<'a> Runner<'a> {
             self.compare_streams(at).await?;
         }
         match &mut call {
-            Call::Proclaim(request) => self.fill_in(&mut request.leader),
-            Call::Resign(request) => self.fill_in(&mut request.leader),
+            Call::Proclaim(request) => self.resolve_leader_key(&mut request.leader),
+            Call::Resign(request) => self.resolve_leader_key(&mut request.leader),
             _ => {}
         }
         let (mut etcd, mut ours) = (call.clone(), call);
@@ -312,7 +312,7 @@ impl<'a> Runner<'a> {
 
     /// Replaces `leader` with the leader key of the last election winner, if its name is empty. The
     /// generator uses an empty name as a placeholder for that key.
-    fn fill_in(&self, leader: &mut Option<election::LeaderKey>) {
+    fn resolve_leader_key(&self, leader: &mut Option<election::LeaderKey>) {
         if leader.as_ref().is_some_and(|leader| leader.name.is_empty()) {
             leader.clone_from(&self.leader);
         }
@@ -429,8 +429,8 @@ async fn keep_alive(server: &Server, ids: &[i64], metadata: MetadataMap) -> Vec<
     let path = "/etcdserverpb.Lease/LeaseKeepAlive".parse().expect("a path");
     // Send the first request before awaiting the stream, because etcd sends its headers only with
     // the first response.
-    let ask = |id: i64| sender.send(pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
-    ask(ids[0]).expect("the stream is open");
+    let renew = |id: i64| sender.send(pb::LeaseKeepAliveRequest { id }.encode_to_vec().into());
+    renew(ids[0]).expect("the stream is open");
     let mut request = tonic::Request::new(UnboundedReceiverStream::new(requests));
     *request.metadata_mut() = metadata;
     let opened = grpc.streaming(request, path, RawCodec).await;
@@ -440,7 +440,7 @@ async fn keep_alive(server: &Server, ids: &[i64], metadata: MetadataMap) -> Vec<
     };
     for (at, id) in ids.iter().enumerate() {
         if at > 0 {
-            ask(*id).expect("the stream is open");
+            renew(*id).expect("the stream is open");
         }
         match tokio::time::timeout(Duration::from_secs(5), stream.message()).await {
             Ok(Ok(Some(bytes))) => match pb::LeaseKeepAliveResponse::decode(bytes) {
@@ -448,7 +448,7 @@ async fn keep_alive(server: &Server, ids: &[i64], metadata: MetadataMap) -> Vec<
                     if let Some(header) = &mut reply.header {
                         normalise::header(header, server);
                     }
-                    answers.push(Answer::Told(format!("{reply:?}")));
+                    answers.push(Answer::Text(format!("{reply:?}")));
                 }
                 Err(error) => answers.push(Answer::Broken(error.to_string())),
             },

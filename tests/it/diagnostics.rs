@@ -4,8 +4,8 @@ use crate::harness::{Cluster, Member, free_port, http_get};
 use crate::keyspaces::{ctl, ok, tool};
 
 #[test]
-fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
-    let cluster = Cluster::start("insight", 1, &[]);
+fn history_and_du_report_in_the_requested_format() {
+    let cluster = Cluster::start("diagnostics", 1, &[]);
     let member = &cluster.members[0];
     for (key, value) in [("a", "old"), ("a", "kept"), ("b", "other"), ("a", "new")] {
         ok(member, &["put", key, value]);
@@ -20,7 +20,7 @@ fn history_and_du_tell_what_is_there_in_the_form_that_was_asked_for() {
 }
 
 #[test]
-fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
+fn top_and_diagnose_write_nothing_and_report_unreachable_members() {
     let mut cluster = Cluster::start("diagnose", 3, &[]);
     let index = |member: &Member| {
         let status: serde_json::Value =
@@ -48,7 +48,7 @@ fn top_and_diagnose_write_nothing_and_see_who_is_away_or_cut_off() {
 }
 
 #[test]
-fn written_bytes_have_their_causes_and_verify_reads_the_log_too() {
+fn written_bytes_are_counted_by_cause_and_verify_reads_the_wal() {
     let mut cluster = Cluster::start("causes", 1, &[]);
     let member = &mut cluster.members[0];
     let address = member.client();

@@ -98,7 +98,7 @@ fn run(tool: &str, args: &[&str]) {
 
 #[requires(etcd, etcdctl)]
 #[test]
-fn nobody_loses_anything_by_a_switch() {
+fn migrating_from_etcd_and_back_loses_nothing() {
     let etcd = etcd_server();
     if !is_quorate() {
         return;
