@@ -71,25 +71,25 @@ fn baseline() -> Costs {
 }
 
 fn compare(costs: &Costs, baseline: &Costs) -> bool {
-    println!("\n== for each put, by 500 clients, all members together");
-    println!("{:>7}  {:<18} {:>10} {:>10} {:>6}", "members", "of", "file", "now", "x");
+    println!("\n== cost per put with 500 clients, summed over all members");
+    println!("{:>7}  {:<18} {:>10} {:>10} {:>6}", "members", "counter", "baseline", "now", "ratio");
     let mut regressions = Vec::new();
     for ((members, name), now) in costs {
         let before = baseline.get(&(*members, name.clone()));
         let before =
             *before.expect("benches/counters.txt knows every counter after `--counters write`");
         if *now == 0.0 || before == 0.0 {
-            println!("{members:>7}  {name:<18} not measured: its device has no count");
+            println!("{members:>7}  {name:<18} not measured: the device has no counter");
             continue;
         }
         let ratio = now / before;
         println!("{members:>7}  {name:<18} {before:>10.4} {now:>10.4} {ratio:>6.2}");
         if ratio > tolerance(name) {
-            regressions.push(format!("{name} with {members}"));
+            regressions.push(format!("{name} with {members} member(s)"));
         }
     }
     if !regressions.is_empty() {
-        println!("dearer than the file says: {}", regressions.join(", "));
+        println!("regressions against benches/counters.txt: {}", regressions.join(", "));
     }
     !regressions.is_empty()
 }

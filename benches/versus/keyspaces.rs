@@ -18,7 +18,7 @@ const IN_USE: &[&str] = &["awake", "unfolded"];
 const ETCDS: usize = 100;
 
 pub async fn run(options: &Options, count: u64) {
-    println!("\n== {count} keyspaces on 3 members; processor and memory for each member");
+    println!("\n== {count} keyspaces on 3 members; CPU and memory are per member");
     let mut cluster = Cluster::start(Kind::Quorate, &options.quorate, 3, false);
     loads::wait_ready(&cluster).await;
     let alone = cluster.heap_bytes();
@@ -40,17 +40,17 @@ pub async fn run(options: &Options, count: u64) {
         create(&member, &name(n), 0).await;
         took.push(began.elapsed().as_secs_f64() * 1e3);
     }
-    println!("one more is made in {:.0} ms", crate::median(took));
+    println!("time to create one more keyspace: {:.0} ms", crate::median(took));
     wait_until_idle(&cluster, IN_USE).await;
     let before = cluster.cpu_time();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    println!("idle: {:.2} % of a core", (cluster.cpu_time() - before).as_secs_f64() / 15.0 * 100.0);
+    println!("idle CPU: {:.2} % of a core", (cluster.cpu_time() - before).as_secs_f64() / 15.0 * 100.0);
     measure_failover(&mut cluster).await;
     // Wait for leadership to be rebalanced to the restarted member.
     tokio::time::sleep(Duration::from_secs(10)).await;
     wait_until_idle(&cluster, IN_USE).await;
     let each = cluster.heap_bytes().saturating_sub(alone) as f64 / count as f64;
-    println!("memory after that start: {each:.0} B for each");
+    println!("memory after the restart: {each:.0} B per keyspace");
     let many = count.min(1_000);
     // A typical client has its own connection to one keyspace. The case of 10 shared connections
     // models a proxy.
@@ -65,7 +65,7 @@ pub async fn run(options: &Options, count: u64) {
             let share = crate::ratio(&rates[1], &rates[0], |rate| *rate);
             let [one, all] = rates.map(crate::median);
             println!(
-                "{writers} at a time on {connections} connections: {one:.0} puts/s to one, {all:.0} to {many} in turn: {share:.2}"
+                "{writers} writers on {connections} connections: {one:.0} puts/s to one keyspace, {all:.0} to {many} keyspaces round-robin, ratio {share:.2}"
             );
         }
     }
@@ -81,7 +81,7 @@ pub async fn run(options: &Options, count: u64) {
 /// For comparison, measures the cost of running one etcd per tenant. Each etcd is a single member
 /// with no peer traffic, which favours etcd.
 async fn measure_etcd_per_tenant(binary: &Path) {
-    println!("\n== {ETCDS} etcds of one member");
+    println!("\n== {ETCDS} single-member etcd clusters");
     let (mut all, mut took) = (Vec::new(), Vec::new());
     for _ in 0..ETCDS {
         let began = Instant::now();
@@ -90,12 +90,12 @@ async fn measure_etcd_per_tenant(binary: &Path) {
         took.push(began.elapsed().as_secs_f64() * 1e3);
         all.push(one);
     }
-    println!("one more is made in {:.0} ms", crate::median(took));
+    println!("time to start one more etcd: {:.0} ms", crate::median(took));
     tokio::time::sleep(Duration::from_secs(5)).await;
     let cpu_time = |all: &[Cluster]| all.iter().map(Cluster::cpu_time).sum::<Duration>();
     let before = cpu_time(&all);
     tokio::time::sleep(Duration::from_secs(5)).await;
-    println!("idle: {:.1} % of a core", (cpu_time(&all) - before).as_secs_f64() / 5.0 * 100.0);
+    println!("idle CPU: {:.1} % of a core", (cpu_time(&all) - before).as_secs_f64() / 5.0 * 100.0);
     println!("memory: {} MB", all.iter().map(Cluster::heap_bytes).sum::<u64>() / 1_000_000);
     all.iter_mut().for_each(|one| one.members_mut()[0].kill());
     let began = Instant::now();
@@ -103,7 +103,7 @@ async fn measure_etcd_per_tenant(binary: &Path) {
     for one in &all {
         loads::wait_ready(one).await;
     }
-    println!("they start, and have all answered a linearizable get after {:.2?}", began.elapsed());
+    println!("restart of all, until each has served a linearizable get: {:.2?}", began.elapsed());
 }
 
 fn name(n: u64) -> String {
@@ -138,7 +138,7 @@ async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
     for member in cluster.members().iter().filter(|member| member.is_running()) {
         let page = || http_get(&member.client(), "/metrics").expect("a page").1;
         while !states.iter().all(|it| page().contains(&format!("\nquorate_keyspaces_{it} 1\n"))) {
-            assert!(Instant::now() < limit, "keyspaces do not come to rest");
+            assert!(Instant::now() < limit, "the keyspaces did not become idle");
             tokio::time::sleep(Duration::from_millis(500)).await;
         }
     }
@@ -167,15 +167,15 @@ async fn measure_failover(cluster: &mut Cluster) {
     let (other, began) = (connect(cluster, 1).await, Instant::now());
     cluster.members_mut()[0].kill();
     while !leaders(&other).await.is_ok_and(|all| !all.contains(&id) && !all.contains(&0)) {
-        assert!(began.elapsed() < Duration::from_secs(60), "keyspaces stay without leaders");
+        assert!(began.elapsed() < Duration::from_secs(60), "some keyspaces have no leader");
         tokio::time::sleep(Duration::from_millis(200)).await;
     }
-    println!("the leader of {led} is killed: all are led again after {:.1?}", began.elapsed());
+    println!("failover after killing the leader of {led} keyspaces: {:.1?}", began.elapsed());
     wait_until_idle(cluster, IN_USE).await;
     let began = Instant::now();
     cluster.members_mut()[0].start();
     loads::wait_ready(cluster).await;
-    println!("it starts, and answers a linearizable get after {:.2?}", began.elapsed());
+    println!("restart of that member, until it serves a linearizable get: {:.2?}", began.elapsed());
     wait_until_idle(cluster, IN_USE).await;
 }
 
@@ -251,7 +251,7 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
     wait_until_idle(cluster, IN_USE).await;
     // A meaningful p99 needs a few thousand puts.
     let seconds = options.seconds.max(10.0);
-    println!("a bystander's put p99 alone: {:.1} ms", bystander_p99_ms(cluster, seconds).await);
+    println!("put p99 without a noisy neighbour: {:.1} ms", bystander_p99_ms(cluster, seconds).await);
     for (requests, bytes) in [(500, 20_000_000), (0, 0)] {
         let (requests_per_second, bytes_per_second) = (Some(requests), Some(bytes));
         let limits = Some(quoratepb::KeyspaceLimits {
@@ -276,7 +276,7 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
         tokio::time::sleep(Duration::from_secs(2)).await;
         let alarms = status(&heavy).await.errors;
         println!(
-            "beside one that writes, lists and watches, {requests} requests and {bytes} B a second (0: any): {p99:.1} ms; it has {alarms:?}"
+            "put p99 with a noisy neighbour limited to {requests} requests/s and {bytes} B/s (0 is unlimited): {p99:.1} ms; the neighbour's alarms: {alarms:?}"
         );
     }
 }

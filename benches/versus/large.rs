@@ -73,7 +73,7 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     figures.push(("fill, puts/s of the first 1M", singly as f64 / begun.elapsed().as_secs_f64()));
     fill(&Connection::open(&cluster.addresses()[0]).await.expect("a connection"), singly..keys)
         .await;
-    figures.push(("resident after it, MB", mb(cluster.memory().0)));
+    figures.push(("RSS after the fill, MB", mb(cluster.memory().0)));
 
     cluster.stop();
     let begun = cluster.restart();
@@ -82,15 +82,15 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
         assert!(begun.elapsed() < Duration::from_secs(300), "no read after a restart");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    figures.push(("start to the first get, s", begun.elapsed().as_secs_f64()));
-    figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
+    figures.push(("restart until the first get, s", begun.elapsed().as_secs_f64()));
+    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
 
     tokio::time::sleep(Duration::from_secs(2)).await;
     let (begun, cpu_time) = (Instant::now(), cluster.cpu_time());
     tokio::time::sleep(IDLE).await;
     let share =
         cluster.cpu_time().saturating_sub(cpu_time).as_secs_f64() / begun.elapsed().as_secs_f64();
-    figures.push(("idle, % of a core", share * 100.0));
+    figures.push(("idle CPU, % of a core", share * 100.0));
 
     let connection = Connection::open(&address).await.expect("a connection");
     let idle = cluster.memory().0;
@@ -106,7 +106,7 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     let length = connection.measure("/etcdserverpb.KV/Range", &all).await.expect("a list");
     figures
         .push(("up to 1M keys listed, MB/s", length as f64 / 1e6 / begun.elapsed().as_secs_f64()));
-    figures.push(("its peak above idle, MB", mb(cluster.memory().1) - mb(idle)));
+    figures.push(("peak RSS above idle during the list, MB", mb(cluster.memory().1) - mb(idle)));
 
     let mut at = (written_mb(cluster.dir()), cluster.cpu_seconds());
     let mut since = |cluster: &Cluster| {
@@ -125,24 +125,24 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
         OVERWRITES as f64 / begun.elapsed().as_secs_f64(),
     ));
     let (disk, cpu) = since(cluster);
-    figures.push(("their processor time, us/put", cpu * 1e6 / OVERWRITES as f64));
+    figures.push(("overwrites, CPU us/put", cpu * 1e6 / OVERWRITES as f64));
     figures.push(("written to the device, MB", disk));
 
     compact(&connection, revision(&connection).await, true).await;
     // Wait for the server to finish its background writes.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (disk, cpu) = since(cluster);
-    figures.push(("compaction, processor s", cpu));
+    figures.push(("compaction, CPU s", cpu));
     figures.push(("written to the device, MB", disk));
-    figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
+    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
 
     // Overwrite an eighth of all keys. In a run this long, the server cannot defer its work until
     // after the measurement.
     let (begun, more) = (Instant::now(), keys / 8);
     puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
     let rate = more as f64 / begun.elapsed().as_secs_f64();
-    figures.push(("an eighth of all overwritten, puts/s", rate));
+    figures.push(("overwriting 1/8 of the keys, puts/s", rate));
     figures.push(("written to the device, B/put", since(cluster).0 * 1e6 / more as f64));
-    figures.push(("store by raw keys and values", cluster.store_mb() / raw_mb));
+    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
     figures
 }

@@ -17,7 +17,7 @@ pub async fn run(options: &Options) {
     let cluster = Cluster::start(Kind::Quorate, &options.quorate, 1, false);
     wait_ready(&cluster).await;
     puts(&cluster, options.keys, |n| KEY_SPACE + n).await;
-    println!("\n== {CLIENTS} clients put; the older two thirds of {} keys go", options.keys);
+    println!("\n== puts by {CLIENTS} clients; the oldest two thirds of {} keys are removed", options.keys);
     let print_row = |when: &str, figures: Metrics| {
         let Metrics { per_second, p50_ms, p99_ms, .. } = figures;
         let file = cluster.store_mb();
@@ -44,6 +44,6 @@ pub async fn run(options: &Options) {
         }
     };
     let during = loads::run_until(&cluster, Load::Put, CLIENTS, Duration::ZERO, shrunk).await;
-    print_row(&format!("while it shrinks, {:.1} s", begun.elapsed().as_secs_f64()), during);
+    print_row(&format!("while shrinking, {:.1} s", begun.elapsed().as_secs_f64()), during);
     print_row("after", loads::run(&cluster, Load::Put, CLIENTS, options.seconds).await);
 }
