@@ -2,7 +2,7 @@
 //! each port serves.
 
 use crate::harness::{Cluster, free_port, http_get};
-use crate::http_client::{Web, b64};
+use crate::http_client::{HttpClient, b64};
 use std::net::TcpStream;
 use std::time::{Duration, Instant};
 
@@ -30,7 +30,7 @@ fn idle_connections_do_not_starve_the_wal_or_stop_the_member() {
     cluster.members[0].start();
     cluster.wait_ready();
     let member = &mut cluster.members[0];
-    let web = Web::new(&member.client());
+    let web = HttpClient::new(&member.client());
     let peers = format!("127.0.0.1:{}", member.peer_port);
     let clients = idle(&member.client(), 1_100);
     let peer_connections = idle(&peers, 300);
@@ -80,7 +80,7 @@ fn ports_serve_what_they_are_for() {
         assert_eq!(http_get(&metrics, path).expect(path).0, 200);
     }
     assert_eq!(http_get(&metrics, "/version").expect("answered").0, 404);
-    assert_eq!(Web::new(&metrics).post("/v3/kv/range", "{}").0, 404);
+    assert_eq!(HttpClient::new(&metrics).post("/v3/kv/range", "{}").0, 404);
     // As in Go, listening on 0.0.0.0 includes IPv6 if the machine has it.
     if std::net::TcpListener::bind("[::1]:0").is_ok() {
         assert_eq!(http_get(&format!("[::1]:{port}"), "/version").expect("answered").0, 200);
@@ -127,7 +127,7 @@ fn idle_connections_use_tcp_keepalive() {
 #[test]
 fn json_requests_wait_at_the_stream_limit() {
     let cluster = Cluster::start("streams", 1, &["--max-concurrent-streams=2"]);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     let watch = || {
         let create = r#"{"create_request":{"key":"YQ=="}}"#;
         let mut stream = web.open("POST", "/v3/watch", create);
@@ -137,7 +137,7 @@ fn json_requests_wait_at_the_stream_limit() {
     let (first, _second) = (watch(), watch());
     let request = std::thread::spawn({
         let address = cluster.members[0].client();
-        move || Web::new(&address).post("/v3/kv/range", r#"{"key":"YQ=="}"#).0
+        move || HttpClient::new(&address).post("/v3/kv/range", r#"{"key":"YQ=="}"#).0
     });
     std::thread::sleep(Duration::from_millis(300));
     assert!(!request.is_finished(), "the request exceeded the stream limit");

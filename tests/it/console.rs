@@ -3,7 +3,7 @@
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
-use crate::http_client::Web;
+use crate::http_client::HttpClient;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;
@@ -23,7 +23,7 @@ fn until(what: &str, mut done: impl FnMut() -> bool) {
 /// A headless Chromium, controlled through chromedriver's WebDriver API.
 struct Browser {
     driver: Child,
-    web: Web,
+    web: HttpClient,
     session: String,
 }
 
@@ -33,7 +33,7 @@ impl Browser {
         let mut driver = Command::new("chromedriver");
         driver.arg(format!("--port={port}")).stdout(Stdio::null()).stderr(Stdio::null());
         let driver = driver.spawn().expect("chromedriver starts (Debian package chromium-driver)");
-        let web = Web::new(&format!("127.0.0.1:{port}"));
+        let web = HttpClient::new(&format!("127.0.0.1:{port}"));
         let mut browser = Browser { driver, web, session: String::new() };
         until("chromedriver", || std::net::TcpStream::connect(&browser.web.address).is_ok());
         let args = ["--headless", "--no-sandbox", "--disable-gpu", "--window-size=1200,900"];
@@ -313,7 +313,7 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
          new MutationObserver(() => window.renders++).observe(document.querySelector('.history'), { childList: true });",
         &[],
     );
-    let web = Web::new(&member.client()).with("Quorate-Keyspace", "shop");
+    let web = HttpClient::new(&member.client()).with("Quorate-Keyspace", "shop");
     for n in 1..=30 {
         let put = json!({ "key": BASE64_STANDARD.encode(format!("burst-{n}")) });
         web.ok("/v3/kv/put", &put.to_string());
@@ -371,7 +371,7 @@ fn flags_turn_it_off() {
     }
     for flag in ["--enable-console=false", "--enable-grpc-gateway=false"] {
         let cluster = Cluster::start("console-off", 1, &[flag]);
-        let web = Web::new(&cluster.members[0].client());
+        let web = HttpClient::new(&cluster.members[0].client());
         assert_eq!(web.get("/console").0, 404, "{flag}");
     }
 }

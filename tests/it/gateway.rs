@@ -1,18 +1,18 @@
 //! The JSON gateway, as clients without gRPC use it.
 
 use crate::harness::{Cluster, Member};
-use crate::http_client::{Stream, Web, b64};
+use crate::http_client::{Stream, HttpClient, b64};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-fn start(name: &str, extra: &[&str]) -> (Cluster, Web) {
+fn start(name: &str, extra: &[&str]) -> (Cluster, HttpClient) {
     let cluster = Cluster::start(name, 1, extra);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     (cluster, web)
 }
 
 /// Returns the cluster ID, member ID and Raft term of the response header, as strings.
-fn ids(web: &Web) -> (String, String, String) {
+fn ids(web: &HttpClient) -> (String, String, String) {
     let status = web.ok("/v3/maintenance/status", "{}");
     let text = |name: &str| status["header"][name].as_str().expect(name).to_string();
     (text("cluster_id"), text("member_id"), text("raft_term"))
@@ -316,7 +316,7 @@ fn leases_locks_and_elections() {
 #[test]
 fn users_by_their_tokens() {
     let (_cluster, web) = start("gateway-auth", &["--bcrypt-cost", "4"]);
-    let ok = |web: &Web, path: &str, body: Value| web.ok(path, &body.to_string());
+    let ok = |web: &HttpClient, path: &str, body: Value| web.ok(path, &body.to_string());
     for (name, password) in [("root", "r"), ("bob", "b")] {
         ok(&web, "/v3/auth/user/add", json!({ "name": name, "password": password }));
     }
@@ -371,7 +371,7 @@ fn users_by_their_tokens() {
 #[test]
 fn metadata_reaches_the_service() {
     let mut cluster = Cluster::start("gateway-leaderless", 3, &[]);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     web.ok("/v3/kv/put", r#"{"key":"YQ=="}"#);
     let require_leader = web.with("Grpc-Metadata-Hasleader", "true");
     let serializable = r#"{"key":"YQ==","serializable":true}"#;

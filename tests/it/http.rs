@@ -2,7 +2,7 @@
 //! etcd-compatible names in `/metrics`.
 
 use crate::harness::{Cluster, Member};
-use crate::http_client::Web;
+use crate::http_client::HttpClient;
 use serde_json::json;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use std::time::Duration;
 #[test]
 fn health_and_its_options() {
     let mut cluster = Cluster::start("http-health", 3, &[]);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     let page = |path: &str| web.get(path);
     let ok = |text: &str| (200, text.to_string());
     assert_eq!(page("/health"), ok(r#"{"health":"true","reason":""}"#));
@@ -239,7 +239,7 @@ fn families(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
 #[test]
 fn metrics_have_etcds_names_types_and_labels() {
     let cluster = Cluster::start("http-metrics", 3, &[]);
-    let webs: Vec<Web> = cluster.members.iter().map(|member| Web::new(&member.client())).collect();
+    let webs: Vec<HttpClient> = cluster.members.iter().map(|member| HttpClient::new(&member.client())).collect();
     let web = &webs[0];
     // Send one request of each kind, so that the metrics have values.
     web.ok("/v3/kv/put", r#"{"key":"YQ==","value":"YQ=="}"#);

@@ -22,20 +22,20 @@ impl Response {
     }
 }
 
-pub struct Web {
+pub struct HttpClient {
     pub address: String,
     /// Extra headers that are sent with every request.
     pub headers: Vec<(&'static str, String)>,
 }
 
-impl Web {
-    pub fn new(address: &str) -> Web {
-        Web { address: address.to_string(), headers: Vec::new() }
+impl HttpClient {
+    pub fn new(address: &str) -> HttpClient {
+        HttpClient { address: address.to_string(), headers: Vec::new() }
     }
-    pub fn with(&self, name: &'static str, value: &str) -> Web {
+    pub fn with(&self, name: &'static str, value: &str) -> HttpClient {
         let mut headers = self.headers.clone();
         headers.push((name, value.to_string()));
-        Web { address: self.address.clone(), headers }
+        HttpClient { address: self.address.clone(), headers }
     }
 
     /// Sends a request, and reads the response's status line and headers.

@@ -3,7 +3,7 @@
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};
-use crate::http_client::Web;
+use crate::http_client::HttpClient;
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -60,7 +60,7 @@ fn the_log_output_explains_an_incident() {
     let log = cluster.members[0].log.clone();
     let mut reader = LogReader { log: &log, at: 0 };
     let address = cluster.members[0].client();
-    let web = Web::new(&address);
+    let web = HttpClient::new(&address);
     let client = {
         let _inside = runtime.enter();
         Client::new(&address)
@@ -179,7 +179,7 @@ fn slow_requests_are_logged_and_counted() {
         "--metrics=extensive",
     ];
     let cluster = Cluster::start("slow", 1, &flags);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     let mut reader = LogReader { log: &cluster.members[0].log, at: 0 };
     runtime().block_on(async {
         let client = Client::new(&cluster.members[0].client());

@@ -3,15 +3,15 @@
 
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port, http, http_get};
 use crate::keyspaces::ok;
-use crate::http_client::{Web, b64};
+use crate::http_client::{HttpClient, b64};
 use serde_json::Value;
 use std::time::Instant;
 
 /// A serializable read of the key `k`, which needs no quorum.
 const LOCAL_READ: &str = r#"{"key":"aw==","serializable":true}"#;
 
-fn web(member: &Member, keyspace: &str) -> Web {
-    Web::new(&member.client()).with("quorate-keyspace", keyspace)
+fn web(member: &Member, keyspace: &str) -> HttpClient {
+    HttpClient::new(&member.client()).with("quorate-keyspace", keyspace)
 }
 
 fn revision(answer: &Value) -> u64 {

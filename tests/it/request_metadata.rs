@@ -1,7 +1,7 @@
 //! Tests the request metadata that clients send: deadlines, compression and `:authority`.
 
 use crate::harness::{Cluster, channel};
-use crate::http_client::{Web, b64};
+use crate::http_client::{HttpClient, b64};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use serde_json::json;
@@ -11,7 +11,7 @@ use tonic::codec::CompressionEncoding;
 #[test]
 fn an_rpc_and_its_work_end_at_the_deadline() {
     let cluster = Cluster::start("deadline", 1, &[]);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     let lock = format!("{{\"name\":\"{}\"}}", b64("m"));
     web.ok("/v3/lock/lock", &lock);
     let with_deadline = web.with("Grpc-Timeout", "300m");

@@ -7,7 +7,7 @@ mod pki;
 
 use crate::certificates::{CertificateAuthority, Pair, Subject, connect, get, put, request};
 use crate::harness::{Cluster, Member, TempDir, free_port, http_get};
-use crate::http_client::Web;
+use crate::http_client::HttpClient;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 
@@ -155,7 +155,7 @@ fn changed_certificates_count_from_the_next_handshake_on() {
 #[tokio::test]
 async fn a_certificate_names_its_user_to_grpc_alone() {
     let it = secured("tls-user");
-    let web = Web::new(&it.member.client());
+    let web = HttpClient::new(&it.member.client());
     for (path, body) in [
         ("user/add", r#"{"name":"root","password":"x"}"#),
         ("user/grant", r#"{"user":"root","role":"root"}"#),
@@ -197,7 +197,7 @@ fn a_cluster_goes_on_while_its_certificates_are_renewed() {
     }
     let write = |member: &Member, value: &str| {
         let body = format!("{{\"key\":\"YQ==\",\"value\":\"{value}\"}}");
-        Web::new(&member.client()).ok("/v3/kv/put", &body);
+        HttpClient::new(&member.client()).ok("/v3/kv/put", &body);
     };
     for member in &cluster.members {
         member.wait_until_serving();
