@@ -44,7 +44,10 @@ pub async fn run(options: &Options, count: u64) {
     wait_until_idle(&cluster, IN_USE).await;
     let before = cluster.cpu_time();
     tokio::time::sleep(Duration::from_secs(5)).await;
-    println!("idle CPU: {:.2} % of a core", (cluster.cpu_time() - before).as_secs_f64() / 15.0 * 100.0);
+    println!(
+        "idle CPU: {:.2} % of a core",
+        (cluster.cpu_time() - before).as_secs_f64() / 15.0 * 100.0
+    );
     measure_failover(&mut cluster).await;
     // Wait for leadership to be rebalanced to the restarted member.
     tokio::time::sleep(Duration::from_secs(10)).await;
@@ -251,7 +254,10 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
     wait_until_idle(cluster, IN_USE).await;
     // A meaningful p99 needs a few thousand puts.
     let seconds = options.seconds.max(10.0);
-    println!("put p99 without a noisy neighbour: {:.1} ms", bystander_p99_ms(cluster, seconds).await);
+    println!(
+        "put p99 without a noisy neighbour: {:.1} ms",
+        bystander_p99_ms(cluster, seconds).await
+    );
     for (requests, bytes) in [(500, 20_000_000), (0, 0)] {
         let (requests_per_second, bytes_per_second) = (Some(requests), Some(bytes));
         let limits = Some(quoratepb::KeyspaceLimits {

@@ -17,7 +17,10 @@ pub async fn run(options: &Options) {
     let cluster = Cluster::start(Kind::Quorate, &options.quorate, 1, false);
     wait_ready(&cluster).await;
     puts(&cluster, options.keys, |n| KEY_SPACE + n).await;
-    println!("\n== puts by {CLIENTS} clients; the oldest two thirds of {} keys are removed", options.keys);
+    println!(
+        "\n== puts by {CLIENTS} clients; the oldest two thirds of {} keys are removed",
+        options.keys
+    );
     let print_row = |when: &str, figures: Metrics| {
         let Metrics { per_second, p50_ms, p99_ms, .. } = figures;
         let file = cluster.store_mb();

@@ -39,11 +39,11 @@ mod watch;
 
 use generate::{SCENARIOS, Scenario, sequence};
 use known::Differences;
-use runner::{Op, Runner};
 use proptest::strategy::{Strategy as _, ValueTree as _};
 use proptest::test_runner::{Config, RngAlgorithm, TestRng, TestRunner};
 use quorate::api::routing::rpc_table::{RPCS, find};
 use quorate_requires::requires;
+use runner::{Op, Runner};
 use servers::Pair;
 use shrink::Shrinker;
 use std::fmt::Write as _;

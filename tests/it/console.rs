@@ -1,9 +1,9 @@
 //! Tests the web console in a real browser: what it shows of a cluster, and the actions it offers.
 
 use crate::harness::{Cluster, WAIT_TIMEOUT, free_port, http_get, is_quorate};
+use crate::http_client::HttpClient;
 use crate::keyspaces::ok;
 use crate::placement::health::create_on;
-use crate::http_client::HttpClient;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_requires::requires;

@@ -1,7 +1,7 @@
 //! The JSON gateway, as clients without gRPC use it.
 
 use crate::harness::{Cluster, Member};
-use crate::http_client::{Stream, HttpClient, b64};
+use crate::http_client::{HttpClient, Stream, b64};
 use serde_json::{Value, json};
 use std::time::Duration;
 

@@ -239,7 +239,8 @@ fn families(page: &str) -> BTreeMap<String, (String, BTreeSet<String>)> {
 #[test]
 fn metrics_have_etcds_names_types_and_labels() {
     let cluster = Cluster::start("http-metrics", 3, &[]);
-    let webs: Vec<HttpClient> = cluster.members.iter().map(|member| HttpClient::new(&member.client())).collect();
+    let webs: Vec<HttpClient> =
+        cluster.members.iter().map(|member| HttpClient::new(&member.client())).collect();
     let web = &webs[0];
     // Send one request of each kind, so that the metrics have values.
     web.ok("/v3/kv/put", r#"{"key":"YQ==","value":"YQ=="}"#);

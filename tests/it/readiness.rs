@@ -2,8 +2,8 @@
 //! says why when it refuses.
 
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port, http, http_get};
-use crate::keyspaces::ok;
 use crate::http_client::{HttpClient, b64};
+use crate::keyspaces::ok;
 use serde_json::Value;
 use std::time::Instant;
 

@@ -4,7 +4,7 @@
 mod snapshots;
 
 use crate::harness::etcd_server;
-use crate::pages::{commands, run_script, run_page};
+use crate::pages::{commands, run_page, run_script};
 use quorate_requires::requires;
 
 #[requires(etcdctl)]

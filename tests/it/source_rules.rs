@@ -237,7 +237,8 @@ fn every_public_function_of_the_server_is_used() {
     all.retain(|source| !source.is_test() && !is_for_tests(&source.path));
     let is_gap = |c: char| !c.is_alphanumeric() && c != '_';
     let mut uses = BTreeMap::<&str, usize>::new();
-    for word in all.iter().flat_map(Source::non_test_lines).flat_map(|(_, code)| code.split(is_gap)) {
+    for word in all.iter().flat_map(Source::non_test_lines).flat_map(|(_, code)| code.split(is_gap))
+    {
         *uses.entry(word).or_default() += 1;
     }
     // A function that an earlier release exported must stay public, so count it as used.
@@ -251,7 +252,9 @@ fn every_public_function_of_the_server_is_used() {
     let mut unused = Vec::new();
     let is_checked = |path: &str| !path.starts_with("crates/") && !path.ends_with("/compat.rs");
     for source in all.iter().filter(|source| is_checked(&source.path)) {
-        for ((_, before), (line, code)) in source.non_test_lines().zip(source.non_test_lines().skip(1)) {
+        for ((_, before), (line, code)) in
+            source.non_test_lines().zip(source.non_test_lines().skip(1))
+        {
             let name =
                 code.trim().strip_prefix("pub fn ").and_then(|rest| rest.split(is_gap).next());
             if let Some(name) = name.filter(|name| uses[name] == 1 && !before.contains("#[cfg(")) {

@@ -286,5 +286,9 @@ fn force_new_cluster_on_a_removed_member_is_refused_and_changes_nothing() {
     member.add_flag("--force-new-cluster");
     member.start();
     assert!(!member.wait_for_exit(WAIT_TIMEOUT).success());
-    assert!(directory_contents(&member.data_dir) == before, "the files were changed: {}", member.log_text());
+    assert!(
+        directory_contents(&member.data_dir) == before,
+        "the files were changed: {}",
+        member.log_text()
+    );
 }

@@ -8,7 +8,10 @@ use clap::{ArgAction, FromArgMatches};
 use std::ffi::{OsStr, OsString};
 
 /// Parses a tool's command line. Returns `Err` with the help text or the usage error to print.
-pub fn parse_command_line<T: FromArgMatches>(tool: clap::Command, args: Vec<OsString>) -> Result<T, Exit> {
+pub fn parse_command_line<T: FromArgMatches>(
+    tool: clap::Command,
+    args: Vec<OsString>,
+) -> Result<T, Exit> {
     let words = || args.iter().filter_map(|word| word.to_str());
     let at = || words().fold(&tool, |at, word| at.find_subcommand(word).unwrap_or(at));
     parse_as(tool.clone(), &args).map_err(|error| match error.get(ContextKind::InvalidSubcommand) {

@@ -14,10 +14,10 @@ pub(super) use backup_location::temporary;
 
 use super::Exit;
 use super::common::format::human_bytes;
+use super::common::parse_args::parse_command_line;
 use super::common::progress::Progress;
 use super::common::{help_examples, man_pages};
 use super::ctl::output::Format;
-use super::common::parse_args::parse_command_line;
 use clap::{CommandFactory as _, Parser, Subcommand};
 use quorate_engine::boot;
 use quorate_engine::boot::rewrite::rewrite;
@@ -223,7 +223,7 @@ impl Cli {
             Command::Version => Ok(Exit::print(format!("{version}\n"))),
             Command::Completion(completion) => {
                 let tools = super::tool_commands();
-Ok(Exit::print(man_pages::completion_as_called(command(), tools, completion.shell)))
+                Ok(Exit::print(man_pages::completion_as_called(command(), tools, completion.shell)))
             }
             Command::Manual { dir } => match man_pages::write(dir, super::tool_commands()) {
                 Ok(()) => Ok(Exit::print("")),

@@ -92,8 +92,8 @@ fn op() -> Gen<Op> {
         2 => watch::op(),
         1 => maintenance::any_call(),
     ];
-    let as_anybody =
-        (caller, keys.prop_map(with_safe_ranges)).prop_map(|(caller, op)| Op::As(caller, Box::new(op)));
+    let as_anybody = (caller, keys.prop_map(with_safe_ranges))
+        .prop_map(|(caller, op)| Op::As(caller, Box::new(op)));
     let manager = prop_oneof![8 => Just("root"), 1 => select(vec!["u1", NOBODY])];
     let as_manager = (manager, manage()).prop_map(|(caller, op)| Op::As(caller, Box::new(op)));
     let login =

@@ -192,7 +192,8 @@ fn the_tools_have_every_command_and_flag() {
         forms.extend(commands.into_iter().map(|it| (format!("{name} {it};"), (*name, tool, it))));
     }
     compare("commands", forms, 3, |(name, tool, command)| {
-        let missing_commands_and_flags = missing_commands_and_flags(tool, &ours(name), std::slice::from_ref(command));
+        let missing_commands_and_flags =
+            missing_commands_and_flags(tool, &ours(name), std::slice::from_ref(command));
         let complete = Outcome::Accepted(String::new());
         let quorate = if missing_commands_and_flags.is_empty() {
             complete.clone()

@@ -38,7 +38,8 @@ fn second_word(line: &str) -> &str {
 fn server_flags_and_variables_are_still_accepted() {
     let accepts = |args: Vec<OsString>, env: Environment| {
         quorate_cli::server::config::flags::parse(args, env).is_ok_and(|raw_flags| {
-            raw_flags.problems.is_empty() && !raw_flags.warnings.iter().any(|it| it.contains("ETCD_"))
+            raw_flags.problems.is_empty()
+                && !raw_flags.warnings.iter().any(|it| it.contains("ETCD_"))
         })
     };
     assert!(describe::flag("no-such-flag", accepts).is_empty());

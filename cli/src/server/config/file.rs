@@ -129,13 +129,17 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
         if unknown.len() > named.len() {
             named.push(format!("and {} more", unknown.len() - named.len()));
         }
-        raw_flags.warnings.push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
+        raw_flags
+            .warnings
+            .push(format!("unrecognized keys in --config-file: {}", named.join(", ")));
     }
     // On the command line, `--listen-client-urls` requires `--advertise-client-urls`. In a file,
     // the default advertised URL applies instead.
-    if raw_flags.given("listen-client-urls").is_some() && raw_flags.given("advertise-client-urls").is_none()
+    if raw_flags.given("listen-client-urls").is_some()
+        && raw_flags.given("advertise-client-urls").is_none()
     {
-        raw_flags.set("advertise-client-urls", raw_flags.value("advertise-client-urls").to_string());
+        raw_flags
+            .set("advertise-client-urls", raw_flags.value("advertise-client-urls").to_string());
     }
     Ok(raw_flags)
 }
@@ -270,7 +274,10 @@ discovery-config:
     #[test]
     fn etcds_keys_units_and_nesting() {
         let raw_flags = parse(FILE).expect("YAML");
-        assert_eq!((raw_flags.warnings.as_slice(), raw_flags.problems.as_slice()), (&[][..], &[][..]));
+        assert_eq!(
+            (raw_flags.warnings.as_slice(), raw_flags.problems.as_slice()),
+            (&[][..], &[][..])
+        );
         for (flag, value) in [
             ("name", Some("a")),
             ("data-dir", None),
@@ -299,7 +306,10 @@ discovery-config:
     #[test]
     fn json_and_empty_files_are_accepted() {
         let raw_flags = parse(r#"{"name": "a", "max-learners": 2}"#).expect("JSON");
-        assert_eq!((raw_flags.given("name"), raw_flags.given("max-learners")), (Some("a"), Some("2")));
+        assert_eq!(
+            (raw_flags.given("name"), raw_flags.given("max-learners")),
+            (Some("a"), Some("2"))
+        );
         assert_eq!(parse("").expect("empty"), RawFlags::default());
         assert_eq!(parse("# nothing\n").expect("empty"), RawFlags::default());
     }
@@ -321,9 +331,14 @@ discovery-config:
             ("ClientTLSInfo: {CRLFile: c}", "client-crl-file", "c"),
         ] {
             let raw_flags = parse(text).expect(text);
-            assert_eq!((raw_flags.given(flag), raw_flags.problems.len()), (Some(value), 0), "{text}");
+            assert_eq!(
+                (raw_flags.given(flag), raw_flags.problems.len()),
+                (Some(value), 0),
+                "{text}"
+            );
         }
-        let raw_flags = parse("peer-transport-security: {allowed-cn: ['A, Inc.', b]}").expect("YAML");
+        let raw_flags =
+            parse("peer-transport-security: {allowed-cn: ['A, Inc.', b]}").expect("YAML");
         assert_eq!(raw_flags.list("peer-cert-allowed-cn"), ["A, Inc.", "b"]);
     }
 

@@ -201,7 +201,9 @@ pub fn parse(
         let arg = raw.to_string_lossy();
         // `--` ends the flags, and the server takes no other arguments.
         if arg == "--" {
-            raw_flags.problems.extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
+            raw_flags
+                .problems
+                .extend(args.by_ref().map(|arg| format!("{arg:?} is not a valid flag")));
             break;
         }
         let Some(flag) = arg.strip_prefix("--").or_else(|| arg.strip_prefix('-')) else {
@@ -280,7 +282,11 @@ pub fn parse(
     Ok(raw_flags)
 }
 
-fn add_env(raw_flags: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(OsString, OsString)>) {
+fn add_env(
+    raw_flags: &mut RawFlags,
+    given_names: &BTreeSet<String>,
+    env: Vec<(OsString, OsString)>,
+) {
     let names: BTreeMap<String, String> = names().map(|name| (env_name(&name), name)).collect();
     let by_flag: BTreeSet<&'static str> = raw_flags.values.keys().copied().collect();
     let mut set: Vec<(String, OsString)> = env
@@ -316,7 +322,9 @@ fn add_env(raw_flags: &mut RawFlags, given_names: &BTreeSet<String>, env: Vec<(O
         }
     }
     if !unknown.is_empty() {
-        raw_flags.warnings.push(format!("unrecognized environment variable: {}", unknown.join(", ")));
+        raw_flags
+            .warnings
+            .push(format!("unrecognized environment variable: {}", unknown.join(", ")));
     }
 }
 
@@ -394,7 +402,8 @@ mod tests {
             assert_eq!(raw_flags.given("name"), Some("a"), "{args:?}");
             assert_eq!(raw_flags.given("quota-backend-bytes"), Some("-1"), "{args:?}");
         }
-        let raw_flags = run(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "7"), ("HOME", "/")]).expect("valid");
+        let raw_flags =
+            run(&[], &[("ETCD_QUOTA_BACKEND_BYTES", "7"), ("HOME", "/")]).expect("valid");
         assert_eq!(raw_flags.value("quota-backend-bytes"), "7");
         assert_eq!(raw_flags.value("name"), "default");
         assert!(raw_flags.warnings.is_empty());
@@ -403,7 +412,8 @@ mod tests {
     #[test]
     fn a_flag_is_known_by_the_name_it_had_as_an_experiment() {
         let progress = "watch-progress-notify-interval";
-        let raw_flags = run(&["--experimental-watch-progress-notify-interval=5s"], &[]).expect("valid");
+        let raw_flags =
+            run(&["--experimental-watch-progress-notify-interval=5s"], &[]).expect("valid");
         assert_eq!(raw_flags.given(progress), Some("5s"));
         let both = [
             ("ETCD_WATCH_PROGRESS_NOTIFY_INTERVAL", "6s"),
@@ -441,7 +451,10 @@ mod tests {
     fn unknown_variables_are_one_warning() {
         let env = [("ETCD_NOPE", "1"), ("ETCD_NAME", ""), ("ETCD_ALSO_NOT", "1")];
         let raw_flags = run(&[], &env).expect("valid");
-        assert_eq!(raw_flags.warnings, ["unrecognized environment variable: ETCD_ALSO_NOT, ETCD_NOPE"]);
+        assert_eq!(
+            raw_flags.warnings,
+            ["unrecognized environment variable: ETCD_ALSO_NOT, ETCD_NOPE"]
+        );
         assert_eq!(raw_flags.given("name"), None);
     }
 
@@ -480,7 +493,10 @@ mod tests {
             for value in ["false", "F", "0", "true", "True", "1"] {
                 let raw_flags = run(&[&name, value, "--name", "a", "--"], &[]).expect("valid");
                 assert_eq!(raw_flags.problems, [""; 0], "{name} {value}");
-                assert_eq!((raw_flags.given(flag.name), raw_flags.given("name")), (Some(value), Some("a")));
+                assert_eq!(
+                    (raw_flags.given(flag.name), raw_flags.given("name")),
+                    (Some(value), Some("a"))
+                );
             }
             let raw_flags = run(&[&name, "--name", "false"], &[]).expect("valid");
             assert_eq!((raw_flags.value(flag.name), raw_flags.value("name")), ("true", "false"));
@@ -491,7 +507,10 @@ mod tests {
     #[test]
     fn ignored_flags_cause_one_warning_unless_at_their_default() {
         let raw_flags = run(&["--max-wals", "9", "--enable-pprof", "--vv"], &[]).expect("valid");
-        assert_eq!(raw_flags.warnings, ["flags without effect in quorate: --enable-pprof; --max-wals"]);
+        assert_eq!(
+            raw_flags.warnings,
+            ["flags without effect in quorate: --enable-pprof; --max-wals"]
+        );
         let defaults = [
             "--pre-vote",
             "--max-wals=5",

@@ -576,7 +576,8 @@ const ALWAYS_ON_GATES: [&str; 2] = ["CompactHashCheck", "LeaseCheckpointPersist"
 fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
     let mut enabled = BTreeSet::new();
     for (gate, switch) in GATES {
-        if switch.is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
+        if switch
+            .is_some_and(|switch| flags.raw_flags.given(switch).is_some() && flags.switch(switch))
         {
             enabled.insert(gate);
         }

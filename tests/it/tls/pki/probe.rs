@@ -67,7 +67,8 @@ impl Server {
 
     /// Atomically replaces a file in the member's directory, and returns its path.
     pub fn write(&self, name: &str, contents: impl AsRef<[u8]>) -> String {
-        let (write_scratch_file, path) = (self.dir.path().join("draft"), self.dir.path().join(name));
+        let (write_scratch_file, path) =
+            (self.dir.path().join("draft"), self.dir.path().join(name));
         std::fs::write(&write_scratch_file, contents).expect("written");
         std::fs::rename(write_scratch_file, &path).expect("renamed");
         path.display().to_string()
