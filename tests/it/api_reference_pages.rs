@@ -245,5 +245,5 @@ fn the_keyspace_api_reference_is_current() {
 #[requires(etcdctl)]
 #[test]
 fn the_keyspace_api_example_works() {
-    crate::pages::works("reference/keyspace-api.md", "127.3.140");
+    crate::pages::run_page("reference/keyspace-api.md", "127.3.140");
 }

@@ -10,8 +10,8 @@
 //! QUORATE_TEST_SERVER=/path/to/etcd QUORATE_ATTACKS=long cargo test ...
 //! ```
 
+use crate::grpc::{framed, rpc};
 use crate::harness::{Cluster, is_quorate, runtime};
-use crate::wire::{framed, rpc};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;

@@ -1,6 +1,6 @@
 //! Generates certificates for the tests, and provides a TLS client that presents them.
 
-use crate::wire::{framed, rpc};
+use crate::grpc::{framed, rpc};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType,
     ExtendedKeyUsagePurpose, IsCa, Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose,
