@@ -1,9 +1,9 @@
 //! The command-line programs: the server and its two tools.
 //!
 //! `server_config` turns the server's arguments, environment and configuration file into a
-//! validated `Config`. `logging` sets up the log output, and `serve` runs a member with that
-//! configuration. `ctl` and `utl` implement `quoratectl` and `quorateutl`. The member's own logic
-//! is in the `quorate` crate.
+//! validated `Config`. `server::logging` sets up the log output, and `server::serve` runs a member
+//! with that configuration. `ctl` and `utl` implement `quoratectl` and `quorateutl`. The member's
+//! own logic is in the `quorate` crate.
 
 #![allow(
     clippy::disallowed_methods,
@@ -12,7 +12,6 @@
 )]
 
 // Declared first, because its macros replace `eprint!` and `eprintln!` in the modules below.
-
 #[macro_use]
 pub mod common;
 
@@ -20,7 +19,6 @@ pub mod allocator;
 mod compat;
 pub mod ctl;
 pub mod server;
-#[cfg(not(fuzzing))]
 pub mod utl;
 
 #[doc(hidden)]
@@ -52,6 +50,12 @@ impl Tool {
             _ => (Tool::Server, args),
         }
     }
+}
+
+/// Returns the definitions of both tools, because each can generate the completion script for the
+/// whole binary.
+fn tool_commands() -> common::man_pages::ToolCommands {
+    common::man_pages::ToolCommands { ctl: ctl::command(), utl: utl::command() }
 }
 
 /// Returns the output of a tool's `version` command. A tool that is invoked as `etcdctl` or
@@ -109,18 +113,18 @@ pub fn server_config(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
 ) -> Result<(server::config::Config, Vec<String>), Exit> {
-    let mut typed = server::config::flags::parse(args, env)?;
-    if let Some(path) = typed.path("config-file") {
-        typed = server::config::file::read(&path, typed);
+    let mut raw_flags = server::config::flags::parse(args, env)?;
+    if let Some(path) = raw_flags.path("config-file") {
+        raw_flags = server::config::file::read(&path, raw_flags);
     }
-    let mut warnings = typed.warnings.clone();
-    let checked = server::config::Config::new(&typed, &mut warnings);
+    let mut warnings = raw_flags.warnings.clone();
+    let checked = server::config::Config::new(&raw_flags, &mut warnings);
     // Exit with 2 for a usage error, by shell convention, and with 1 for an invalid configuration,
     // as etcd does.
-    let code = if typed.problems.is_empty() { 1 } else { 2 };
+    let code = if raw_flags.problems.is_empty() { 1 } else { 2 };
     let escaped = |text: &String| common::go_quote::escape_controls(text, &[]);
     let warnings = warnings.iter().map(escaped).collect();
-    let mut problems: Vec<String> = typed.problems.iter().map(escaped).collect();
+    let mut problems: Vec<String> = raw_flags.problems.iter().map(escaped).collect();
     match checked {
         Ok(config) if problems.is_empty() => return Ok((config, warnings)),
         Ok(_) => {}

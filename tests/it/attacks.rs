@@ -10,8 +10,8 @@
 //! QUORATE_TEST_SERVER=/path/to/etcd QUORATE_ATTACKS=long cargo test ...
 //! ```
 
+use crate::grpc::{framed, rpc};
 use crate::harness::{Cluster, is_quorate, runtime};
-use crate::wire::{framed, rpc};
 use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::kv_client::KvClient;
 use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
@@ -349,7 +349,7 @@ fn memory(pid: u32, name: &str) -> u64 {
 }
 
 #[test]
-fn nobody_stops_or_starves_the_others() {
+fn an_abusive_client_does_not_starve_the_others() {
     let is_long = std::env::var("QUORATE_ATTACKS").is_ok_and(|how| how == "long");
     let scale = if is_long { LONG } else { SHORT };
     println!(

@@ -1,25 +1,25 @@
 //! The JSON gateway, as clients without gRPC use it.
 
 use crate::harness::{Cluster, Member};
-use crate::web::{Stream, Web, b64};
+use crate::http_client::{HttpClient, Stream, b64};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-fn start(name: &str, extra: &[&str]) -> (Cluster, Web) {
+fn start(name: &str, extra: &[&str]) -> (Cluster, HttpClient) {
     let cluster = Cluster::start(name, 1, extra);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     (cluster, web)
 }
 
 /// Returns the cluster ID, member ID and Raft term of the response header, as strings.
-fn ids(web: &Web) -> (String, String, String) {
+fn ids(web: &HttpClient) -> (String, String, String) {
     let status = web.ok("/v3/maintenance/status", "{}");
     let text = |name: &str| status["header"][name].as_str().expect(name).to_string();
     (text("cluster_id"), text("member_id"), text("raft_term"))
 }
 
 #[test]
-fn bodies_to_the_letter() {
+fn response_bodies_match_exactly() {
     let (_cluster, web) = start("gateway-kv", &[]);
     let (cluster_id, member_id, term) = ids(&web);
     let header = |revision: u32| {
@@ -129,7 +129,7 @@ fn bodies_to_the_letter() {
 
 /// Sends an empty message to every gateway route on a new member, and checks the HTTP status.
 #[test]
-fn every_path_leads_somewhere() {
+fn every_route_is_served() {
     let (_cluster, web) = start("gateway-paths", &[]);
     // Two election routes need a non-empty request to fail instead of blocking: both get an
     // election name, and `campaign` also gets an unknown lease.
@@ -210,7 +210,7 @@ fn result(stream: &mut Stream) -> Value {
 }
 
 #[test]
-fn watches_are_told_line_by_line() {
+fn watch_responses_are_streamed_as_lines() {
     let (_cluster, web) = start("gateway-watch", &[]);
     for value in ["one", "two"] {
         web.ok("/v3/kv/put", &json!({ "key": b64("a"), "value": b64(value) }).to_string());
@@ -316,7 +316,7 @@ fn leases_locks_and_elections() {
 #[test]
 fn users_by_their_tokens() {
     let (_cluster, web) = start("gateway-auth", &["--bcrypt-cost", "4"]);
-    let ok = |web: &Web, path: &str, body: Value| web.ok(path, &body.to_string());
+    let ok = |web: &HttpClient, path: &str, body: Value| web.ok(path, &body.to_string());
     for (name, password) in [("root", "r"), ("bob", "b")] {
         ok(&web, "/v3/auth/user/add", json!({ "name": name, "password": password }));
     }
@@ -371,7 +371,7 @@ fn users_by_their_tokens() {
 #[test]
 fn metadata_reaches_the_service() {
     let mut cluster = Cluster::start("gateway-leaderless", 3, &[]);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     web.ok("/v3/kv/put", r#"{"key":"YQ=="}"#);
     let require_leader = web.with("Grpc-Metadata-Hasleader", "true");
     let serializable = r#"{"key":"YQ==","serializable":true}"#;
@@ -398,7 +398,7 @@ fn metadata_reaches_the_service() {
 
 /// A response that is too large to buffer is streamed, and must still be valid JSON.
 #[test]
-fn a_long_answer_is_json_all_the_same() {
+fn a_large_response_is_valid_json() {
     let (_cluster, web) = start("gateway-long", &[]);
     let value = |n: usize| b64(&"v".repeat(10_000 + n));
     for n in 0..150 {

@@ -3,9 +3,9 @@
 use super::address::{Address, Scheme};
 use super::password::{self, Input};
 use super::{BAD_CONNECTION, Failure, text};
+use crate::common::dns_srv;
 use crate::common::go_duration::nanos_or_zero;
 use crate::common::progress::Progress;
-use crate::server::discovery;
 use bytes::Bytes;
 use clap::{ArgAction, Args};
 use http_body::Frame;
@@ -260,7 +260,7 @@ impl Connection {
     pub async fn resolve_endpoints(&self) -> Result<Vec<String>, Failure> {
         let Some(domain) = &self.discovery_srv else { return Ok(self.endpoints.clone()) };
         let service = self.discovery_srv_name.as_deref().unwrap_or("");
-        let mut found = discovery::servers("etcd-client", domain, service).await?;
+        let mut found = dns_srv::servers("etcd-client", domain, service).await?;
         found.retain(|url| self.insecure_discovery || url.scheme().is_secure());
         Ok(found.iter().map(ToString::to_string).collect())
     }
@@ -422,7 +422,7 @@ impl Connection {
             Scheme::Unstated => asks_for_tls || self.insecure_skip_tls_verify,
             stated => stated == Scheme::Tls,
         };
-        let side = is_tls.then(|| self.side(port)).transpose()?;
+        let tls_context = is_tls.then(|| self.tls_context(port)).transpose()?;
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
         // verified. That is the case on a Unix socket, and if --insecure-skip-tls-verify is the
         // only TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
@@ -444,10 +444,10 @@ impl Connection {
         // A `--dial-timeout` of 0 falls back to the command timeout.
         let limit = Some(self.dial_timeout).filter(|limit| !limit.is_zero());
         let builder = builder.connect_timeout(limit.unwrap_or(self.wait_limit()));
-        Ok((builder, Connect { place, host, side, may_be_plain }))
+        Ok((builder, Connect { place, host, tls_context, may_be_plain }))
     }
 
-    fn side(&self, port: Port) -> Result<Arc<TlsContext>, String> {
+    fn tls_context(&self, port: Port) -> Result<Arc<TlsContext>, String> {
         let options = TlsOptions {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
@@ -514,7 +514,7 @@ struct Connect {
     place: SocketAddress,
     /// The host name that the member's certificate must be valid for.
     host: String,
-    side: Option<Arc<TlsContext>>,
+    tls_context: Option<Arc<TlsContext>>,
     /// Whether to fall back to plaintext if the server does not speak TLS.
     may_be_plain: bool,
 }
@@ -528,10 +528,10 @@ impl Service<Uri> for Connect {
         Poll::Ready(Ok(()))
     }
     fn call(&mut self, _: Uri) -> Self::Future {
-        let Connect { place, host, side, may_be_plain } = self.clone();
+        let Connect { place, host, tls_context, may_be_plain } = self.clone();
         Box::pin(async move {
-            if let Some(side) = side {
-                match side.dial(sockets::dial(&place).await?, &host).await {
+            if let Some(tls_context) = tls_context {
+                match tls_context.dial(sockets::dial(&place).await?, &host).await {
                     // Do not fall back after a certificate error, which shows that the server
                     // speaks TLS.
                     Err(error) if may_be_plain && !error.to_string().contains("certificate") => {}

@@ -1,12 +1,23 @@
 //! Log file rotation. A full `q.log` is renamed to `q-2026-01-02T03-04-05.678.log` and optionally
 //! compressed, and the oldest rotated files are deleted.
+//!
+//! The file names and settings are those of lumberjack, the Go library that etcd uses, because
+//! operators' log collectors and cleanup jobs match on those names. These crates cannot replace
+//! this module:
+//!
+//! - `file-rotate` 0.8, `logroller` 0.1 and `rolling-file` 0.2 append their suffix after the
+//!   extension (`q.log.1`). `file-rotate` accepts a custom naming scheme, but that scheme would have
+//!   to name, list and prune the files, which is most of the code here.
+//! - `flexi_logger` 0.31 always joins the parts of a name with `_`. Like `file-rotate`, it limits
+//!   either the number or the age of the rotated files, but not both.
+//! - `tracing-appender` 0.2 rotates only by time.
 
-use super::logging::timestamp;
+use chrono::{DateTime, Utc};
 use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 /// The size at which a log file is rotated, and how many rotated files are kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,9 +98,8 @@ impl RotatingFile {
 
     fn rotate(&mut self, now: SystemTime) -> io::Result<()> {
         let (before, after) = self.name_parts();
-        let micros = now.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_micros() as u64);
         // Use millisecond precision, and avoid colons, which some file systems reject.
-        let when = timestamp(micros)[..23].replace(':', "-");
+        let when = DateTime::<Utc>::from(now).format("%Y-%m-%dT%H-%M-%S%.3f");
         let rotated = self.path.with_file_name(format!("{before}{when}{after}"));
         std::fs::rename(&self.path, &rotated)?;
         if self.rotation.compress {

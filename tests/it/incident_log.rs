@@ -3,7 +3,7 @@
 
 use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};
-use crate::web::Web;
+use crate::http_client::HttpClient;
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -54,13 +54,13 @@ fn assert_fields(line: &Value, fields: &[&str]) {
 }
 
 #[test]
-fn an_incident_is_told_by_the_log_alone() {
+fn the_log_output_explains_an_incident() {
     let runtime = runtime();
-    let mut cluster = Cluster::start("night", 3, &[]);
+    let mut cluster = Cluster::start("incident", 3, &[]);
     let log = cluster.members[0].log.clone();
     let mut reader = LogReader { log: &log, at: 0 };
     let address = cluster.members[0].client();
-    let web = Web::new(&address);
+    let web = HttpClient::new(&address);
     let client = {
         let _inside = runtime.enter();
         Client::new(&address)
@@ -171,7 +171,7 @@ fn grow_and_shrink(
 }
 
 #[test]
-fn what_took_long_is_named_and_counted() {
+fn slow_requests_are_logged_and_counted() {
     // With these thresholds, every request counts as slow.
     let flags = [
         "--warning-apply-duration=0s",
@@ -179,7 +179,7 @@ fn what_took_long_is_named_and_counted() {
         "--metrics=extensive",
     ];
     let cluster = Cluster::start("slow", 1, &flags);
-    let web = Web::new(&cluster.members[0].client());
+    let web = HttpClient::new(&cluster.members[0].client());
     let mut reader = LogReader { log: &cluster.members[0].log, at: 0 };
     runtime().block_on(async {
         let client = Client::new(&cluster.members[0].client());
