@@ -176,7 +176,7 @@ fn kv(kv: &KeyValue) -> String {
 
 fn kvs(kvs: &[KeyValue]) -> String {
     let some: Vec<String> = kvs.iter().take(6).map(kv).collect();
-    let more = if kvs.len() > 6 { format!(" … {} in all", kvs.len()) } else { String::new() };
+    let more = if kvs.len() > 6 { format!(" … {} in total", kvs.len()) } else { String::new() };
     format!("[{}{more}]", some.join(" "))
 }
 

@@ -21,7 +21,9 @@ mod world;
 use std::process::ExitCode;
 
 fn repository() -> &'static std::path::Path {
-    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("sim/ lies in the repository")
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("sim/ is inside the repository")
 }
 
 #[global_allocator]
@@ -29,6 +31,6 @@ static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mim
 
 fn main() -> ExitCode {
     // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
-    std::env::set_current_dir(repository()).expect("the repository is there");
+    std::env::set_current_dir(repository()).expect("the repository directory exists");
     runner::main()
 }

@@ -76,7 +76,8 @@ impl Ages {
         ensure!(
             now_us >= keep_us && revision <= current,
             "history-kept",
-            "group {group}: compacts at {revision}, and {keep_us} us ago {current} was current"
+            "group {group} compacts at revision {revision}, but revision {current} was still \
+             current {keep_us} us ago"
         );
         Ok(())
     }
@@ -89,7 +90,8 @@ impl Ages {
         ensure!(
             compacted >= then || then <= 1,
             "history-shortened",
-            "group {group}: {then} is older than what is kept, compacted is {compacted}"
+            "group {group}: revision {then} is older than the retention period, but the compact \
+             revision is only {compacted}"
         );
         Ok(())
     }

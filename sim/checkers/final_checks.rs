@@ -75,7 +75,7 @@ impl World {
         self.check_idle_cluster()?;
         self.crash_quiescent_leader()?;
         // Cut the power of all members.
-        self.note(|| "the power fails everywhere".to_owned());
+        self.note(|| "all members lose power".to_owned());
         for m in 0..self.slots.len() {
             if self.slots[m].live.is_some() {
                 self.report.faults.fired(Fault::Crash);
@@ -98,7 +98,7 @@ impl World {
     }
 
     pub fn heal_all(&mut self) -> Checked {
-        self.note(|| "everything heals".to_owned());
+        self.note(|| "all faults are healed".to_owned());
         self.chaos.details = self.plan.stream("crashes-finale");
         if self.service.phase.take().is_some() {
             self.checkers.history.quorum_restored();
@@ -133,7 +133,8 @@ impl World {
             return broken!(
                 "no-service",
                 format!(
-                    "after the healing the groups have answered {:?} within the bound",
+                    "some group did not answer in time after all faults were healed; answered \
+                     calls per group: {:?}",
                     self.service.acks
                 ),
             );
@@ -159,7 +160,7 @@ impl World {
             // The group may disappear meanwhile, if an earlier request to destroy it commits.
             while !self.service.wrote.contains(&group) && self.groups().contains(&group) {
                 if self.now_us >= end {
-                    let detail = format!("group {group} has taken no write within the bound");
+                    let detail = format!("group {group} did not accept a write in time");
                     return broken!("no-service", detail);
                 }
                 let put = PutRequest {
@@ -246,7 +247,7 @@ impl World {
                         .into_iter()
                         .map(|group| match &slot.live {
                             Some(live) => format!(
-                                "g{group} applied {} said {:?}",
+                                "g{group} applied {} raft {:?}",
                                 live.applied(group),
                                 live.raft_state(group)
                             ),
@@ -265,7 +266,8 @@ impl World {
             return broken!(
                 "not-converged",
                 format!(
-                    "committed {committed:?} open {open:?} membership {:?}\n  {}",
+                    "the members did not converge; committed {committed:?}, open {open:?}, \
+                     membership {:?}\n  {}",
                     self.chaos.roster.root,
                     state.join("\n  ")
                 ),
@@ -295,8 +297,8 @@ impl World {
                 ensure!(
                     found.1 == model.revision() && found.0 == expected,
                     "replica-content",
-                    "member {m} group {group}: revision {} where {} was committed\n  has {:?}\n  \
-                     expected {expected:?}",
+                    "member {m} group {group} is at revision {}, and the committed revision is \
+                     {}\n  found    {:?}\n  expected {expected:?}",
                     found.1,
                     model.revision(),
                     found.0
@@ -318,7 +320,8 @@ impl World {
                 ensure!(
                     hash == first,
                     "hash-kv",
-                    "group {group}: HashKV of member {m} is {hash:?}, of member {who} {first:?}"
+                    "group {group}: HashKV is {hash:?} on member {m}, but {first:?} on member \
+                     {who}"
                 );
             }
         }
@@ -381,8 +384,8 @@ impl World {
                         return broken!(
                             "no-service",
                             format!(
-                                "member {m} group {group} does not serve a read after the power \
-                                 came back"
+                                "member {m} group {group} does not serve a read after power was \
+                                 restored"
                             ),
                         );
                     }

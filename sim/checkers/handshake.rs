@@ -39,7 +39,11 @@ pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
         }
     }
     let after = (a.fingerprint(), b.fingerprint());
-    if before == after { Ok(()) } else { Err("a refused handshake has left traces".to_owned()) }
+    if before == after {
+        Ok(())
+    } else {
+        Err("a refused handshake changed a member's state".to_owned())
+    }
 }
 
 fn dial(dialer: &Live, acceptor: &Live, to: NodeId, kind: StreamKind) -> Result<(), String> {
@@ -71,7 +75,7 @@ pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), Strin
             if let Verdict::Refuse(refusal) =
                 check_hello(local, live.book(), &belongs, ACCEPTOR_NONCE)
             {
-                return Err(format!("peer {peer} itself is refused: {refusal}"));
+                return Err(format!("the genuine peer {peer} was refused: {refusal}"));
             }
             let hello = round_trip_hello(&Hello { cluster: other, ..belongs })?;
             mismatch(
@@ -81,7 +85,11 @@ pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), Strin
             )?;
         }
     }
-    if before == live.fingerprint() { Ok(()) } else { Err("traces of an old id".to_owned()) }
+    if before == live.fingerprint() {
+        Ok(())
+    } else {
+        Err("a handshake with another cluster's ID changed the member's state".to_owned())
+    }
 }
 
 /// Checks that a member refuses a caller that knows only public information: the cluster ID, and
@@ -98,7 +106,9 @@ pub fn check_impostors(live: &Live) -> Result<(), String> {
         };
         let hello = prove(Side::Dialer, speaker.hello(local.node, KINDS[0], DIALER_NONCE));
         if check_hello(local, book, &hello, ACCEPTOR_NONCE) == Verdict::Accept {
-            return Err(format!("who only calls itself {peer} is let in"));
+            return Err(format!(
+                "a caller that claimed to be member {peer} was accepted without a valid proof"
+            ));
         }
         // Now reverse the roles: the member dials `peer`, and the impostor answers at that peer's
         // address.
@@ -106,7 +116,9 @@ pub fn check_impostors(live: &Live) -> Result<(), String> {
         let verdict = Verdict::Refuse(Refusal::RemovedMember { id: local.node });
         let reply = HelloReply { hello, verdict };
         if check_reply(local, book, peer, DIALER_NONCE, &reply) == Verdict::Accept {
-            return Err(format!("who only listens at the address of {peer} is believed"));
+            return Err(format!(
+                "a listener at the address of member {peer} was trusted without a valid proof"
+            ));
         }
     }
     let nobody = LocalIdentity { node: NodeId(0x0b0d), ..local.clone() };
@@ -114,7 +126,7 @@ pub fn check_impostors(live: &Live) -> Result<(), String> {
         Hello { directory: DirectoryMark(5), ..nobody.hello(local.node, KINDS[0], DIALER_NONCE) };
     match check_hello(local, book, &hello, ACCEPTOR_NONCE) {
         Verdict::Refuse(_) => Ok(()),
-        Verdict::Accept => Err("a stranger is let in".to_owned()),
+        Verdict::Accept => Err("an unknown peer was accepted".to_owned()),
     }
 }
 
@@ -124,9 +136,16 @@ fn mismatch(verdict: &Verdict, local: ClusterId, remote: ClusterId) -> Result<()
         Verdict::Refuse(refusal) if *refusal == expected => {
             let text = refusal.to_string();
             let both = text.contains(&local.to_string()) && text.contains(&remote.to_string());
-            if both { Ok(()) } else { Err(format!("the refusal says only: {text}")) }
+            if both {
+                Ok(())
+            } else {
+                Err(format!("the refusal does not name both cluster IDs: {text}"))
+            }
         }
-        other => Err(format!("{local} meets {remote}: {other:?}")),
+        other => Err(format!(
+            "expected cluster {local} to refuse cluster {remote} for its cluster ID, but got \
+             {other:?}"
+        )),
     }
 }
 
@@ -135,6 +154,6 @@ fn round_trip_reply(reply: &HelloReply) -> Result<HelloReply, String> {
     encode_hello_reply(reply, &mut bytes);
     match decode_hello_reply(&mut Reader::new(&bytes.freeze())) {
         Ok(there) if there == *reply => Ok(there),
-        other => Err(format!("{reply:?} arrives as {other:?}")),
+        other => Err(format!("the handshake reply {reply:?} was decoded as {other:?}")),
     }
 }

@@ -53,7 +53,9 @@ impl World {
             return Ok(());
         }
         let (core, rest) = (&core, &rest);
-        self.note(|| format!("the core {core:?} heals, {rest:?} stay broken for ever"));
+        self.note(|| {
+            format!("the quorum {core:?} is healed, and {rest:?} stay faulty permanently")
+        });
         self.heal_all()?;
         let mut may_lead = false;
         for m in rest {
@@ -122,7 +124,7 @@ impl World {
         // Without pre-vote, a member that can send but not receive (kind 2) forces new elections
         // forever. That is a known limit of Raft without pre-vote, so use kind 1 instead.
         let kind = if kind == 2 && !self.plan.pre_vote { 1 } else { kind };
-        self.note(|| format!("{m} stays broken: kind {kind}"));
+        self.note(|| format!("{m} stays faulty: kind {kind}"));
         match kind {
             0 => return self.power_off(m),
             5 => {
@@ -159,7 +161,13 @@ impl World {
             for group in self.groups() {
                 let enough = acks.get(&group).is_some_and(|n| *n >= 3);
                 if !enough && !self.answers(group, bound_us)? {
-                    return broken!("no-service", format!("the core alone has answered {acks:?}"));
+                    return broken!(
+                        "no-service",
+                        format!(
+                            "the healthy quorum does not serve every group; answered calls: \
+                             {acks:?}"
+                        )
+                    );
                 }
             }
         }
@@ -197,7 +205,10 @@ impl World {
                     format!("{m} g{group} applied {applied:?} {raft_state:?}")
                 })
                 .collect();
-            let detail = format!("the core does not agree:\n  {}", state.join("\n  "));
+            let detail = format!(
+                "the members of the healthy quorum did not converge:\n  {}",
+                state.join("\n  ")
+            );
             return broken!("not-converged", detail);
         }
         Ok(())

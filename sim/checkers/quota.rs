@@ -55,7 +55,8 @@ impl World {
         ensure!(
             held <= bound,
             "over-quota",
-            "member {m} holds {held} bytes where the quota is {}, {bound} at the worst",
+            "member {m} holds {held} bytes, but the quota is {} bytes, or at most {bound} with \
+             writes in flight",
             self.plan.quota_bytes
         );
         Ok(())
@@ -164,7 +165,8 @@ impl World {
         ensure!(
             self.run_to(self.now_us + bound_us + 10 * SECOND, done)? || !self.has_free_space(),
             "alarm-stays",
-            "group {group}: {:?} although there is room: of {} the members hold {:?}",
+            "group {group}: the alarms {:?} remain although there is free space; the quota is {} \
+             bytes, and the members hold {:?}",
             self.checkers.history.model(group).alarms(),
             self.plan.quota_bytes,
             self.held_bytes().collect::<Vec<_>>()
@@ -194,7 +196,7 @@ impl World {
         ensure!(
             there(self) || !self.groups().contains(&group),
             "room-refused",
-            "group {group} takes no put although there is room and no alarm"
+            "group {group} accepts no put although there is free space and no alarm"
         );
         Ok(())
     }

@@ -46,7 +46,7 @@ impl World {
             sizes.segments <= SEGMENTS_FREE
                 || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
             "unbounded",
-            "member {m}: the log takes {} segments, {} bytes, where {} are needed",
+            "member {m}: the WAL occupies {} segments and {} bytes, but only {} bytes are needed",
             sizes.segments,
             sizes.taken_bytes,
             sizes.needed_bytes
@@ -55,14 +55,14 @@ impl World {
         ensure!(
             files <= sizes.segments + SPARES_MAX,
             "unbounded",
-            "member {m}: {files} files of a log of {} segments",
+            "member {m}: the WAL directory has {files} files for {} segments",
             sizes.segments
         );
         let open = slot.disk.open_handles();
         ensure!(
             open as usize <= files + EXTRA_HANDLES,
             "unbounded",
-            "member {m} has {open} files open, and {files} in its log"
+            "member {m} has {open} open files, but only {files} WAL files"
         );
         Ok(())
     }
@@ -76,7 +76,7 @@ impl World {
             dirty <= most * 2 + DIRTY_SLACK_BYTES
                 && sizes.cache_bytes as usize <= most.max(dirty) + DIRTY_SLACK_BYTES,
             "unbounded",
-            "member {m}: {sizes:?} with a cache of {most}"
+            "member {m} exceeds its memory limit: {sizes:?}, with a cache limit of {most} bytes"
         );
         Ok(())
     }
@@ -105,7 +105,8 @@ impl World {
                     ensure!(
                         held.unwrap_or_default() == LogIndex::ZERO,
                         "log-before-store",
-                        "member {m} drops the log of group {group}, and a checkpoint has {held:?}"
+                        "member {m} drops the Raft log of group {group}, but a checkpoint still \
+                         has the group at {held:?}"
                     );
                     continue;
                 }
@@ -117,8 +118,8 @@ impl World {
                 ensure!(
                     held >= index,
                     "log-before-store",
-                    "member {m} group {group}: the log is to begin after {index}, and the {which} \
-                     checkpoint has {held}"
+                    "member {m} group {group}: the Raft log is trimmed up to {index}, but the \
+                     {which} checkpoint has applied only {held}"
                 );
             }
         }
@@ -167,7 +168,11 @@ pub fn without_newest_meta(
         Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
             return Ok(());
         }
-        Err(error) => return Err(format!("without checkpoint {checkpoint}: {error}")),
+        Err(error) => {
+            return Err(format!(
+                "the store does not open without checkpoint {checkpoint}: {error}"
+            ));
+        }
     };
     if older.checkpoint() + 1 != checkpoint {
         return Ok(());
@@ -175,7 +180,7 @@ pub fn without_newest_meta(
     let report = older.verify().map_err(|error| error.to_string())?;
     if !report.problems.is_empty() {
         return Err(format!(
-            "checkpoint {}, while {checkpoint} is the newest: {:?}",
+            "checkpoint {} fails verification (the newest is {checkpoint}): {:?}",
             older.checkpoint(),
             report.problems
         ));
@@ -189,7 +194,8 @@ pub fn without_newest_meta(
         // installed since that checkpoint.
         if log.start.0 > old.applied && new.installed.0 <= old.applied {
             return Err(format!(
-                "group {group}: the log begins after {}, checkpoint {} has {}",
+                "group {group}: the Raft log begins after {}, but checkpoint {} has applied only \
+                 {}",
                 log.start.0,
                 older.checkpoint(),
                 old.applied

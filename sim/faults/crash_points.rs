@@ -300,7 +300,7 @@ pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
     let named = &never[..never.len().min(NAMED_MAX)];
     let crashes: u64 = pairs.values().map(|c| c.crashed).sum();
     format!(
-        "crash pairs: {hit} of {} hit, {crashes} crashes between effects{}{}",
+        "crash points: {hit} of {} pairs of effects hit, {crashes} crashes between effects{}{}",
         pairs.len(),
         if never.is_empty() { "" } else { "; never hit: " },
         named.join(", ")

@@ -112,7 +112,10 @@ impl Lab {
                 let (left, right) = self.members.split_at_mut(b);
                 let verdicts = shake_hands(&mut left[a].live, &mut right[0].live);
                 if verdicts != (None, None) {
-                    return Err(format!("members {a} and {b} of a new cluster: {verdicts:?}"));
+                    return Err(format!(
+                        "the handshake between members {a} and {b} of a new cluster failed: \
+                         {verdicts:?}"
+                    ));
                 }
             }
         }

@@ -25,10 +25,14 @@ pub fn self_check() {
     for fate in [Fate::Drop, Fate::Duplicate, Fate::Replay(8), Fate::Late(9), Fate::Turn(7)] {
         tape.0.push(Decision::Message { at: (8, 1), link: (0, 2), fate });
     }
-    let again = Tape::parse(&tape.to_string()).expect("a tape reads");
-    assert_eq!(again, tape, "a tape reads as it was written");
-    let plan_again = Plan::of_tape(&again).expect("a plan reads");
-    assert_eq!(format!("{plan_again:?}"), format!("{plan:?}"), "a plan reads as it was drawn");
-    assert_eq!(Script::<Act>::new(&again).acts.len(), 1, "an act reads");
-    assert!(Tape::parse("act at noon").is_err(), "nonsense is refused");
+    let again = Tape::parse(&tape.to_string()).expect("a printed tape parses");
+    assert_eq!(again, tape, "a tape survives printing and parsing");
+    let plan_again = Plan::of_tape(&again).expect("the tape contains a valid plan");
+    assert_eq!(
+        format!("{plan_again:?}"),
+        format!("{plan:?}"),
+        "the plan on the tape equals the original plan"
+    );
+    assert_eq!(Script::<Act>::new(&again).acts.len(), 1, "the tape contains the fault action");
+    assert!(Tape::parse("act at noon").is_err(), "an invalid tape is rejected");
 }

@@ -60,7 +60,7 @@ fn var(name: &str) -> Option<String> {
 }
 
 fn number(name: &str, text: &str) -> Result<u64, String> {
-    text.trim().parse().map_err(|_| format!("{name}={text}: give a number"))
+    text.trim().parse().map_err(|_| format!("{name}={text}: expected a number"))
 }
 
 impl Args {
@@ -86,7 +86,10 @@ impl Args {
             });
             if args.tiers.is_empty() {
                 let names: Vec<&str> = TIERS.iter().map(|t| t.name).collect();
-                return Err(format!("QUORATE_TIER={name}: there are {}", names.join(", ")));
+                return Err(format!(
+                    "QUORATE_TIER={name}: unknown tier; expected one of {}",
+                    names.join(", ")
+                ));
             }
         }
         if let Some(minutes) = var("QUORATE_MINUTES") {

@@ -129,7 +129,7 @@ pub struct Coverage {
 
 impl Coverage {
     pub fn reached(&mut self, name: &'static str) {
-        debug_assert!(names().any(|known| known == name), "{name} is not on the list");
+        debug_assert!(names().any(|known| known == name), "{name} is not a known coverage probe");
         *self.probes.entry(name).or_default() += 1;
     }
 

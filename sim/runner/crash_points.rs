@@ -51,7 +51,8 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     }
     let chosen = choose(&outcome.places, all);
     println!(
-        "seed {}: {} places between effects, {} pairs of kinds; {} places with {} outcomes each",
+        "seed {}: {} crash positions and {} distinct pairs of effects; testing {} positions with \
+         {} crash modes each",
         first.seed,
         outcome.places.len(),
         outcome.pairs.len(),
@@ -81,11 +82,11 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     });
     let (pairs, reached, failed) = sums.into_inner().unwrap_or_default();
     for ((a, b), count) in &pairs {
-        println!("  {a} | {b}: {} of {} crashes", count.crashed, count.seen);
+        println!("  {a} | {b}: {} crashes in {} occurrences", count.crashed, count.seen);
     }
     println!("{}", crash_points::report(&pairs));
     println!(
-        "{} runs in {:.0}s, {reached} reached their point",
+        "{} runs in {:.0}s, of which {reached} reached their crash point",
         points.len(),
         started.elapsed().as_secs_f64()
     );
@@ -136,7 +137,10 @@ pub fn fill(board: &Board, budget: Duration) {
             }
         }
     });
-    println!("{} runs with a crash at a pair that chance had missed", runs.into_inner());
+    println!(
+        "{} extra runs crashed between pairs of effects that no seed had hit",
+        runs.into_inner()
+    );
 }
 
 fn by_pair(places: &[Place]) -> BTreeMap<Pair, Vec<Place>> {

@@ -20,7 +20,8 @@ const PROCESS_SEEDS_MAX: usize = 64;
 
 /// Runs seeds in a child process of this executable, and returns their results in output order.
 fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, String> {
-    let exe = std::env::current_exe().map_err(|e| format!("no path to this program: {e}"))?;
+    let exe = std::env::current_exe()
+        .map_err(|e| format!("cannot find the path of this executable: {e}"))?;
     let list: Vec<String> = seeds.iter().map(|s| s.to_string()).collect();
     let mut command = Command::new(exe);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("QUORATE_")) {
@@ -35,7 +36,7 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
         .env("QUORATE_NOISE", "x".repeat(4_000))
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|e| format!("another process does not start: {e}"))?;
+        .map_err(|e| format!("cannot start a child process: {e}"))?;
     let mut found = Vec::new();
     for line in String::from_utf8_lossy(&out.stdout).lines() {
         let words: Vec<&str> = line.split(' ').collect();
@@ -75,11 +76,11 @@ pub fn compare_processes(board: &Board) {
         }
         let outcome = Outcome { trace: here.0, events: here.1, ..Outcome::default() };
         let Err(violation) = check_same_trace(&outcome, other.0, other.1) else { continue };
-        println!("in another process: {}", violation.detail);
+        println!("in a child process: {}", violation.detail);
         let outcome = Outcome { violation: Some(violation), ..outcome };
         board.report(&Job::new(seed.clone()), outcome, false);
     }
-    println!("{equal} seeds gave the same trace in another process");
+    println!("{equal} seeds produced the same trace in a child process");
 }
 
 /// Runs one seed `times` times, half of them in child processes, and reports whether all traces
@@ -116,15 +117,18 @@ pub fn compare_many(args: &Args, times: u64) -> ExitCode {
                 })
             })
             .collect();
-        threads.into_iter().flat_map(|t| t.join().expect("panics are caught inside")).collect()
+        threads
+            .into_iter()
+            .flat_map(|t| t.join().expect("each run catches its own panics"))
+            .collect()
     });
     done.into_iter().for_each(|hash| *hashes.entry(hash).or_default() += 1);
     let runs: u64 = hashes.values().sum();
     for ((trace, events), count) in &hashes {
-        println!("seed {seed} trace {trace:016x} events {events}: {count} times of {runs}");
+        println!("seed {seed} trace {trace:016x} events {events}: {count} of {runs} runs");
     }
     println!(
-        "{here} on threads of this process, {} in {processes} other processes",
+        "{here} runs on threads of this process, and {} runs in {processes} child processes",
         processes * per_process
     );
     let same = hashes.len() == 1 && runs == times;

@@ -105,7 +105,7 @@ pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
     println!("seed {seed} violates [{}]: {}", violation.rule, violation.detail);
     let plan = (tier.plan)(seed);
     println!("  plan: {plan}");
-    println!("  picture: QUORATE_TRACE=seed.html and what stands behind `replay`");
+    println!("  timeline: run the replay command below with QUORATE_TRACE=seed.html");
     println!(
         "FAILED commit {} tier {} seed {seed} plan {:016x} rule [{}] replay: {}",
         commit(),

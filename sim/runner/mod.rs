@@ -9,7 +9,8 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the part of the simulator that lives outside of it: real threads, time, files, processes"
+    reason = "the runner is outside the simulation, and uses real threads, time, \
+                             files and processes"
 )]
 
 mod args;
@@ -88,7 +89,9 @@ const MEMBERS: Tier = Tier {
         // accidental use of the clock or of randomness still depends only on the seed.
         simulated(job.seed.number, async {
             let plan = match &job.tape {
-                Some(tape) => Plan::of_tape(tape).expect("a tape that was read has a plan"),
+                Some(tape) => {
+                    Plan::of_tape(tape).expect("the tape's plan was validated when it was read")
+                }
                 None => Plan::of(&job.seed),
             };
             world::play(plan, job)
@@ -181,10 +184,10 @@ pub fn main() -> ExitCode {
 fn print_tables() {
     println!("Faults\n");
     for fault in Fault::ALL {
-        let tier = if fault.is_servers_only() { " (only in tier servers)" } else { "" };
+        let tier = if fault.is_servers_only() { " (servers tier only)" } else { "" };
         println!("{:<24}{}{tier}", fault.name(), fault.about());
     }
-    println!("\nRules\n");
+    println!("\nInvariants\n");
     for rule in invariants::ALL {
         println!("{:<24}{}", rule.id, rule.meaning);
     }

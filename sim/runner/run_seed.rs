@@ -40,9 +40,9 @@ pub fn on_fresh_thread<T: Send + 'static>(
     std::thread::Builder::new()
         .stack_size(STACK_BYTES)
         .spawn(assert_detected)
-        .expect("a thread starts")
+        .expect("cannot spawn a thread")
         .join()
-        .expect("panics are caught inside")
+        .expect("each run catches its own panics")
 }
 
 /// Runs a future on madsim's executor, where time and randomness depend only on `seed`.

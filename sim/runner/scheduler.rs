@@ -162,7 +162,8 @@ impl Board {
             })
             .map(|(seed, (since, cpu_s))| (seed.clone(), since.elapsed(), now - cpu_s));
         if let Some((seed, wall, cpu_s)) = stuck {
-            let detail = format!("still running after {wall:?}, {cpu_s:.0} s of processor time");
+            let detail =
+                format!("the seed is still running after {wall:?} and {cpu_s:.0} s of CPU time");
             let violation = Violation { rule: rule!("hang"), detail };
             lock(&self.totals).failures.push((seed.clone(), Class::of(&violation)));
             // Save the results so far before exiting.
@@ -293,7 +294,7 @@ impl Board {
         println!(
             "tier {}: {} seeds in {wall_s:.1}s: {} events, {virtual_s:.0} virtual seconds ({:.0} \
              per second, {:.1} seeds/s, {:.0} events/s), {} calls answered, {} elections, {} \
-             restarts, {} snapshots installed, {} seeds played twice",
+             restarts, {} snapshots installed, {} seeds run twice",
             self.tier.name,
             totals.seeds,
             totals.events,
@@ -306,15 +307,15 @@ impl Board {
             totals.snapshots,
             totals.twice.len()
         );
-        println!("watched: {}", totals.watched);
-        println!("sampled: {}", totals.checked);
+        println!("watches: {}", totals.watched);
+        println!("sampled checks: {}", totals.checked);
         println!(
-            "{:.0} virtual seconds per core second, {:.0} events per core second",
+            "{:.0} virtual seconds per CPU second, {:.0} events per CPU second",
             totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
             totals.run_events as f64 / totals.cpu_s.max(1e-3)
         );
         if !lock(&self.source).exhausted {
-            println!("the time was up before all the seeds that were asked for had run");
+            println!("the time budget ran out before all requested seeds had run");
         }
         let faults: Vec<String> = totals
             .faults
@@ -327,8 +328,8 @@ impl Board {
         if !totals.states.is_empty() {
             println!("{}", crash_points::report(&totals.pairs));
             println!(
-                "abstract states: {} reached, {} of them by one seed only; {} seeds brought new ones, {} \
-                 seeds were drawn from such",
+                "abstract states: {} reached, {} of them by only one seed; {} seeds reached new \
+                 states, and {} variants of those seeds were run",
                 totals.states.len(),
                 totals.states.values().filter(|n| **n == 1).count(),
                 totals.novel,
@@ -336,7 +337,7 @@ impl Board {
             );
             let unreached = coverage::unreached(&totals.probes);
             if !unreached.is_empty() {
-                println!("not reached: {}", unreached.join(" "));
+                println!("code paths not reached: {}", unreached.join(" "));
             }
         }
         let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
@@ -419,7 +420,8 @@ pub fn check_same_trace(outcome: &Outcome, trace: u64, events: u64) -> Checked {
     ensure!(
         (outcome.trace, outcome.events) == (trace, events),
         "determinism",
-        "two runs differ: trace {:016x} of {} events, then {trace:016x} of {events}",
+        "two runs of the seed differ: trace {:016x} with {} events, then trace {trace:016x} with \
+         {events} events",
         outcome.trace,
         outcome.events
     );

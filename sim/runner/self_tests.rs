@@ -20,22 +20,22 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("history", history::self_check),
     ("tape", crate::plan::self_check),
     ("watch", watch::self_check),
-    ("black box", linearizability::self_check),
+    ("black-box linearizability", linearizability::self_check),
     ("programs", workload::self_check),
     ("votes", votes::self_check),
-    ("members' promises", raft::self_check),
+    ("Raft safety", raft::self_check),
     ("committed", committed_log::self_check),
-    ("ages of revisions", auto_compaction::self_check),
+    ("automatic compaction", auto_compaction::self_check),
     ("picture", html::self_check),
     ("ledger", ledger::self_check),
-    ("same history", scheduler::self_check),
-    ("whole servers", servers::self_check),
+    ("determinism", scheduler::self_check),
+    ("servers tier", servers::self_check),
     ("manual", manual),
     ("canary", canary),
 ];
 
 /// Self-tests that take seconds, and so run only in full runs.
-const SLOW_SELF_TESTS: &[(&str, fn())] = &[("whole members", world::self_check)];
+const SLOW_SELF_TESTS: &[(&str, fn())] = &[("members tier", world::self_check)];
 
 /// A canary's name, the invariant that it must violate, and the function that runs it.
 type Canary = (&'static str, &'static str, fn() -> Outcome);
@@ -45,7 +45,7 @@ type Canary = (&'static str, &'static str, fn() -> Outcome);
 const CANARIES: &[Canary] = &[
     ("panic", "panic", member_canary),
     ("endless server", "hang", server_canary),
-    ("deaf watchers", "watch-silent", server_canary),
+    ("stalled watchers", "watch-silent", server_canary),
     ("a server that does not stop", "stop-hangs", server_canary),
 ];
 
@@ -64,13 +64,15 @@ pub fn run(full: bool) -> usize {
         failed += usize::from(!passes(name, notice));
     }
     failed
-        + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
+        + usize::from(
+            full && !passes("every invariant has a self-test", every_invariant_has_a_self_test),
+        )
 }
 
 fn passes(name: &str, check: impl FnOnce() + Send + 'static) -> bool {
     let message = on_fresh_thread(check).err();
     if let Some(message) = &message {
-        println!("negative control {name} FAILED: {message}");
+        println!("self-test {name} FAILED: {message}");
     }
     message.is_none()
 }
@@ -80,7 +82,7 @@ fn every_invariant_has_a_self_test() {
     for rule in invariants::ALL {
         if let Control::Canary(name) = rule.control {
             let there = CANARIES.iter().any(|(canary, of, _)| (*canary, *of) == (name, rule.id));
-            assert!(there, "[{}]: there is no canary {name:?} of it", rule.id);
+            assert!(there, "[{}]: its canary run {name:?} does not exist", rule.id);
         }
         assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
     }

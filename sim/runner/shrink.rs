@@ -16,11 +16,11 @@ pub fn shrink(tier: &'static Tier, first: &Job, budget: Duration) -> ExitCode {
     let started = Instant::now();
     let outcome = run_isolated(tier, &Job { record: true, ..first.clone() });
     let Some(violation) = &outcome.violation else {
-        println!("seed {} does not fail: nothing to shrink", first.seed);
+        println!("seed {} passes, so there is nothing to shrink", first.seed);
         return ExitCode::FAILURE;
     };
     let Some(tape) = first.tape.as_deref().or(outcome.tape.as_ref()) else {
-        println!("tier {} keeps no tapes", tier.name);
+        println!("tier {} does not record tapes", tier.name);
         return ExitCode::FAILURE;
     };
     let (seed, class) = (&first.seed, Class::of(violation));
@@ -32,17 +32,20 @@ pub fn shrink(tier: &'static Tier, first: &Job, budget: Duration) -> ExitCode {
     println!("seed {seed} violates [{class}], {} decisions", tape.0.len());
     let again = run(tape);
     if !fails(&again) {
-        println!("its tape does not: {:?}", again.violation.map(|v| v.rule));
+        println!(
+            "replaying the seed's tape does not reproduce the failure; the result is {:?}",
+            again.violation.map(|v| v.rule)
+        );
         return ExitCode::FAILURE;
     }
-    let likeness = if again.trace == outcome.trace { "exactly" } else { "alike" };
-    println!("  its tape replays {likeness}");
+    let likeness = if again.trace == outcome.trace { "the same" } else { "a different" };
+    println!("  the tape reproduces the failure with {likeness} trace");
     let play = |tape: &Tape| Some(run(tape)).filter(fails).map(|outcome| outcome.virtual_us);
     let mut shrinker =
         Shrinker::new(tape.clone(), outcome.virtual_us, &play, simpler_field, started + budget);
     shrinker.run(|so_far| {
         let (events, seconds) = (so_far.best.events(), so_far.end_us as f64 / 1e6);
-        println!("  {events} events after {} runs, fails at {seconds:.3}s", so_far.runs);
+        println!("  {events} events after {} runs, failing at {seconds:.3}s", so_far.runs);
     });
     write_result(seed, &class, &shrinker, started.elapsed());
     ExitCode::SUCCESS

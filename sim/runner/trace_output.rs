@@ -18,7 +18,7 @@ pub fn write(path: &str, tier: &Tier, job: &Job, outcome: &Outcome, violation: O
         format!("{}\n{}\n", text::HEAD, outcome.lines.join("\n"))
     };
     match std::fs::write(path, content) {
-        Ok(()) => println!("the story of seed {} is in {path}", job.seed),
+        Ok(()) => println!("wrote the event log of seed {} to {path}", job.seed),
         Err(error) => println!("{path}: {error}"),
     }
 }

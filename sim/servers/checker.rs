@@ -114,7 +114,8 @@ impl Checker {
             ensure!(
                 (*term, *hash) == mine,
                 "state-machine-safety",
-                "index {}: {host} applies {entry:?}, {first} has applied another one of term {term}",
+                "index {}: member {host} applies {entry:?}, but member {first} applied a \
+                 different entry of term {term}",
                 entry.index
             );
             return Ok(());
@@ -151,7 +152,8 @@ impl Checker {
                         ensure!(
                             false,
                             "wrong-reply",
-                            "{command:?}\n  is answered {response:?}\n  the log says {near:?}"
+                            "no committed entry explains the response to {command:?}\n  \
+                             got        {response:?}\n  candidates {near:?}"
                         );
                         return Ok(self.abandon_call(id));
                     }
@@ -170,7 +172,7 @@ impl Checker {
                 ensure!(
                     expected.as_ref() == Some(response),
                     "wrong-read",
-                    "{request:?}\n  answered {response:?}\n  expected {expected:?}"
+                    "{request:?}\n  got      {response:?}\n  expected {expected:?}"
                 );
                 Answer::ReadTxn { reply, revision }
             }
@@ -178,7 +180,11 @@ impl Checker {
                 Answer::KeptAlive { ttl_seconds: r.ttl }
             }
             (call, response) => {
-                ensure!(false, "wrong-kind", "{call:?} is answered {response:?}");
+                ensure!(
+                    false,
+                    "wrong-kind",
+                    "{call:?} got a response of the wrong type: {response:?}"
+                );
                 return Ok(self.abandon_call(id));
             }
         };
@@ -215,7 +221,8 @@ impl Checker {
         ensure!(
             hash == response.hash,
             "hash-kv",
-            "{host} says {response:?}, {first} said hash {hash} for the same history"
+            "member {host} returned {response:?}, but member {first} returned hash {hash} for the \
+             same history"
         );
         Ok(())
     }

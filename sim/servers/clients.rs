@@ -84,7 +84,7 @@ async fn send_call(
                 recorder.fired(Fault::LostAnswer);
                 recorder.mattered(Fault::LostAnswer);
             }
-            recorder.note(|| format!("client {} gives up call {id}", client.id));
+            recorder.note(|| format!("client {} abandons call {id}", client.id));
             lock(&world.checker).history.abandon(id);
             return false;
         }
@@ -176,7 +176,7 @@ async fn check_admin_call(
                 return Ok(());
             };
             let response = response.into_inner();
-            world.recorder.note(|| format!("{host} hashes {response:?}"));
+            world.recorder.note(|| format!("{host} returns the hash {response:?}"));
             lock(&world.checker).hash_kv(host, &response)
         }
         1 => {
@@ -188,13 +188,13 @@ async fn check_admin_call(
             ensure!(
                 response.leader == 0 || known.iter().any(|id| id.0 == response.leader),
                 "strange-address",
-                "{host} says that {} leads, which is no member",
+                "member {host} reports leader {}, which is not a member",
                 response.leader
             );
             ensure!(
                 response.raft_applied_index <= lock(&world.checker).committed().0,
                 "read-uncommitted",
-                "{host} has applied {}, {} is committed",
+                "member {host} reports applied index {}, but the commit index is {}",
                 response.raft_applied_index,
                 lock(&world.checker).committed()
             );
@@ -216,7 +216,7 @@ async fn check_admin_call(
                     && named.len() == members.len()
                     && named.iter().all(|name| ours.contains(*name)),
                 "wrong-read",
-                "{host} lists {count} members: {members:?}"
+                "member {host} returned a wrong list of {count} members: {members:?}"
             );
             Ok(())
         }
@@ -239,7 +239,7 @@ async fn check_admin_call(
                 ensure!(
                     left.id == status.id && left.ttl <= left.granted_ttl + grace,
                     "wrong-read",
-                    "{host} says of lease {}: {left:?}",
+                    "member {host} returned a wrong time to live for lease {}: {left:?}",
                     status.id
                 );
             }
@@ -253,7 +253,7 @@ async fn check_admin_call(
             ensure!(
                 revision <= now,
                 "read-uncommitted",
-                "{host} hashes revision {revision}, {now} is committed"
+                "member {host} hashed revision {revision}, but the committed revision is {now}"
             );
             Ok(())
         }
@@ -269,7 +269,8 @@ async fn check_admin_call(
                 ensure!(
                     revision <= now,
                     "read-uncommitted",
-                    "{host}: {revision} of {now}, {before} before"
+                    "member {host} returned revision {revision}, but the committed revision is \
+                     {now}, and was {before} before the call"
                 );
             }
             Ok(())

@@ -85,7 +85,8 @@ fn is_not_older(what: &str, before: Served, revision: i64) -> Checked {
     ensure!(
         revision >= before.revision && !before.has_auth,
         "served-stale",
-        "{what} is answered at revision {revision} without a token; before the start: {before:?}"
+        "{what} was served at revision {revision} without a token, but before the restart the \
+         member had served {before:?}"
     );
     Ok(())
 }

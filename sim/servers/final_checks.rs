@@ -67,7 +67,7 @@ impl Finale {
         tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
     ) -> Checked {
         let world = self.world.clone();
-        world.recorder.note(|| "everything heals".to_owned());
+        world.recorder.note(|| "all faults are healed".to_owned());
         world.fabric.heal_all();
         for host in world.hosts() {
             let (disk, gone) = world.with(host, |machine| {
@@ -107,7 +107,7 @@ impl Finale {
         }
         self.settle().await?;
         self.compare().await?;
-        world.recorder.note(|| "the power fails everywhere".to_owned());
+        world.recorder.note(|| "all members lose power".to_owned());
         for host in world.hosts() {
             world.recorder.fired(Fault::Crash);
             world.recorder.mattered(Fault::Crash);
@@ -133,7 +133,10 @@ impl Finale {
             First::B(()) => {
                 broken!(
                     "no-service",
-                    format!("a tenant waits in the calm\n  {}", self.world.states())
+                    format!(
+                        "a tenant makes no progress in the fault-free phase\n  {}",
+                        self.world.states()
+                    )
                 )
             }
         }
@@ -158,7 +161,7 @@ impl Finale {
                 return Ok(());
             }
             if self.world.recorder.now_us() >= until {
-                let what = "nobody serves a read within the bound after the healing";
+                let what = "no member served a read in time after all faults were healed";
                 return broken!("no-service", format!("{what}\n  {}", self.world.states()));
             }
         }
@@ -171,7 +174,7 @@ impl Finale {
             let until = self.world.recorder.now_us() + self.bound_us();
             while !self.world.recorder.is_broken() && !self.serves(host).await? {
                 if self.world.recorder.now_us() >= until {
-                    let what = "does not serve a read within the bound after the healing";
+                    let what = "did not serve a read in time after all faults were healed";
                     let detail = format!("member {host} {what}\n  {}", self.world.states());
                     return broken!("no-service", detail);
                 }
@@ -214,7 +217,8 @@ impl Finale {
         ensure!(
             both,
             "foreign-heard",
-            "a member of another cluster at the address of {host} was not refused by both sides"
+            "a member of another cluster at the address of member {host} was not refused by both \
+             sides"
         );
         world.start(host, Role::Member);
         self.serve_everywhere().await
@@ -246,7 +250,7 @@ impl Finale {
             return broken!(
                 "not-converged",
                 format!(
-                    "committed {}\n  {}",
+                    "the members did not converge on commit index {}\n  {}",
                     lock(&world.checker).committed(),
                     self.world.states()
                 ),
@@ -260,7 +264,11 @@ impl Finale {
             let done: Vec<i64> = self.watchers.iter().map(|watcher| watcher.done()).collect();
             return broken!(
                 "watch-silent",
-                format!("watchers were told up to {done:?} of {}", lock(&world.checker).revision()),
+                format!(
+                    "the watchers reached only revisions {done:?}, but the committed revision is \
+                     {}",
+                    lock(&world.checker).revision()
+                ),
             );
         }
         Ok(())
@@ -312,13 +320,13 @@ impl Finale {
                     ensure!(
                         leases == expected,
                         "replica-leases",
-                        "member {host} has the leases {leases:?}, the log {expected:?}"
+                        "member {host} has the leases {leases:?}, expected {expected:?}"
                     );
                 }
                 ensure!(
                     revision == now || !still,
                     "replica-content",
-                    "member {host} is at revision {revision}, the log at {now}"
+                    "member {host} is at revision {revision}, but the committed revision is {now}"
                 );
             }
             let response = MaintenanceClient::new(self.channel(host))
@@ -344,7 +352,10 @@ impl Finale {
         }
         let gone = || self.world.hosts().all(|host| self.world.with(host, |m| m.process.is_none()));
         if !self.wait(gone).await && !self.world.recorder.is_broken() {
-            return broken!("stop-hangs", "members were asked to stop and did not".to_owned());
+            return broken!(
+                "stop-hangs",
+                "members were asked to stop, but did not exit in time".to_owned()
+            );
         }
         Ok(())
     }

@@ -71,7 +71,10 @@ pub async fn play(job: Job) -> Outcome {
     let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
     let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
     if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
-        recorder.check(broken!("hang", "the seed does not come to its end".to_owned()));
+        recorder.check(broken!(
+            "hang",
+            "the seed did not finish within its virtual time limit".to_owned()
+        ));
     }
     for host in world.hosts() {
         world.kill(host, false);

@@ -44,7 +44,7 @@ pub async fn run(world: Arc<World>) {
             for_us: rng.between(plan.tick_us, plan.election_us() * 4),
         };
         if heal {
-            world.recorder.note(|| "the links heal".to_owned());
+            world.recorder.note(|| "all links are healed".to_owned());
             for from in world.hosts() {
                 for to in world.hosts() {
                     world.fabric.heal_link(from, to);
@@ -76,7 +76,7 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
     let members = world.plan.members;
     let (host, other) = (draw.host, (draw.host + draw.other) % members);
     world.recorder.event(0xf0, fault as u64, &draw.number.to_le_bytes());
-    world.recorder.note(|| format!("act {} on {host} ({other})", fault.name()));
+    world.recorder.note(|| format!("fault {} on {host} ({other})", fault.name()));
     match fault {
         Fault::Partition => {
             let side = 1 + draw.number % ((1 << members) - 2);
@@ -162,7 +162,9 @@ fn transfer(world: &Arc<World>, to: usize) {
         let channel = Channel::new(world.clone(), leader, Arc::new(Mutex::new(delays)));
         let request = pb::MoveLeaderRequest { target_id: ids[to].0 };
         let response = MaintenanceClient::new(channel).move_leader(request).await;
-        world.recorder.note(|| format!("{leader} is asked to let {to} lead: {response:?}"));
+        world
+            .recorder
+            .note(|| format!("{leader} is asked to transfer leadership to {to}: {response:?}"));
         if response.is_ok() && leader != to {
             world.recorder.mattered(Fault::Transfer);
         }
@@ -197,7 +199,7 @@ fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
                 down_then_up(&world, host, draw.for_us / 4).await;
             }
             Fault::OtherClusterDir => foreign_data(&world, draw).await,
-            other => unreachable!("{other:?} is not a fault of one machine"),
+            other => unreachable!("{other:?} is not a single-machine fault"),
         }
         world.with(host, |machine| machine.busy = false);
     });
@@ -261,8 +263,10 @@ async fn stop(world: &Arc<World>, draw: Draw) {
     let Some(running) = running else { return };
     running.stop();
     if !wait_for_exit(world, host).await {
-        world
-            .violated(rule!("stop-hangs"), format!("machine {host} was asked to stop and did not"));
+        world.violated(
+            rule!("stop-hangs"),
+            format!("machine {host} was asked to stop, but did not exit in time"),
+        );
         return;
     }
     world.recorder.mattered(Fault::Stop);
@@ -313,7 +317,7 @@ fn check_exit_reason(host: usize, end: Option<&str>) -> Checked {
     ensure!(
         end.is_some_and(|text| text.contains("Input/output error")),
         "silent-stop",
-        "machine {host} ended with {end:?}"
+        "machine {host} did not report its disk's I/O error; its exit reason is {end:?}"
     );
     Ok(())
 }
@@ -360,7 +364,7 @@ async fn wipe(world: &Arc<World>, draw: Draw) {
         if is_detectable && has_leader(world, host) {
             world.violated(
                 rule!("wiped-heard"),
-                format!("machine {host} was wiped and follows a leader"),
+                format!("machine {host} was wiped, but follows a leader"),
             );
         }
         world.sleep_us(POLL_US).await;
@@ -386,7 +390,7 @@ pub async fn run_foreign_member(world: &Arc<World>, host: usize, for_us: u64) ->
     if has_leader(world, host) {
         world.violated(
             rule!("foreign-heard"),
-            format!("machine {host}: the other cluster has a leader"),
+            format!("machine {host} belongs to another cluster, but has a leader"),
         );
     }
     let both = log_counts.refused_by(host) > by_it && log_counts.refused_by_others(host) > by_us;
@@ -415,7 +419,7 @@ async fn foreign_data(world: &Arc<World>, draw: Draw) {
     } else if bootstrapped && has_leader(world, host) {
         world.violated(
             rule!("foreign-heard"),
-            format!("machine {host} has a leader on another cluster's data"),
+            format!("machine {host} runs on another cluster's data, but has a leader"),
         );
     }
     world.kill(host, false);

@@ -265,7 +265,7 @@ impl Fabric {
                 }
                 let to = state.streams[&id].ends[1 - side].host;
                 let delay = self.delay(&mut state, host, to);
-                let stream = state.streams.get_mut(&id).expect("just listed");
+                let stream = state.streams.get_mut(&id).expect("the stream was just listed");
                 stream.ends[side].reading = false;
                 stream.ends[side].writing = false;
                 if power {

@@ -96,7 +96,8 @@ impl Tenant {
         Channel::new(self.world.clone(), host, self.rng.clone())
     }
 
-    /// Sends a request to random members until one attempt succeeds.
+    /// Sends a request to random members until one attempt succeeds. `what` labels the request in
+    /// the event log, and is part of the trace hash.
     async fn retry<T>(&self, what: &str, send: impl Fn(Channel) -> BoxFuture<T, Status>) -> T {
         loop {
             let response = self.once(send(self.any_channel())).await;
@@ -288,7 +289,7 @@ impl Tenant {
                 && self.once(read(channel.clone(), everything(0, false))).await.is_ok()
             {
                 let response = self.once(read(channel.within(&source), everything(0, true))).await;
-                check_refused(&source, "what is suspended", response.ok())?;
+                check_refused(&source, "a read while it was suspended", response.ok())?;
             }
         }
         let file = self.retry("is exported", |channel| export(channel, source.clone())).await;
@@ -297,7 +298,7 @@ impl Tenant {
         self.name.push('c');
         let own::Keyspace { name, cluster_id, .. } = self.create(true).await;
         for piece in load_chunks(&file, until, 1 + self.draw(8) as usize) {
-            self.check_read_refused("a part of a clone", None).await?;
+            self.check_read_refused("a read while it was partly loaded", None).await?;
             let load = own::KeyspaceLoadRequest { name: name.clone(), cluster_id, piece };
             // Sometimes send a chunk twice, as a client would after losing the response.
             for _ in 0..1 + self.draw(4) / 3 {
@@ -311,8 +312,9 @@ impl Tenant {
         // A lagging member must either reject the read or return the complete clone.
         for _ in 0..3 {
             if self.has_auth {
-                self.check_read_refused("what only users may read", None).await?;
-                self.check_read_refused("what the token is not for", token.clone()).await?;
+                self.check_read_refused("a read without a token", None).await?;
+                self.check_read_refused("a read with another keyspace's token", token.clone())
+                    .await?;
             } else if let Ok(response) =
                 self.once(read(self.any_channel().within(&name), everything(0, true))).await
             {
@@ -471,18 +473,18 @@ fn check_equal<T: PartialEq + std::fmt::Debug>(name: &str, response: &T, expecte
     ensure!(
         response == expected,
         "tenant-content",
-        "{name} is told {response:?}\n  expected {expected:?}"
+        "tenant {name} received {response:?}\n  expected {expected:?}"
     );
     Ok(())
 }
 
 fn check_refused(name: &str, what: &str, response: Option<Vec<Row>>) -> Checked {
-    ensure!(response.is_none(), "tenant-admitted", "{name} shows {what}: {response:?}");
+    ensure!(response.is_none(), "tenant-admitted", "keyspace {name} served {what}: {response:?}");
     Ok(())
 }
 
 fn check_limited(name: &str, what: &str, was_taken: bool) -> Checked {
-    ensure!(!was_taken, "tenant-limit", "{name} has got {what} beyond its limit");
+    ensure!(!was_taken, "tenant-limit", "keyspace {name} accepted {what} beyond its limit");
     Ok(())
 }
 
@@ -495,7 +497,8 @@ fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Che
     ensure!(
         (1..=most).contains(&served) && neighbour_us.is_some_and(|us| us < took_us * 3 / 4),
         "tenant-share",
-        "{served} requests in {took_us} us, the neighbour's after {neighbour_us:?}"
+        "the rate-limited keyspace served {served} requests in {took_us} us, and another \
+         keyspace's request took {neighbour_us:?} us"
     );
     Ok(())
 }
@@ -646,13 +649,16 @@ fn load_chunks(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
     let (disk, path): (Arc<dyn Disk>, _) = (Arc::new(MemDisk::new(0)), Path::new("/export"));
     disk.open(path, OpenMode::CreateNew)
         .and_then(|it| it.write_at(&[file], 0))
-        .expect("the disk works");
-    let source = backup::open(&disk, path).expect("an export that has ended is whole");
+        .expect("this disk has no faults");
+    let source = backup::open(&disk, path).expect("a finished export is a valid file");
     source.verify_checksum().expect("the export has a valid checksum");
     let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
-    let mut whole = snapshot.pieces(GroupId::ROOT, until, 0).expect("nothing was compacted");
+    let mut whole =
+        snapshot.pieces(GroupId::ROOT, until, 0).expect("the requested revision is not compacted");
     let mut small = Vec::new();
-    while let Some(piece) = whole.next_chunk().expect("it has all that was acknowledged") {
+    while let Some(piece) =
+        whole.next_chunk().expect("the export contains every acknowledged write")
+    {
         let some =
             |versions: &[_]| LoadChunk { versions: versions.to_vec(), ..LoadChunk::default() };
         small.extend(piece.versions.chunks(versions).map(some));

@@ -94,7 +94,7 @@ pub async fn call(world: &Arc<World>, from: usize, to: usize, kind: u64, word: u
     let net = SimNet::new(world.fabric.clone(), sim_process.clone());
     world.recorder.fired(Fault::Stranger);
     world.recorder.event(0xf1, kind, &[from as u8, to as u8]);
-    world.recorder.note(|| format!("a stranger at {from} calls {to}, kind {kind}"));
+    world.recorder.note(|| format!("an unknown peer at {from} connects to {to}, kind {kind}"));
     let mut rng = Prng::stream(word, "stranger");
     let until = world.sleep_us(CLOSE_TIMEOUT_US);
     let ends = async {
@@ -137,7 +137,8 @@ fn check_closed(to: usize, kind: u64, was_closed: bool) -> Checked {
     ensure!(
         was_closed,
         "stranger-stays",
-        "machine {to} still listens to a stranger of kind {kind} after {CLOSE_TIMEOUT_US} us"
+        "machine {to} has not closed the connection of an unknown peer (kind {kind}) after \
+         {CLOSE_TIMEOUT_US} us"
     );
     Ok(())
 }

@@ -181,7 +181,8 @@ impl Watcher {
                     response.compact_revision <= model.compacted()
                         && response.compact_revision > done,
                     "watch-compacted",
-                    "{host} cancels a watch from {} for a compaction at {}, the log has {}",
+                    "member {host} canceled a watch at revision {} for a compaction at revision \
+                     {}; the committed compact revision is {}",
                     done + 1,
                     response.compact_revision,
                     model.compacted()
@@ -204,14 +205,16 @@ impl Watcher {
             ensure!(
                 revision <= limit,
                 "watch-future",
-                "{host} tells of progress to {revision}, {limit} is committed"
+                "member {host} sent a progress notification for revision {revision}, but the \
+                 committed revision is {limit}"
             );
             if revision > done {
                 let missed = self.expected(model, done, revision, true);
                 ensure!(
                     missed.is_empty(),
                     "watch-gap",
-                    "{host} tells of progress from {done} to {revision} and left out {missed:?}"
+                    "member {host} reported progress from revision {done} to {revision}, but did \
+                     not send {missed:?}"
                 );
                 self.done.store(revision, Ordering::Relaxed);
             }
@@ -220,7 +223,7 @@ impl Watcher {
         ensure!(
             last <= limit,
             "watch-future",
-            "{host} tells of revision {last}, {limit} is committed"
+            "member {host} sent an event of revision {last}, but the committed revision is {limit}"
         );
         let mut got: Vec<Change> = Vec::new();
         let mut before = done;
@@ -229,7 +232,8 @@ impl Watcher {
             ensure!(
                 kv.mod_revision >= before && kv.mod_revision > done,
                 "watch-order",
-                "{host} tells of revision {} after {before}, {done} was told before",
+                "member {host} sent revision {} after revision {before}; earlier responses had \
+                 reached revision {done}",
                 kv.mod_revision
             );
             before = kv.mod_revision;
@@ -257,7 +261,8 @@ impl Watcher {
         ensure!(
             got == expected,
             "watch-events",
-            "{host}, from {done} to {last}:\n  told     {got:?}\n  expected {expected:?}"
+            "member {host} sent the wrong events between revisions {done} and {last}:\n  got      \
+             {got:?}\n  expected {expected:?}"
         );
         self.done.store(last, Ordering::Relaxed);
         Ok(true)

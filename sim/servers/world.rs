@@ -191,7 +191,7 @@ impl World {
         });
         let sim_process = SimProcess::new(number, host, costs, self.recorder.clone(), node, power);
         let disk = self.with(host, |machine| {
-            assert!(machine.process.is_none(), "one process on a machine");
+            assert!(machine.process.is_none(), "a machine runs only one process at a time");
             let process =
                 Process { sim_process: sim_process.clone(), role, running: None, front: None };
             machine.process = Some(process);
@@ -219,7 +219,7 @@ impl World {
             return;
         };
         self.recorder.event(0xb1, sim_process.number, &[u8::from(power)]);
-        self.recorder.note(|| format!("{host} is killed, power {power}"));
+        self.recorder.note(|| format!("{host} is killed (power failure: {power})"));
         sim_process.kill();
         self.fabric.process_gone(host, sim_process.number, power);
         if power {
@@ -248,7 +248,7 @@ impl World {
         });
         let Some(process) = current else { return };
         self.recorder.event(0xb2, number, &[]);
-        self.recorder.note(|| format!("{host} process {number} ends: {end:?}"));
+        self.recorder.note(|| format!("{host} process {number} exits: {end:?}"));
         process.sim_process.kill();
         self.fabric.process_gone(host, number, false);
         let (disk, sabotaged, stopping) = self.with(host, |machine| {
@@ -278,7 +278,10 @@ impl World {
         if !expected {
             self.recorder.check(broken!(
                 "unwanted-stop",
-                format!("machine {host}, process {number} as {role:?}: {end:?}"),
+                format!(
+                    "process {number} on machine {host}, with role {role:?}, exited unexpectedly: \
+                     {end:?}"
+                ),
             ));
         }
     }
@@ -378,7 +381,7 @@ fn flags(plan: &Plan, host: usize, role: Role, extra: BTreeMap<&str, String>) ->
     let args = flags.iter().map(|(name, value)| format!("--{name}={value}").into());
     match server_config(args, []) {
         Ok((config, _)) => config,
-        Err(exit) => panic!("the flags are wrong: {}", exit.err),
+        Err(exit) => panic!("invalid server flags: {}", exit.err),
     }
 }
 
@@ -397,7 +400,10 @@ impl Observer for ApplyObserver {
                 Role::Wiped => rule!("wiped-applies"),
                 _ => rule!("foreign-heard"),
             };
-            let detail = format!("machine {}: {:?} applies {entries:?}", self.host, self.role);
+            let detail = format!(
+                "machine {} with role {:?} must not apply entries, but applied {entries:?}",
+                self.host, self.role
+            );
             world.violated(rule, detail);
             return;
         }

@@ -109,8 +109,8 @@ impl ProgramChecker {
         ensure!(
             before.is_none(),
             "lost-update",
-            "group {group} key {key:?}: clients {before:?} and {client} have both replaced \
-             revision {seen}"
+            "group {group} key {key:?}: clients {before:?} and {client} both replaced revision \
+             {seen}"
         );
         Ok(())
     }
@@ -134,8 +134,8 @@ impl ProgramChecker {
             ensure!(
                 holder.until_us <= now_us,
                 "mutual-exclusion",
-                "group {group} lock {lock:?}: client {client} has it at {now_us} us with fence \
-                 {fence}, and {holder:?} may trust its lease"
+                "group {group} lock {lock:?}: client {client} acquired it at {now_us} us with \
+                 fencing token {fence}, while the lease of {holder:?} was still valid"
             );
         }
         self.holders.insert(slot, Holder { client, fence, lease, until_us: now_us });
@@ -167,8 +167,8 @@ impl ProgramChecker {
             before.is_none_or(|(_, older)| older <= fence)
                 && after.is_none_or(|(_, newer)| newer >= fence),
             "mutual-exclusion",
-            "group {group} lock {lock:?}: fence {fence} wrote at revision {revision}, between \
-             {before:?} and {after:?}"
+            "group {group} lock {lock:?}: the write with fencing token {fence} at revision \
+             {revision} is out of order between {before:?} and {after:?}"
         );
         all.insert(revision, fence);
         Ok(())
@@ -208,7 +208,7 @@ impl Client {
         }
         let value = self.value(plan);
         let (draw, id) = (self.rng.below(4), self.id);
-        let running = self.running.as_mut().expect("a program is under way");
+        let running = self.running.as_mut().expect("a program is running");
         running.rounds += 1;
         let put = |key: &Bytes, lease| {
             let (key, value) = (key.clone(), value.clone());

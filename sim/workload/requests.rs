@@ -228,7 +228,11 @@ impl Client {
         let success = self.branch(plan, group, 0, &mut Vec::new());
         let failure = self.branch(plan, group, 0, &mut Vec::new());
         let txn = TxnRequest { compare, success, failure };
-        debug_assert_eq!(check_txn(&txn, usize::MAX), Ok(()), "the API lets it through");
+        debug_assert_eq!(
+            check_txn(&txn, usize::MAX),
+            Ok(()),
+            "the API accepts every generated txn"
+        );
         txn
     }
 

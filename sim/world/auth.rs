@@ -282,7 +282,7 @@ impl World {
         let verdict = match live.permits(group, caller, demand) {
             Ok(verdict) => verdict,
             Err(error) => {
-                self.storage_error(m, "keys of a lease", &error)?;
+                self.storage_error(m, "a read of a lease's keys", &error)?;
                 return Ok(Err(ApiError::Stopped));
             }
         };

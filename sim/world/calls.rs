@@ -204,7 +204,8 @@ impl World {
         ensure!(
             !self.service.closed.remove(&call) || matches!(answer, Answer::Failed { .. }),
             "suspended-served",
-            "group {group} was suspended, and its member knew it: {answer:?}"
+            "group {group} served a request, although the member knew that it was suspended: \
+             {answer:?}"
         );
         let began_in_time = open.began_us >= self.service.began_us;
         let served = match &answer {

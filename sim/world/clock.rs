@@ -49,7 +49,7 @@ impl Clock {
 
     /// Describes the clock's offset and drift, for the event log.
     pub fn words(&self) -> String {
-        format!("clock from {} s, {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
+        format!("clock offset {} s, drift {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
     }
 
     pub fn drifts(&self) -> bool {

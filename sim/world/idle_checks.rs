@@ -78,7 +78,7 @@ impl World {
             (now == terms || is_new || stops(self) != stops_before)
                 && !is_corrupted("calm-election"),
             "calm-election",
-            "terms were {terms:?} and are {now:?}, and nothing has happened"
+            "the terms changed from {terms:?} to {now:?} without any fault"
         );
         Ok(())
     }
@@ -108,7 +108,7 @@ impl World {
             ensure!(
                 is_quiescent(self),
                 "sleepless",
-                "group {group} stays awake on {:?}",
+                "idle group {group} did not quiesce on {:?}",
                 self.awake(group)
             );
         }
@@ -125,7 +125,7 @@ impl World {
         if !self.has_quorum_without(&away) {
             return Ok(());
         }
-        self.note(|| format!("{m} crashes while group {group} rests"));
+        self.note(|| format!("{m} crashes while group {group} is quiescent"));
         self.power_off(m);
         let is_led =
             |world: &World| world.leader_of(group).is_some() || !world.groups().contains(&group);
@@ -133,7 +133,7 @@ impl World {
         ensure!(
             is_led,
             "overslept",
-            "group {group} has no leader; awake on {:?}",
+            "quiescent group {group} did not elect a new leader; it is awake on {:?}",
             self.awake(group)
         );
         self.schedule_restart(m, self.now_us + 1);
@@ -169,18 +169,24 @@ impl World {
         let idle_ms = slot.now_ms(self.now_us).saturating_sub(live.member.state.idle_at_ms());
         let unsaved = applier.unsaved_entries();
         if unsaved > 0 && idle_ms > IDLE_MS_MAX / 2 || is_corrupted("restless") {
-            return Some(format!("member {m} rests and has {unsaved} entries in memory alone"));
+            return Some(format!(
+                "member {m} is idle, but has not checkpointed {unsaved} applied entries"
+            ));
         }
         // The store file is shrunk at the end of a checkpoint, so check its size only if nothing
         // has changed since the last one.
         if unsaved == 0 && applier.is_too_long() {
-            return Some(format!("member {m} rests with a store of {:?}", applier.store().sizes()));
+            return Some(format!(
+                "member {m} is idle, but has not shrunk its store file: {:?}",
+                applier.store().sizes()
+            ));
         }
         for (group, held) in live.versions() {
             let wanted = self.checkers.history.model(group).kept();
             if held != wanted {
                 return Some(format!(
-                    "member {m} group {group} holds {held} versions, and {wanted} can be asked for"
+                    "member {m} group {group} stores {held} versions, but only {wanted} remain \
+                     after compaction"
                 ));
             }
         }

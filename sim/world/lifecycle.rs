@@ -103,12 +103,13 @@ impl World {
         ensure!(
             durable == Ok(there) || damaged,
             "recovered-not-durable",
-            "member {m} starts with checkpoint {there}; a power failure would leave {durable:?}"
+            "member {m} starts with checkpoint {there}, but a power failure would leave \
+             {durable:?}"
         );
         ensure!(
             found.older.is_ok() || damaged,
             "older-checkpoint",
-            "member {m} starts: {:?}",
+            "member {m} starts with an unusable older checkpoint: {:?}",
             found.older
         );
         let found = found.logs;
@@ -123,8 +124,8 @@ impl World {
                     && (campaigns
                         || (raft_state.term, raft_state.vote) == (log.hard.term, log.hard.vote)),
                 "recovered-not-durable",
-                "member {m} group {group} starts with {raft_state:?}; a power failure would leave the \
-                 log to {} and {:?}",
+                "member {m} group {group} starts with {raft_state:?}, but a power failure would \
+                 leave a Raft log that ends at {} and the hard state {:?}",
                 log.last(),
                 log.hard
             );
@@ -287,7 +288,7 @@ impl World {
             Effect::State(StateJob::Defragment) => ensure!(
                 !self.live(m).applier().is_asked_to_defragment(),
                 "defragments-twice",
-                "member {m} is asked to while it is at it"
+                "member {m} was asked to defragment while a defragmentation was pending"
             ),
             Effect::Core(Action::VersionPrepared { .. }) => self.check_prepared(m)?,
             Effect::Core(Action::SnapshotFailed { .. }) => {
@@ -357,7 +358,7 @@ impl World {
                 self.disconnect(m, peer);
             }
             Some(Effect::Report(event)) => self.on_log_event(m, &event)?,
-            Some(other) => unreachable!("{other:?} is acted on elsewhere"),
+            Some(other) => unreachable!("{other:?} is handled elsewhere"),
         }
         Ok(())
     }
@@ -378,7 +379,8 @@ impl World {
             ensure!(
                 published >= *revision,
                 "told-too-early",
-                "member {m} answers {answer:?}, and its watchers are told up to {published}"
+                "member {m} sent the response {answer:?}, but has published watch events only up \
+                 to revision {published}"
             );
         }
         let (index, group) = match answer {
@@ -396,7 +398,8 @@ impl World {
         ensure!(
             followed.is_none_or(|followed| followed >= *index),
             "told-too-early",
-            "member {m} answers {answer:?}, and its core has followed {followed:?}"
+            "member {m} sent the response {answer:?}, but its core has processed applied entries \
+             only up to {followed:?}"
         );
         Ok(())
     }
@@ -411,7 +414,7 @@ impl World {
     fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         let node = self.slots[m].node;
         if self.slots[m].wiped {
-            return broken!("wiped-applies", format!("{node} was wiped and applies entries"));
+            return broken!("wiped-applies", format!("{node} was wiped, but applies entries"));
         }
         self.check_entries(m, job)?;
         // A group that is being dropped has no status.
@@ -508,7 +511,11 @@ impl World {
         // heartbeat showed that it has lost entries that it had acknowledged.
         let was_refused =
             matches!(reason, StopReason::IncarnationRefused | StopReason::OlderCopy { .. });
-        ensure!(wiped && was_refused, "unwanted-stop", "member {m} stops by itself: {reason:?}");
+        ensure!(
+            wiped && was_refused,
+            "unwanted-stop",
+            "member {m} stopped unexpectedly: {reason:?}"
+        );
         self.report.faults.mattered(Fault::Wipe);
         self.stop_process(m);
         self.slots[m].condition = Condition::Gone(Gone::Wiped);
@@ -581,10 +588,13 @@ impl World {
         let at_point = self.is_cut_at_point(m);
         let slot = &mut self.slots[m];
         let Some(fault) = slot.sabotaged.take() else {
-            return broken!("storage-error", format!("member {m}, {doing}: {error}"));
+            return broken!(
+                "storage-error",
+                format!("member {m} failed during {doing} without an injected fault: {error}")
+            );
         };
         self.report.faults.mattered(fault);
-        self.note(|| format!("{m} stops while at {doing}: {error}"));
+        self.note(|| format!("{m} stops during {doing}: {error}"));
         self.slots[m].disk.clear_faults();
         // Either the machine goes down too, or only the process ends. If only the process ends, the
         // page cache survives, with whatever a failed sync left in it.

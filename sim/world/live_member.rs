@@ -469,7 +469,7 @@ impl Live {
         match view.range(request) {
             Ok(reply) => Ok((reply, view.revision())),
             Err(ReadError::Storage(error)) => Err(error),
-            Err(ReadError::Api(error)) => panic!("a plain range fails with {error:?}"),
+            Err(ReadError::Api(error)) => panic!("a plain range read failed with {error:?}"),
         }
     }
 
@@ -523,7 +523,7 @@ impl Live {
         let view = self.view(group).expect("the member has the group");
         match view.hash_kv(0) {
             Ok(kv) => (kv.hash, kv.compact_revision),
-            Err(error) => panic!("HashKV of the newest revision fails: {error:?}"),
+            Err(error) => panic!("HashKV of the newest revision failed: {error:?}"),
         }
     }
 
@@ -605,6 +605,6 @@ fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64
     if report.problems.is_empty() {
         Ok(store.checkpoint())
     } else {
-        Err(format!("checkpoint {}: {:?}", store.checkpoint(), report.problems))
+        Err(format!("checkpoint {} fails verification: {:?}", store.checkpoint(), report.problems))
     }
 }

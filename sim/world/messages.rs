@@ -31,14 +31,18 @@ impl World {
         let node = self.slots[from].node;
         let cluster = self.slots[from].setup.cluster;
         let Some(to) = self.index_of(cluster, to) else {
-            return broken!("strange-address", format!("{node} sends to {to}"));
+            return broken!(
+                "strange-address",
+                format!("{node} sent a message to unknown member {to}")
+            );
         };
         if let NodeMessage::Raft(messages) = &message {
             for message in messages {
                 ensure!(
                     message.from == node && message.to == self.slots[to].node,
                     "strange-address",
-                    "{node} sends {message:?} to member {to}"
+                    "{node} sent member {to} a message with the wrong sender or receiver: \
+                     {message:?}"
                 );
                 if !self.slots[from].wiped {
                     self.checkers.safety.on_send(node, message)?;
@@ -76,7 +80,9 @@ impl World {
         self.report.trace.bytes(&bytes);
         match NodeMessage::decode(&bytes) {
             Ok(decoded) if decoded == *what => {}
-            other => return broken!("codec", format!("sent {what:?}, arrived {other:?}")),
+            other => {
+                return broken!("codec", format!("{what:?} was encoded, but decoded as {other:?}"));
+            }
         }
         if flights.iter().all(|flight| flight.copy.is_some()) {
             let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
@@ -195,7 +201,7 @@ impl World {
         if sender.1 {
             return broken!(
                 "wiped-heard",
-                format!("member {from} was wiped, {to} takes its message"),
+                format!("member {from} was wiped, but member {to} accepted its message"),
             );
         }
         self.report.trace.record_fate(trace_id, self.now_us, Fate::Arrived);

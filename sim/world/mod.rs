@@ -271,7 +271,7 @@ impl World {
 
     fn run(&mut self) -> Checked {
         self.begin()?;
-        assert!(!is_corrupted("panic"), "the canary");
+        assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
         // Delay the first fault, so that the members can learn each other's incarnations (data
         // directory IDs). In some runs the fault still comes before they have.
         self.chaos.nemesis.turn();

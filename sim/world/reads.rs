@@ -78,7 +78,10 @@ impl Reading {
                 self.measured = Some(bytes);
             }
             Some(measured) => {
-                assert_eq!(bytes, measured, "a range is as long as it was");
+                assert_eq!(
+                    bytes, measured,
+                    "both passes over a range must see the same number of bytes"
+                );
                 let kvs = std::mem::take(&mut self.kvs);
                 self.done.push(RangeReply { kvs, more: totals.more, count: totals.count });
                 self.left.pop_front();
@@ -138,7 +141,7 @@ impl World {
                 let txn = Some(view.read_txn(txn.clone()));
                 Reading { txn, ..Reading::new(answer, VecDeque::new()) }
             }
-            other => unreachable!("{other:?} is no read of ranges"),
+            other => unreachable!("{other:?} is not a response with ranges"),
         };
         reading.shown = Some((group, applied, caller));
         self.slots[m].readings.insert(call, reading);
@@ -154,7 +157,11 @@ impl World {
         late: Vec<DeferredRange>,
     ) -> Checked {
         let late: Result<_, _> = late.into_iter().map(DeferredRange::read).collect();
-        ensure!(late.is_ok(), "wrong-reply", "member {m}: a range fails after its txn: {late:?}");
+        ensure!(
+            late.is_ok(),
+            "wrong-reply",
+            "member {m}: a deferred range read failed after its txn was applied: {late:?}"
+        );
         let reading = Reading::new(answer, late.unwrap_or_default());
         self.slots[m].readings.insert(call, reading);
         self.read_on(m, call)

@@ -62,9 +62,9 @@ impl fmt::Display for Sampled {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} replicas, {} HashKVs ({} of them twice), {} leases run out, {} keys with {} calls \
-             from outside ({} undecided), {} updates, {} locks, {} permitted and {} denied to \
-             users",
+            "{} replicas, {} HashKVs ({} compared with another member's), {} expired leases, {} \
+             keys with {} calls checked for black-box linearizability ({} undecided), {} updates, \
+             {} locks, {} requests permitted and {} denied by auth",
             self.replicas,
             self.hash_kvs,
             self.hash_pairs,
@@ -136,8 +136,8 @@ impl World {
         ensure!(
             hash == there,
             "hash-kv",
-            "group {group} revision {revision} compacted {compacted}: member {m} hashes \
-             {hash:08x}, {who} {there:08x}"
+            "group {group} revision {revision}, compacted at {compacted}: HashKV is {hash:08x} on \
+             member {m}, but {there:08x} on member {who}"
         );
         Ok(())
     }
@@ -177,7 +177,10 @@ impl World {
                     .iter()
                     .map(|group| self.checkers.history.model(*group).leases())
                     .collect();
-                return broken!("lease-late", format!("long after their time: {leases:?}"));
+                return broken!(
+                    "lease-late",
+                    format!("leases still exist long after their TTL elapsed: {leases:?}")
+                );
             }
             self.run_until((self.now_us + SECOND / 2).min(end))?;
         }
@@ -229,10 +232,12 @@ impl World {
         if BLACK_BOX_RULES.contains(&violation.rule) {
             let opinion = match self.checkers.history.black_box() {
                 Ok(verdict) if verdict.keys == 0 => return,
-                Ok(verdict) => format!("sees nothing wrong ({verdict:?})"),
-                Err(other) => format!("agrees: {}", other.detail),
+                Ok(verdict) => format!("finds no violation ({verdict:?})"),
+                Err(other) => format!("also finds a violation: {}", other.detail),
             };
-            violation.detail.push_str("\n  seen from outside: the clients' record alone ");
+            violation
+                .detail
+                .push_str("\n  the black-box check, which uses only the clients' history, ");
             violation.detail.push_str(&opinion);
         }
     }

@@ -216,12 +216,12 @@ fn files() {
     let error = |path: &str| StorageError::corrupt(path, 0, "a page", "nothing");
     with_corrupted_world("storage-error", |world, corrupt| {
         world.slots[0].sabotaged = (!corrupt).then_some(Fault::DiskError);
-        world.storage_error(0, "a control", &error(STORE))
+        world.storage_error(0, "a self-test", &error(STORE))
     });
     with_corrupted_world("damage-unnamed", |world, corrupt| {
         world.slots[0].damaged = Some(Fault::BitRot);
         let path = if corrupt { "/elsewhere" } else { STORE };
-        world.storage_error(0, "a control", &error(path))
+        world.storage_error(0, "a self-test", &error(path))
     });
 }
 

@@ -118,7 +118,7 @@ impl World {
                     format!("apply g{} {} ({})", job.group, each.join("; "), job.entries.len())
                 }
                 Some(StateStep::Job(StateJob::Pin { group, to })) => {
-                    format!("pin g{group} for {to}")
+                    format!("pin a snapshot of g{group} for {to}")
                 }
                 Some(StateStep::Job(StateJob::Install(ready))) => {
                     format!("install g{} snapshot at {}", ready.group, ready.meta.index)
@@ -131,8 +131,10 @@ impl World {
             },
             Work::Store => match store.next() {
                 Some(StoreStep::Checkpoint) => "checkpoint step".to_owned(),
-                Some(StoreStep::Job(StoreJob::Serve { to, .. })) => format!("serve {to}"),
-                Some(StoreStep::Job(StoreJob::Install(_))) => "take in a piece".to_owned(),
+                Some(StoreStep::Job(StoreJob::Serve { to, .. })) => {
+                    format!("send a snapshot to {to}")
+                }
+                Some(StoreStep::Job(StoreJob::Install(_))) => "receive a snapshot chunk".to_owned(),
                 _ => String::new(),
             },
             _ => String::new(),

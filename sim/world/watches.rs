@@ -324,7 +324,7 @@ impl World {
         };
         if self.watching.watchers[w].stream == Some(stream) {
             self.report.trace.word(stream);
-            self.trace_watcher(w, || format!("stream {stream}: may not watch that"));
+            self.trace_watcher(w, || format!("stream {stream}: permission denied"));
             self.watching.watchers[w].denied(asked);
         }
     }
@@ -344,7 +344,10 @@ impl World {
                 Ok(false) => break,
                 Err(ReadError::Storage(error)) => return self.storage_error(m, "feed", &error),
                 Err(ReadError::Api(error)) => {
-                    return broken!("watch-feed", format!("catching up fails: {error:?}"));
+                    return broken!(
+                        "watch-feed",
+                        format!("reading past events for a lagging watch failed: {error:?}")
+                    );
                 }
             }
         }
@@ -365,7 +368,8 @@ impl World {
             ensure!(
                 counts.buffered_bytes <= counts.streams * bound,
                 "unbounded",
-                "member {m} group {group}: {} streams hold {} bytes",
+                "member {m} group {group}: {} watch streams buffer {} bytes, which exceeds their \
+                 limit",
                 counts.streams,
                 counts.buffered_bytes
             );

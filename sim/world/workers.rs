@@ -173,12 +173,12 @@ impl World {
         };
         for (group, before) in evicted {
             self.report.coverage.reached("keyspace-folded");
-            self.note(|| format!("{m} folds group {group}"));
+            self.note(|| format!("{m} evicts group {group}"));
             let stored = self.live(m).state_hash(group);
             ensure!(
                 stored == Some(before),
                 "state-equality",
-                "member {m} folds group {group} at {before:?}, and has stored {stored:?}"
+                "member {m} evicts group {group} at {before:?}, but its store has {stored:?}"
             );
         }
         Ok(Ok(false))
@@ -250,7 +250,7 @@ impl World {
             }
         }
         let Some((index, hash)) = self.live(m).state_hash(group) else {
-            return broken!("state-equality", format!("{node} has no state of group {group}"));
+            return broken!("state-equality", format!("{node} has no state for group {group}"));
         };
         self.report.trace.word(hash);
         self.checkers.safety.on_state(node, group, index, hash)?;
@@ -303,15 +303,15 @@ impl World {
             }
             LogEvent::Room(group) => {
                 self.report.coverage.reached("room-again");
-                self.note(|| format!("{m} has room again in group {group}"));
+                self.note(|| format!("{m} has free space again for group {group}"));
             }
             LogEvent::Cluster(news) => {
                 self.report.coverage.reached(news.name());
-                self.note(|| format!("{m} tells {news:?}"));
+                self.note(|| format!("{m} reports {news:?}"));
             }
             LogEvent::Disk(report) => self.disk_reported(m, report),
             LogEvent::SnapshotTooLarge(group) => {
-                self.note(|| format!("{m} has no room for group {group}"))
+                self.note(|| format!("{m} has no free space for group {group}"))
             }
             LogEvent::Note(group, note) => self.on_raft_event(m, *group, note)?,
 

@@ -72,8 +72,8 @@ impl Leases {
         ensure!(
             expired.is_none_or(|at| at >= until),
             "lease-early",
-            "lease {id} was told to live for {ttl_seconds} s since {began_us} us, and was ended by \
-             its leader at {expired:?} us"
+            "lease {id} was promised a TTL of {ttl_seconds} s from {began_us} us, but the leader \
+             expired it at {expired:?} us"
         );
         let newer = self.latest_renewal.get(&id).is_none_or(|(since, _)| *since < began_us);
         // The response may arrive after the lease has ended.
@@ -108,8 +108,8 @@ impl Leases {
                 ensure!(
                     now_us >= until,
                     "lease-early",
-                    "group {group} index {}: lease {id} ends at {now_us} us, a client was told \
-                     that it lives, (since, TTL) {:?}",
+                    "group {group} index {}: lease {id} expired at {now_us} us, before the TTL \
+                     promised to a client ran out; latest renewal (time, TTL): {:?}",
                     entry.index,
                     self.latest_renewal.get(id)
                 );
@@ -151,8 +151,8 @@ impl Leases {
         ensure!(
             life.is_some_and(|l| l.revoked.is_none_or(|revoked| revoked > floor)),
             "lease-undead",
-            "group {group}: lease {id} is said to live, its life is {life:?}, answered before the \
-             call: {floor}"
+            "group {group}: lease {id} was reported as alive, but its lifetime is {life:?}, and \
+             {floor} was acknowledged before the call began"
         );
         Ok(())
     }
@@ -166,7 +166,7 @@ impl Leases {
         ensure!(
             !alive || due,
             "lease-lost",
-            "group {group}: lease {id} is said to be gone, its life is {life:?}"
+            "group {group}: lease {id} was reported as not found, but its lifetime is {life:?}"
         );
         Ok(())
     }
@@ -186,7 +186,8 @@ impl Leases {
         ensure!(
             ttl == Some(granted_seconds),
             "lease-time",
-            "group {group}: lease {id} is said to have {granted_seconds} s, granted were {ttl:?}"
+            "group {group}: lease {id} was reported with a granted TTL of {granted_seconds} s, \
+             expected {ttl:?}"
         );
         let renewals = self.renewals.get(&id).into_iter().flatten();
         let known = renewals.filter(|(acked_us, _)| *acked_us <= began_us).map(|(_, until)| *until);
@@ -196,8 +197,8 @@ impl Leases {
         ensure!(
             (least - 1..=most).contains(&remaining_seconds),
             "lease-time",
-            "group {group}: lease {id} of {granted_seconds} s is said to have {remaining_seconds} \
-             s left, by true time {least} to {most}"
+            "group {group}: lease {id} with a TTL of {granted_seconds} s was reported to have \
+             {remaining_seconds} s left, expected {least} to {most} s"
         );
         Ok(())
     }
@@ -213,7 +214,8 @@ impl Leases {
         ensure!(
             ids.iter().eq(&expected),
             "lease-list",
-            "group {group}: leases as of {applied} are said to be {ids:?}, expected {expected:?}"
+            "group {group}: the leases at applied index {applied} were listed as {ids:?}, \
+             expected {expected:?}"
         );
         Ok(())
     }
@@ -230,7 +232,7 @@ pub(super) fn self_check() {
     let mut leases = Leases { rules, ..Leases::default() };
     model.apply(&Command::LeaseGrant { id, ttl_seconds: 10 }, Term(1)).reply.expect("granted");
     leases.changed(None, index(1), &[], &model);
-    leases.record_renewal(5 * SECOND_US + 1, id, 5 * SECOND_US, 10).expect("it lives");
+    leases.record_renewal(5 * SECOND_US + 1, id, 5 * SECOND_US, 10).expect("the lease is alive");
     let leader = Some(LeaseLeader { term: Term(1), applied: index(1) });
     let end = Command::LeaseRevoke { ids: vec![id], leader };
     let at = |seconds: f64| (seconds * SECOND_US as f64) as u64;

@@ -201,7 +201,7 @@ impl History {
 
     /// Makes the group start from `model`, a state that predates its Raft log.
     pub fn inherit(&mut self, group: GroupId, model: Model) {
-        let keyspace = self.groups.get_mut(&group).expect("a known group");
+        let keyspace = self.groups.get_mut(&group).expect("the group is known");
         keyspace.leases.changed(None, LogIndex::ZERO, &[], &model);
         keyspace.users.insert(LogIndex::ZERO, Arc::new(model.users().clone()));
         keyspace.floor =
@@ -279,7 +279,7 @@ impl History {
         ensure!(
             entry.index == keyspace.next.next(),
             "commit-gap",
-            "group {group}: {} after {}",
+            "group {group}: entry {} was committed directly after entry {}",
             entry.index,
             keyspace.next
         );
@@ -288,7 +288,7 @@ impl History {
             ensure!(
                 entry.kind != EntryKind::Command,
                 "undecodable",
-                "group {group} index {}: a committed command does not decode",
+                "group {group} index {}: a committed command cannot be decoded",
                 entry.index
             );
             return Ok(());
@@ -297,7 +297,7 @@ impl History {
         ensure!(
             old.is_none(),
             "applied-twice",
-            "group {group}: {id:?} is at {} and at {}",
+            "group {group}: request {id:?} is in the Raft log twice, at {} and at {}",
             old.unwrap_or_default(),
             entry.index
         );
@@ -306,7 +306,8 @@ impl History {
             ensure!(
                 !keyspace.refused.contains(value),
                 "refused-but-done",
-                "group {group} index {}: {command:?} was refused for good, and is in the log",
+                "group {group} index {}: {command:?} was definitely rejected, but is in the Raft \
+                 log",
                 entry.index
             );
             keyspace.done.insert(value.clone());
@@ -372,7 +373,7 @@ impl History {
         if let Answer::Failed { error, never } = &answer {
             self.failed += 1;
             let quota = (self.quota, self.full_disk);
-            let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+            let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
             return keyspace.failed(&open, error, *never, quota);
         }
         let silent = self.silent.is_empty() || self.silent.contains(&open.group);
@@ -380,8 +381,8 @@ impl History {
             ensure!(
                 open.started_us <= since || open.call.is_serializable(),
                 "answer-without-quorum",
-                "group {}: {:?} began at {} us and was answered at {now_us} us; the quorum was \
-                 lost at {since} us",
+                "group {}: {:?} began at {} us and was answered at {now_us} us, although the \
+                 quorum was lost at {since} us",
                 open.group,
                 open.call,
                 open.started_us
@@ -391,7 +392,7 @@ impl History {
             Answer::Wrote { .. } => self.acked_writes += 1,
             _ => self.acked_reads += 1,
         }
-        let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+        let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
         keyspace.answered(now_us, &open, answer)
     }
 }

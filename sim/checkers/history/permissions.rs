@@ -112,7 +112,8 @@ impl Keyspace {
             ensure!(
                 right.is_ok(),
                 "read-without-right",
-                "group {group} at {index}: {key:?} is shown to {caller:?}: {right:?}, users {:?}",
+                "group {group} at {index}: key {key:?} was returned to {caller:?}, who may not \
+                 read it ({right:?}); users: {:?}",
                 users.rows()
             );
         }
@@ -160,8 +161,8 @@ impl History {
         ensure!(
             *verdict == expected,
             "wrong-permission",
-            "group {group} at {applied}: {demand:?} of {caller:?} is {verdict:?}, expected \
-             {expected:?}; users {:?}",
+            "group {group} at {applied}: the permission check {demand:?} for {caller:?} returned \
+             {verdict:?}, expected {expected:?}; users: {:?}",
             keyspace.users_at(applied).rows()
         );
         Ok(())
@@ -174,7 +175,8 @@ impl History {
         ensure!(
             open.call.is_serializable() || applied >= open.floor.index,
             "linearizable-read",
-            "group {}: {:?} is served as of {applied}, {} had been answered before it began",
+            "group {}: {:?} was served at applied index {applied}, but {} was acknowledged before \
+             the call began",
             open.group,
             open.call,
             open.floor.index
@@ -212,7 +214,8 @@ impl History {
         ensure!(
             users.token(token) == Some(user),
             "token-undead",
-            "group {group} at {at}: token {token} is taken for {user}'s, and stands for {:?}",
+            "group {group} at {at}: token {token} was accepted for user {user}, but the model \
+             maps it to {:?}",
             users.token(token)
         );
         Ok(())

@@ -24,7 +24,7 @@ impl Keyspace {
         ensure!(
             alarm.is_none_or(|kind| self.alarmed.contains(&kind)),
             "wrong-alarm",
-            "group {}: {:?} is refused with {error:?}, and nobody has raised that alarm",
+            "group {}: {:?} was rejected with {error:?}, but that alarm was never raised",
             open.group,
             open.call
         );
@@ -33,14 +33,14 @@ impl Keyspace {
             ensure!(
                 !is_for_space || full_disk || quota_cost(command) > 0,
                 "refused-for-space",
-                "group {}: {command:?} adds nothing and is refused for want of room",
+                "group {}: {command:?} adds no data, but was rejected for lack of space",
                 open.group
             );
             if never && let Some(value) = unique_value(command) {
                 ensure!(
                     !self.done.contains(value),
                     "refused-but-done",
-                    "group {}: {command:?} is refused with {error:?}, and is in the log",
+                    "group {}: {command:?} was rejected with {error:?}, but is in the Raft log",
                     open.group
                 );
                 self.refused.insert(value.clone());
@@ -53,7 +53,8 @@ impl Keyspace {
             (Call::Range(r), ApiError::FutureRevision) => ensure!(
                 r.revision > open.floor.revision,
                 "linearizable-read",
-                "group {}: revision {} is refused as future, {} had been answered before",
+                "group {}: revision {} was rejected as a future revision, but revision {} was \
+                 acknowledged before the call began",
                 open.group,
                 r.revision,
                 open.floor.revision
@@ -61,7 +62,7 @@ impl Keyspace {
             (Call::Range(r), ApiError::Compacted) => ensure!(
                 r.revision < self.model.compacted(),
                 "linearizable-read",
-                "group {}: revision {} is refused as compacted, the compaction is at {}",
+                "group {}: revision {} was rejected as compacted, but the compact revision is {}",
                 open.group,
                 r.revision,
                 self.model.compacted()
@@ -88,7 +89,8 @@ impl Keyspace {
             return broken!(
                 "wrong-verdict",
                 format!(
-                    "group {}: {command:?} is answered {error:?}, which the log does not say                          after {}",
+                    "group {}: {command:?} failed with {error:?}, but no committed entry after {} \
+                     has that result",
                     open.group, open.floor.index
                 ),
             );
@@ -106,30 +108,34 @@ impl Keyspace {
                     ensure!(
                         false,
                         "acked-not-committed",
-                        "group {group}: {sent:?} is answered for {index}, not committed"
+                        "group {group}: {sent:?} was acknowledged at log position {index}, which \
+                         is not committed"
                     );
                     return Ok(());
                 };
                 ensure!(
                     self.claimed.insert(index),
                     "answered-twice",
-                    "group {group} index {index}: two calls were answered for it, {sent:?} now"
+                    "group {group} index {index}: two calls were acknowledged for this entry; the \
+                     second is {sent:?}"
                 );
                 ensure!(
                     same_command(sent, command),
                     "wrong-command",
-                    "group {group} index {index}: sent {sent:?}, committed {command:?}"
+                    "group {group} index {index}: the client sent {sent:?}, but {command:?} was \
+                     committed"
                 );
                 ensure!(
                     index > open.floor.index,
                     "real-time-order",
-                    "group {group}: {sent:?} is at {index}, {} had been answered before it began",
+                    "group {group}: {sent:?} was committed at {index}, but {} was acknowledged \
+                     before the call began",
                     open.floor.index
                 );
                 ensure!(
                     *caller == open.caller,
                     "wrong-caller",
-                    "group {group} index {index}: {sent:?} was asked by {:?}, and is committed on \
+                    "group {group} index {index}: {sent:?} was sent by {:?}, but committed on \
                      behalf of {caller:?}",
                     open.caller
                 );
@@ -137,8 +143,9 @@ impl Keyspace {
                 ensure!(
                     outcome.reply == reply && outcome.revision == revision,
                     "wrong-reply",
-                    "group {group} index {index}: {sent:?} is answered at revision {revision}\n  \
-                     with     {reply:?}\n  expected {:?} at {}",
+                    "group {group} index {index}: the response to {sent:?} at revision {revision} \
+                     differs from the model's\n  got      {reply:?}\n  expected {:?} at revision \
+                     {}",
                     outcome.reply,
                     outcome.revision
                 );
@@ -157,7 +164,8 @@ impl Keyspace {
                 ensure!(
                     request.revision <= revision,
                     "read-future",
-                    "group {group}: revision {} is served at {revision}",
+                    "group {group}: a read of revision {} was served from a state at revision \
+                     {revision}",
                     request.revision
                 );
                 ensure!(
@@ -165,7 +173,8 @@ impl Keyspace {
                         || request.serializable
                         || request.revision >= open.floor.compacted,
                     "read-compacted",
-                    "group {group}: revision {} is served, {} had been compacted before",
+                    "group {group}: a read of revision {} was served, but a compaction at \
+                     revision {} was acknowledged before the call began",
                     request.revision,
                     open.floor.compacted
                 );
@@ -173,7 +182,7 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
+                    "group {group}: {request:?} at revision {revision}\n  got      {reply:?}\n  \
                      expected {expected:?}"
                 );
                 Ok(())
@@ -184,7 +193,7 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
+                    "group {group}: {request:?} at revision {revision}\n  got      {reply:?}\n  \
                      expected {expected:?}"
                 );
                 Ok(())
@@ -212,13 +221,17 @@ impl Keyspace {
                 ensure!(
                     applied >= open.floor.index,
                     "linearizable-read",
-                    "group {group}: leases are listed as of {applied}, {} had been answered before",
+                    "group {group}: leases were listed at applied index {applied}, but {} was \
+                     acknowledged before the call began",
                     open.floor.index
                 );
                 let ids: Vec<_> = leases.iter().map(|lease| lease.0).collect();
                 self.leases.check_list(group, &ids, applied)
             }
-            (call, answer) => broken!("wrong-kind", format!("{call:?} is answered {answer:?}")),
+            (call, answer) => broken!(
+                "wrong-kind",
+                format!("{call:?} got a response of the wrong type: {answer:?}")
+            ),
         }
     }
 
@@ -226,7 +239,7 @@ impl Keyspace {
         ensure!(
             revision <= self.model.revision(),
             "read-uncommitted",
-            "group {}: a read at revision {revision}, {} is committed",
+            "group {}: a read returned revision {revision}, but the committed revision is {}",
             open.group,
             self.model.revision()
         );
@@ -234,7 +247,8 @@ impl Keyspace {
             ensure!(
                 revision >= open.floor.revision,
                 "linearizable-read",
-                "group {}: {:?} reads revision {revision}, {} had been answered before it began",
+                "group {}: {:?} read revision {revision}, but revision {} was acknowledged before \
+                 the call began",
                 open.group,
                 open.call,
                 open.floor.revision

@@ -132,8 +132,9 @@ impl Record {
                     return broken!(
                         "black-box",
                         format!(
-                            "group {group} key {key:?}: no order of its {} calls explains the \
-                             answers; {longest} fit, then none of {stuck}",
+                            "group {group} key {key:?}: its {} calls are not linearizable; the \
+                             longest valid order has {longest} calls, and none of these can \
+                             follow it: {stuck}",
                             ops.len()
                         ),
                     );
@@ -168,8 +169,8 @@ impl Record {
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
-                "group {}: {:?} is answered at revision {revision}, {before} had been answered \
-                 before it began",
+                "group {}: {:?} was answered at revision {revision}, but revision {before} was \
+                 acknowledged before the call began",
                 recorded.group,
                 recorded.call
             );

@@ -99,7 +99,7 @@ pub fn self_check() {
     let sequence = |parts: Vec<Vec<Do>>| parts.into_iter().flatten().collect::<Vec<_>>();
     let good = vec![
         (
-            "one after the other",
+            "sequential calls",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, get(), read("a", 2, 2, 1, 2)),
@@ -110,7 +110,7 @@ pub fn self_check() {
             ]),
         ),
         (
-            "at once, in the other order",
+            "concurrent writes that take effect in reverse order",
             vec![
                 Begin(1, put("a")),
                 Begin(2, put("b")),
@@ -123,7 +123,7 @@ pub fn self_check() {
             ],
         ),
         (
-            "a call that timed out happens late",
+            "a timed-out call that takes effect later",
             sequence(vec![
                 one(1, put("a"), unknown()),
                 one(2, get(), nothing(1)),
@@ -133,7 +133,7 @@ pub fn self_check() {
             ]),
         ),
         (
-            "nobody knows which txn it was",
+            "transactions with unknown outcomes",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, update(2, "b"), unknown()),
@@ -156,19 +156,16 @@ pub fn self_check() {
             ]),
         ),
         (
-            "a header that falls",
+            "a header revision that decreases",
             sequence(vec![one(1, put("a"), put_at(3)), one(2, get(), read("a", 2, 2, 1, 2))]),
         ),
         (
-            "a value that nobody wrote",
+            "a read of a value that was never written",
             sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), read("x", 2, 2, 1, 2))]),
         ),
+        ("a lost write", sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))])),
         (
-            "a write that is lost",
-            sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))]),
-        ),
-        (
-            "two updates of one revision",
+            "two successful updates of the same revision",
             vec![
                 Begin(1, put("a")),
                 End(1, put_at(2)),
@@ -194,11 +191,11 @@ pub fn self_check() {
             ],
         ),
         (
-            "a delete of what was not there",
+            "a delete that misses an existing key",
             sequence(vec![one(1, put("a"), put_at(2)), one(2, delete(), deleted(0, 2))]),
         ),
         (
-            "it happened before it was asked for",
+            "a read of a write that had not begun",
             vec![
                 Begin(1, get()),
                 End(1, read("a", 2, 2, 1, 2)),
@@ -207,7 +204,7 @@ pub fn self_check() {
             ],
         ),
         (
-            "once refused for good, and there",
+            "a definitely rejected write that takes effect",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, put("b"), Answer::Failed { error: ApiError::TooManyRequests, never: true }),

@@ -268,7 +268,7 @@ impl Write<'_> {
         txn: &TxnRequest,
         path: &mut impl Iterator<Item = &'p bool>,
     ) -> Result<(), ApiError> {
-        let taken = *path.next().expect("one choice for each txn");
+        let taken = *path.next().expect("the path has one branch choice for each txn");
         for op in branch(txn, taken) {
             match op {
                 RequestOp::Range(r) => {
@@ -288,7 +288,7 @@ impl Write<'_> {
     }
 
     fn txn<'p>(&mut self, txn: &TxnRequest, path: &mut impl Iterator<Item = &'p bool>) -> TxnReply {
-        let succeeded = *path.next().expect("one choice for each txn");
+        let succeeded = *path.next().expect("the path has one branch choice for each txn");
         let mut replies = Vec::new();
         for op in branch(txn, succeeded) {
             replies.push(match op {

@@ -204,7 +204,7 @@ impl Model {
                     ReplyOp::Range { revision: now, reply: self.range_at(r, now) }
                 }
                 RequestOp::Txn(t) => ReplyOp::Txn(self.read_txn_at(t, now)),
-                _ => unreachable!("a txn of reads holds no write"),
+                _ => unreachable!("a read-only txn contains no write"),
             })
             .collect();
         TxnReply { succeeded, replies }
@@ -259,7 +259,7 @@ impl Model {
             || request.max_mod_revision != 0
             || request.min_create_revision != 0
             || request.max_create_revision != 0;
-        let limit = usize::try_from(request.limit.max(0)).expect("a limit fits");
+        let limit = usize::try_from(request.limit.max(0)).expect("the limit fits in usize");
         let mut order = request.sort_order;
         if order == SortOrder::None && !filtered && limit > 0 {
             // etcd fetches `limit + 1` keys in key order, and only then sorts them.

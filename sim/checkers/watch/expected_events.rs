@@ -86,7 +86,8 @@ impl WatchChecker {
         ensure!(
             revision >= self.next,
             "watch-order",
-            "{:?} is told of revision {revision}, it had been told up to {}",
+            "the watch on {:?} received revision {revision} after it had already reached revision \
+             {}",
             self.range,
             self.next - 1
         );
@@ -94,19 +95,26 @@ impl WatchChecker {
             return broken!(
                 "watch-missing",
                 format!(
-                    "{:?} is told of revision {revision}, nothing of {missing}: {:?}",
+                    "the watch on {:?} received revision {revision}, but missed revision \
+                     {missing}: {:?}",
                     self.range,
                     model.events_at(missing)
                 ),
             );
         }
         let received: Vec<&Event> = refs.iter().collect();
-        ensure!(!received.is_empty(), "watch-empty", "{:?}: nothing at {revision}", self.range);
+        ensure!(
+            !received.is_empty(),
+            "watch-empty",
+            "the watch on {:?} received no events for revision {revision}",
+            self.range
+        );
         for event in &received {
             ensure!(
                 event.kv.mod_revision == revision && self.wants(event),
                 "watch-filter",
-                "{:?} with {:?} is told {event:?} at revision {revision}",
+                "the watch on {:?} with filters {:?} received the non-matching event {event:?} at \
+                 revision {revision}",
                 self.range,
                 self.filters
             );
@@ -114,7 +122,7 @@ impl WatchChecker {
             ensure!(
                 event.kind == EventKind::Delete || created == (event.kv.version == 1),
                 "watch-is-create",
-                "{event:?}"
+                "the version and create revision disagree in {event:?}"
             );
         }
         let whole = self.of_revision(model, revision, false);
@@ -133,7 +141,8 @@ impl WatchChecker {
         ensure!(
             same(&expected),
             "watch-atomic",
-            "{:?} at revision {revision} is told\n  {received:?}\n  expected {expected:?}",
+            "the watch on {:?} received the wrong events for revision {revision}\n  got      \
+             {received:?}\n  expected {expected:?}",
             self.range
         );
         for (expected, received) in expected.iter().zip(&received) {
@@ -143,7 +152,8 @@ impl WatchChecker {
                 received.prev_kv == expected.prev_kv
                     || received.prev_kv.is_none() && (gone || !self.prev_kv),
                 "watch-prev-kv",
-                "{:?} at revision {revision} is told {received:?}, the previous pair was {:?}",
+                "the watch on {:?} at revision {revision} received {received:?}, but the previous \
+                 key-value pair was {:?}",
                 self.range,
                 expected.prev_kv
             );
@@ -158,7 +168,8 @@ impl WatchChecker {
             return broken!(
                 "watch-bookmark",
                 format!(
-                    "{:?} is told of progress to {revision}, and was told nothing of {missing}",
+                    "the watch on {:?} received a progress notification for revision {revision}, \
+                     but missed revision {missing}",
                     self.range
                 ),
             );
@@ -175,7 +186,8 @@ impl WatchChecker {
         ensure!(
             model.was_compacted_at(compacted) && self.next < compacted,
             "watch-compacted",
-            "{:?} is canceled for a compaction at {compacted}, its next revision is {}",
+            "the watch on {:?} was wrongly canceled for a compaction at revision {compacted}; its \
+             next revision is {}",
             self.range,
             self.next
         );
@@ -199,7 +211,8 @@ pub fn check_committed(model: &Model, outs: &[WatchOut]) -> Checked {
         ensure!(
             newest <= header && header <= model.revision(),
             "watch-uncommitted",
-            "a watcher is told of {newest} under header {header}, {} is committed",
+            "a watcher received revision {newest} with header revision {header}, but the \
+             committed revision is {}",
             model.revision()
         );
     }

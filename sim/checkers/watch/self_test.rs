@@ -62,7 +62,9 @@ pub fn self_check() {
                 (2, 3) => events.truncate(1),
                 (3, 4) => events[0].kv.value = Bytes::from_static(b"other"),
                 (4, 4) => events[0].prev_kv = None,
-                (5, 5) => events[0].prev_kv.as_mut().expect("a was there").version = 7,
+                (5, 5) => {
+                    events[0].prev_kv.as_mut().expect("the key had a previous value").version = 7
+                }
                 (7, 4) => events[0].kv.version = 1,
                 (8, 3) => watch.progress(&model, 3)?,
                 (9, 4) => watch.compacted(&model, 3)?,
@@ -108,12 +110,13 @@ pub fn self_check() {
     let gone = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };
     let ops = vec![inner(RequestOp::Put(put("a", "1"))), inner(RequestOp::DeleteRange(gone))];
     let txn = TxnRequest { success: ops, ..TxnRequest::default() };
-    model.apply(&Command::Txn(txn), Term(1)).reply.expect("a put and its delete in one txn");
+    model.apply(&Command::Txn(txn), Term(1)).reply.expect("a txn can put and delete the same key");
     let last = refs(2, vec![model.events_at(2)[1].clone()]);
     let mut watch = WatchChecker::new(KeyRange::single("a"), Filters::default(), false, false, 2);
-    let early = watch.clone().events(&model, &last).expect_err("half a revision");
+    let early =
+        watch.clone().events(&model, &last).expect_err("an incomplete revision is a violation");
     assert_eq!(early.rule, "watch-atomic");
     let compact = CompactRequest { revision: 2, physical: false };
     model.apply(&Command::Compact(compact), Term(1)).reply.expect("compacts");
-    watch.events(&model, &last).expect("thinned by the compaction");
+    watch.events(&model, &last).expect("compaction may remove some events of a revision");
 }

@@ -72,7 +72,11 @@ struct Watch {
 impl fmt::Display for WatchCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let WatchCounts { events, bookmarks, compacted } = self;
-        write!(f, "{events} revisions told, {bookmarks} bookmarks, {compacted} compacted")
+        write!(
+            f,
+            "{events} revisions delivered, {bookmarks} progress notifications, {compacted} \
+             canceled by compaction"
+        )
     }
 }
 
@@ -222,7 +226,7 @@ impl Watcher {
 
     fn create_request(&mut self, at: usize) -> WatchRequest {
         self.creating.push_back((Asked::Watch(at), None));
-        let watch = self.watches[at].as_ref().expect("a watch that was just made or kept");
+        let watch = self.watches[at].as_ref().expect("the slot holds a watch");
         WatchRequest::Create(
             CreateRequest {
                 range: watch.checker.range.clone(),
@@ -279,9 +283,9 @@ impl Watcher {
             0..=4 => self.create(now).map_or(Next::Nothing, Next::WatchRequest),
             5 | 6 if !open.is_empty() => {
                 let at = open[self.rng.below(open.len() as u64) as usize];
-                let watch = self.watches[at].as_mut().expect("it is open");
+                let watch = self.watches[at].as_mut().expect("the watch is open");
                 watch.cancelling = true;
-                Next::WatchRequest(WatchRequest::Cancel(watch.id.expect("it is open")))
+                Next::WatchRequest(WatchRequest::Cancel(watch.id.expect("an open watch has an ID")))
             }
             7 | 8 => Next::WatchRequest(WatchRequest::Progress),
             9 if self.plan.breaks => Next::Leave,
@@ -337,7 +341,7 @@ impl Watcher {
             ensure!(
                 header >= self.header,
                 "watch-header",
-                "a stream's header falls from {} to {header}",
+                "a stream's header revision decreased from {} to {header}",
                 self.header
             );
             self.header = header;
@@ -347,17 +351,24 @@ impl Watcher {
             WatchOut::Refused { reason, .. } => match self.creating.pop_front() {
                 Some((_, Some(why))) if why == *reason => {}
                 other => {
-                    return broken!("watch-refused", format!("{other:?} is refused: {reason:?}"));
+                    return broken!(
+                        "watch-refused",
+                        format!("the valid request {other:?} was rejected: {reason:?}")
+                    );
                 }
             },
             WatchOut::Events { watch_id, batches, prev_kv, fragment, .. } => {
                 let Some(watch) = self.by_id(*watch_id) else {
-                    return broken!("watch-id", format!("events for watch {watch_id}, unknown"));
+                    return broken!(
+                        "watch-id",
+                        format!("received events for unknown watch {watch_id}")
+                    );
                 };
                 ensure!(
                     (*prev_kv, *fragment) == (watch.checker.prev_kv, watch.checker.fragment),
                     "watch-flags",
-                    "watch {watch_id}: previous pairs {prev_kv}, fragments {fragment}"
+                    "watch {watch_id} has flags that differ from its request: prev_kv {prev_kv}, \
+                     fragment {fragment}"
                 );
                 for refs in batches {
                     watch.checker.events(model, refs)?;
@@ -372,7 +383,12 @@ impl Watcher {
             }
             WatchOut::Progress { watch_id, revision } => {
                 let Some(watch) = self.by_id(*watch_id).filter(|w| w.progress_notify) else {
-                    return broken!("watch-id", format!("progress of watch {watch_id}, unasked"));
+                    return broken!(
+                        "watch-id",
+                        format!(
+                            "received an unexpected progress notification for watch {watch_id}"
+                        )
+                    );
                 };
                 watch.checker.progress(model, *revision)?;
                 heard.bookmarks += 1;
@@ -383,9 +399,12 @@ impl Watcher {
                     .iter()
                     .position(|w| w.as_ref().is_some_and(|w| w.id == Some(*watch_id)))
                 else {
-                    return broken!("watch-id", format!("watch {watch_id} is canceled, unknown"));
+                    return broken!(
+                        "watch-id",
+                        format!("received a cancellation for unknown watch {watch_id}")
+                    );
                 };
-                let watch = self.watches[at].as_mut().expect("it was found");
+                let watch = self.watches[at].as_mut().expect("the watch was just found");
                 match compact_revision {
                     Some(compacted) => {
                         watch.checker.compacted(model, *compacted)?;
@@ -402,7 +421,7 @@ impl Watcher {
                         ensure!(
                             watch.cancelling,
                             "watch-canceled",
-                            "watch {watch_id} is canceled by nobody"
+                            "watch {watch_id} was canceled without a request from the client"
                         );
                         self.watches[at] = None;
                     }
@@ -415,17 +434,26 @@ impl Watcher {
     fn created(&mut self, watch_id: i64, revision: i64) -> Checked {
         let at = match self.creating.pop_front() {
             Some((Asked::Watch(at), _)) => at,
-            other => return broken!("watch-created", format!("{other:?} is created")),
+            other => {
+                return broken!(
+                    "watch-created",
+                    format!("a watch was created, but the oldest pending request is {other:?}")
+                );
+            }
         };
         let watch =
             self.watches[at].as_mut().expect("a watch keeps its slot while it is being created");
         ensure!(
             watch.requested_id == 0 || watch.requested_id == watch_id,
             "watch-id",
-            "watch {} was asked for, {watch_id} is created",
+            "the client requested watch ID {}, but got {watch_id}",
             watch.requested_id
         );
-        ensure!(revision >= 1, "watch-header", "watch {watch_id} is created at {revision}");
+        ensure!(
+            revision >= 1,
+            "watch-header",
+            "watch {watch_id} was created at invalid revision {revision}"
+        );
         watch.id = Some(watch_id);
         if !watch.begun {
             watch.begun = true;
@@ -433,7 +461,7 @@ impl Watcher {
             watch.checker.begin_at(begin);
         }
         let ids: Vec<i64> = self.watches.iter().flatten().filter_map(|w| w.id).collect();
-        ensure!(all_different(&ids), "watch-id", "watches of one stream have the ids {ids:?}");
+        ensure!(all_different(&ids), "watch-id", "a stream has duplicate watch IDs: {ids:?}");
         Ok(())
     }
 
@@ -463,7 +491,7 @@ impl Watcher {
             .map(|w| {
                 let undelivered = w.checker.undelivered(model, end);
                 format!(
-                    "{:?} id {:?} next {} owed {undelivered:?}",
+                    "{:?} id {:?} next {} undelivered {undelivered:?}",
                     w.checker.range, w.id, w.checker.next
                 )
             })

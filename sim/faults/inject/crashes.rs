@@ -19,7 +19,9 @@ impl World {
 
     pub(super) fn ask_transfer(&mut self, group: GroupId, leader: usize, to: usize) {
         self.report.faults.fired(Fault::Transfer);
-        self.note(|| format!("{leader} asked to hand group {group} over to {to}"));
+        self.note(|| {
+            format!("{leader} is asked to transfer the leadership of group {group} to {to}")
+        });
         self.chaos.transfer = Some((group, to));
         let to = self.slots[to].node;
         self.deliver_after(1, leader, Action::Transfer { group, token: Token(0), to });
@@ -81,7 +83,7 @@ impl World {
             }
             None => slot.crash_at_pair = Some((pair, nth)),
         }
-        self.note(|| format!("{m} is to crash between {} and {}", pair.0, pair.1));
+        self.note(|| format!("{m} will crash between {} and {}", pair.0, pair.1));
     }
 
     /// Calls `crash_rare` on every running member when fault injection ends, if this run injects

@@ -100,10 +100,10 @@ impl World {
         ensure!(
             doing == "boot" || self.slots[m].sabotaged.is_some(),
             "storage-error",
-            "a full disk ends member {m}, {doing}: {error}"
+            "member {m} stopped because its disk is full, during {doing}: {error}"
         );
         self.report.faults.mattered(Fault::NoSpace);
-        self.note(|| format!("{m} stops while at {doing}: {error}"));
+        self.note(|| format!("{m} stops during {doing}: {error}"));
         let until_us = self.slots[m].full_until_us;
         if self.chaos.details.chance(1, 2) {
             self.slots[m].sabotaged = None;

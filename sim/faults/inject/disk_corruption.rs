@@ -179,14 +179,18 @@ impl World {
     /// Checks that a member that found damage names one of its own files, and stops it permanently.
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
-        self.note(|| format!("{m} stops while at {doing}, {}: {error}", fault.name()));
+        self.note(|| format!("{m} stops during {doing}, after {}: {error}", fault.name()));
         let named = match error {
             StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => {
                 path.starts_with(Path::new("/data"))
             }
             _ => false,
         };
-        ensure!(named, "damage-unnamed", "member {m}, {doing}: {error} names no file of its own");
+        ensure!(
+            named,
+            "damage-unnamed",
+            "member {m} failed during {doing} with an error that names none of its files: {error}"
+        );
         self.gone_damaged(m, fault);
         Ok(())
     }

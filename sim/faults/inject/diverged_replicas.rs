@@ -58,7 +58,7 @@ impl World {
         ensure!(
             matches!(has_stopped, Ok(true)),
             "older-copy",
-            "member {m} goes on with an older copy: {has_stopped:?}, {:?}",
+            "member {m} keeps running on an older copy of its disk: {has_stopped:?}, {:?}",
             lab.stopped
         );
         // For the second test, restart the member on its up-to-date data directory.
@@ -79,7 +79,7 @@ impl World {
         ensure!(
             matches!(is_named, Ok(true)),
             "differs-unnoticed",
-            "member {m} has applied something else, and nobody says so: {is_named:?}"
+            "member {m} has diverged, but no member reports it: {is_named:?}"
         );
         Ok(())
     }

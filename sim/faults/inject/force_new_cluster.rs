@@ -62,7 +62,11 @@ impl World {
         }
         let survivor = survivors[draws.below(survivors.len() as u64) as usize];
         self.report.faults.fired(Fault::StandAlone);
-        self.note(|| format!("all are lost but {survivor}, which is forced to go on alone"));
+        self.note(|| {
+            format!(
+                "all members except {survivor} are lost, and it is forced to form a new cluster"
+            )
+        });
         for m in 0..self.slots.len() {
             self.power_off(m);
             if m != survivor {
@@ -85,13 +89,14 @@ impl World {
         ensure!(
             is_back,
             "stand-alone",
-            "member {survivor} stays down after it was forced to go on"
+            "member {survivor} did not start after it was forced to form a new cluster"
         );
         let root = self.live(survivor).root();
         ensure!(
             root.members.len() + usize::from(is_corrupted("not-alone")) == 1,
             "not-alone",
-            "member {survivor} was forced to be the only one, and knows {:?}",
+            "member {survivor} was forced to form a single-member cluster, but its membership is \
+             {:?}",
             root.members
         );
         self.chaos.roster.reset_to(self.checkers.safety.committed_index(GroupId::ROOT), root);

@@ -61,12 +61,22 @@ impl World {
             disk.set_crash_after(1);
         }
         if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
-            return broken!("foreign-lab", format!("a cluster of one does not start: {error}"));
+            return broken!(
+                "foreign-lab",
+                format!("the single-member foreign cluster did not start: {error}")
+            );
         }
         let settled = lab.settle(&groups);
-        ensure!(settled == Ok(true), "foreign-lab", "a cluster of one: {settled:?}");
+        ensure!(
+            settled == Ok(true),
+            "foreign-lab",
+            "the single-member foreign cluster did not become ready: {settled:?}"
+        );
         if let Err(error) = lab.put(0, GroupId::ROOT, b"foreign", b"data") {
-            return broken!("foreign-lab", format!("a cluster of one does not write: {error}"));
+            return broken!(
+                "foreign-lab",
+                format!("a write to the single-member foreign cluster failed: {error}")
+            );
         }
         Ok(Some(Foreign { lab, disk, setup, incarnation, by }))
     }
@@ -91,7 +101,7 @@ impl World {
         slot.disk.kill_process();
         self.stop_process(m);
         self.schedule_restart(m, self.now_us + for_us);
-        self.note(|| format!("{m} is another cluster's process from now on"));
+        self.note(|| format!("{m} is replaced by a member of another cluster"));
         self.install_foreign(m, Fault::MidStream)
     }
 
@@ -114,7 +124,10 @@ impl World {
         let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
         let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
         if let Err(why) = strangers(live, foreign.lab.live(0)) {
-            return broken!("foreign-heard", format!("member {member}, foreigner at {at}: {why}"));
+            return broken!(
+                "foreign-heard",
+                format!("member {member} and the foreign member at address {at}: {why}")
+            );
         }
         // Even if the handshake were bypassed, the core must refuse a frame with the wrong
         // incarnation (data directory ID).
@@ -134,7 +147,8 @@ impl World {
             ensure!(
                 live.frames_refused() == refused + 1 && live.fingerprint() == before,
                 "foreign-heard",
-                "the core of member {member} takes a frame of the foreigner at {at}"
+                "the core of member {member} accepted a frame from the foreign member at address \
+                 {at}"
             );
         }
         let by = foreign.by;
@@ -160,7 +174,7 @@ impl World {
         ensure!(
             decode_greeting(&payload.freeze()).is_err(),
             "foreign-heard",
-            "a stream that begins in the middle is taken at {to}: {what:?}"
+            "member {to} accepted a stream that began without a handshake: {what:?}"
         );
         self.report.faults.mattered(by);
         Ok(())
@@ -178,7 +192,7 @@ impl World {
         if let Err(why) = check_wrong_cluster_id(live, FOREIGN_CLUSTER) {
             return broken!(
                 "foreign-heard",
-                format!("member {m}, spoken to with an old id: {why}")
+                format!("member {m}, contacted with another cluster's ID: {why}")
             );
         }
         if let Err(why) = check_impostors(live) {
@@ -215,7 +229,7 @@ impl World {
             ensure!(
                 live.fingerprint() == before,
                 "liar-heard",
-                "member {m} follows {from} into a term that nobody has reached"
+                "member {m} followed {from} into a term that no member has reached"
             );
         }
         Ok(())

@@ -145,7 +145,8 @@ impl World {
             ensure!(
                 !is_backwards,
                 "membership-backwards",
-                "group {group} at {index}: {kind:?} {id}"
+                "group {group} at {index}: the change {kind:?} of {id} contradicts the root \
+                 group's membership"
             );
         }
         Ok(())
@@ -160,7 +161,7 @@ impl World {
         ensure!(
             old == *root,
             "membership-equality",
-            "after {index} {node} has {root:?}, {who} has {old:?}"
+            "the root group's state at {index} differs: {node} has {root:?}, but {who} has {old:?}"
         );
         self.check_version(m, root)?;
         if index <= self.chaos.roster.index {
@@ -221,7 +222,7 @@ impl World {
                 _ => rng.between(MS, 200 * MS),
             };
             let at = self.now_us + delay;
-            self.note(|| format!("{m} is to join as {id}"));
+            self.note(|| format!("{m} will join as {id}"));
             self.schedule_restart(m, at);
         }
         Ok(())
@@ -372,7 +373,7 @@ impl World {
             self.report.faults.fired(Fault::AskedTwice);
         }
         self.report.faults.fired(fault);
-        self.note(|| format!("{asked:?} asked to change the membership: {change:?}"));
+        self.note(|| format!("{asked:?} are asked to change the membership: {change:?}"));
         let mut tokens = Vec::new();
         for (nth, m) in asked.into_iter().enumerate() {
             // Sometimes delay the duplicate request, so that it can arrive after a change of
@@ -498,7 +499,7 @@ impl World {
             }
             Fault::RollingRestart => self.rolling_restart(),
             Fault::RemovedReturns => self.removed_returns(),
-            other => unreachable!("{} is not about members", other.name()),
+            other => unreachable!("{} is not a membership fault", other.name()),
         }
     }
 
@@ -655,7 +656,11 @@ impl World {
             if away.is_empty() {
                 return Ok(());
             }
-            ensure!(self.now_us < end, "no-service", "keyspaces stay away: {away:?}");
+            ensure!(
+                self.now_us < end,
+                "no-service",
+                "keyspaces did not return to the serving phase in time: {away:?}"
+            );
             for (group, _) in away.into_iter().filter(|(_, phase)| *phase == Phase::Suspended) {
                 self.propose_root_after(1, Fault::GroupSuspend, in_phase(group, Phase::Serving));
             }
@@ -672,7 +677,7 @@ impl World {
         let m = up[self.chaos.roster.rng.below(up.len() as u64) as usize];
         self.chaos.roster.tokens += 1;
         let token = Token(self.chaos.roster.tokens);
-        self.note(|| format!("{m} asked: {command:?}"));
+        self.note(|| format!("{m} is asked to propose {command:?}"));
         self.deliver_after(delay, m, Action::ProposeCluster { token, command });
     }
 
@@ -691,7 +696,7 @@ impl World {
         let gone = |m: &usize| self.slots[*m].condition == Condition::Gone(Gone::Removed);
         let Some(m) = (0..self.slots.len()).find(gone) else { return };
         self.report.faults.fired(Fault::RemovedReturns);
-        self.note(|| format!("{m} was removed and returns"));
+        self.note(|| format!("{m} is restarted after its removal"));
         self.slots[m].condition = Condition::Down;
         self.schedule_restart(m, self.now_us);
     }

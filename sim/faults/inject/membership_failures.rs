@@ -72,7 +72,9 @@ impl World {
         silent.extend(non_root.iter().filter(|group| {
             !decides(&wanted) && !self.checkers.safety.confs.active(**group).iter().any(decides)
         }));
-        self.note(|| format!("{down:?} go down while group 1 is joint: {conf:?}"));
+        self.note(|| {
+            format!("{down:?} go down while the root group is in a joint configuration: {conf:?}")
+        });
         self.begin_phase(Phase::Loss, &down, down_us);
         self.checkers.history.quorum_lost_in(self.now_us, silent);
     }

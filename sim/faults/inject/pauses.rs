@@ -82,7 +82,9 @@ impl World {
         if let Some(for_us) =
             self.draw_stall(m, Fault::LogStall, if enters_term { 5 } else { one_in })
         {
-            self.note(|| format!("{m}: the sync of its log takes {for_us} us, its core goes on"));
+            self.note(|| {
+                format!("{m}: a WAL sync takes {for_us} us, while its core keeps running")
+            });
             self.slots[m].log_stalled_until_us = self.now_us + for_us;
         }
     }
@@ -92,7 +94,11 @@ impl World {
     pub fn stall_apply(&mut self, m: usize) {
         let one_in = [50, 500, 3_000][self.plan.stream("apply-stalls").below(3) as usize];
         if let Some(for_us) = self.draw_stall(m, Fault::ApplyStall, one_in) {
-            self.note(|| format!("{m}: applies nothing for {for_us} us, its core goes on"));
+            self.note(|| {
+                format!(
+                    "{m}: the apply worker stalls for {for_us} us, while its core keeps running"
+                )
+            });
             self.slots[m].apply_stalled_until_us = self.now_us + for_us;
         }
     }
@@ -113,7 +119,7 @@ impl World {
 
     /// Stalls the WAL sync that is about to start for `for_us`, blocking the core.
     pub fn stall(&mut self, m: usize, for_us: u64) {
-        self.note(|| format!("{m}: the sync of its log takes {for_us} us"));
+        self.note(|| format!("{m}: a WAL sync takes {for_us} us"));
         self.slots[m].stalled_until_us = self.now_us + for_us;
         self.after(for_us, Event::Wake { m });
     }

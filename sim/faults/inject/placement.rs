@@ -78,7 +78,8 @@ impl World {
                 conf.members().iter().all(|id| it.holders.contains(id))
                     && !is_corrupted("copy-dropped"),
                 "copy-dropped",
-                "group {group} has {conf:?}, and {it:?}"
+                "group {group} has a member without a replica: the configuration is {conf:?}, and \
+                 the placement is {it:?}"
             );
         }
         Ok(())
@@ -96,7 +97,12 @@ impl World {
             if wrong.is_none() && before == *root {
                 break;
             }
-            ensure!(self.now_us < end, "misplaced", "{wrong:?} with {:?}", root.catalogue.sites);
+            ensure!(
+                self.now_us < end,
+                "misplaced",
+                "placement did not settle in time; misplaced keyspace: {wrong:?}, members: {:?}",
+                root.catalogue.sites
+            );
         }
         Ok(())
     }
@@ -130,7 +136,7 @@ impl World {
         let dies = holders.find(|id| self.has_quorum_without(&[**id].into())).copied();
         drop(holders);
         let Some(m) = dies.and_then(|id| self.index_of(CLUSTER, id)) else { return Ok(()) };
-        self.note(|| format!("{m} dies with its copies"));
+        self.note(|| format!("{m} is lost with its replicas"));
         self.power_off(m);
         self.wait_for_placement()?;
         self.schedule_restart(m, self.now_us + 1);

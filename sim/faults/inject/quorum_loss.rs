@@ -190,7 +190,7 @@ impl World {
     pub fn end_phase(&mut self) -> Checked {
         let Some(phase) = self.service.phase.take() else { return Ok(()) };
         let acks = self.service.acks.clone();
-        self.note(|| format!("phase {phase:?} ends, answered {acks:?}"));
+        self.note(|| format!("phase {phase:?} ends; answered calls: {acks:?}"));
         if phase == Phase::Loss {
             self.checkers.history.quorum_restored();
             if self.chaos.is_on {
@@ -215,16 +215,16 @@ impl World {
             ensure!(
                 self.service.acks.get(&group).is_some_and(|n| *n > 0),
                 "no-service",
-                "group {group} has answered nothing that began within ten election timeouts although \
-                 a quorum is up and connected ({phase:?})"
+                "group {group} answered no call that began within ten election timeouts, although \
+                 a quorum is up and connected (phase {phase:?})"
             );
             ensure!(
                 self.may_refuse_writes()
                     || !self.service.asked_write.contains(&group)
                     || self.service.wrote.contains(&group),
                 "no-service",
-                "group {group} answers reads and has taken no write that began within ten election \
-                 timeouts although a quorum is up and connected ({phase:?})"
+                "group {group} answers reads, but accepted no write that began within ten \
+                 election timeouts, although a quorum is up and connected (phase {phase:?})"
             );
         }
         self.net.set_calm(false);

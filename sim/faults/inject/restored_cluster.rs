@@ -64,7 +64,12 @@ impl World {
         let source = match self.source(survivor, &lost, from) {
             Ok(Some(source)) => source,
             Ok(None) => return Ok(()),
-            Err(error) => return broken!("restore", format!("{from:?} of {survivor}: {error}")),
+            Err(error) => {
+                return broken!(
+                    "restore",
+                    format!("cannot read the {from:?} backup of member {survivor}: {error}")
+                );
+            }
         };
         let n = self.plan.members;
         let urls: Vec<Vec<String>> =
@@ -99,7 +104,7 @@ impl World {
             }
             let process = self.processes + 1;
             if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
-                return broken!("restore", format!("a restored member does not start: {error}"));
+                return broken!("restore", format!("a restored member did not start: {error}"));
             }
             setups.push((setup, incarnation));
             disks.push(disk);
@@ -113,7 +118,9 @@ impl World {
         }
         match lab.settle(&awaited) {
             Ok(true) => {}
-            Ok(false) => return broken!("restore-no-service", "no leader in a restored cluster"),
+            Ok(false) => {
+                return broken!("restore-no-service", "the restored cluster elected no leader");
+            }
             Err(error) => return broken!("restore", error),
         }
         for &group in &groups {
@@ -126,7 +133,8 @@ impl World {
             ensure!(
                 answer.is_ok() == (phase == Phase::Serving && !has_alarm),
                 "restore-no-service",
-                "group {group}, {phase:?}: {answer:?}"
+                "group {group} of the restored cluster is in phase {phase:?}, but a put returned \
+                 {answer:?}"
             );
         }
         self.report.trace.word(lab.live(0).fingerprint());
@@ -144,7 +152,8 @@ impl World {
             ensure!(
                 matches!(booted, Err(BootError::OtherCluster { .. })),
                 "other-cluster-dir",
-                "a member of {cluster} starts on a directory of the cluster it was restored from"
+                "a member of restored cluster {cluster} was not refused on a data directory of \
+                 the original cluster"
             );
         }
         self.report.faults.mattered(Fault::Restored);
@@ -210,7 +219,12 @@ impl World {
                 let model = self.checkers.history.model(group);
                 let found = match lab.live(m).contents(group, &everything) {
                     Ok(found) => found,
-                    Err(error) => return broken!("restore", format!("a first read: {error}")),
+                    Err(error) => {
+                        return broken!(
+                            "restore",
+                            format!("the first read from a restored member failed: {error}")
+                        );
+                    }
                 };
                 let revision = found.1 + i64::from(is_corrupted("restored-content"));
                 // The model has only the entries that some member has applied. A restore that
@@ -220,21 +234,23 @@ impl World {
                 ensure!(
                     !ahead || from == From::Directory,
                     "restored-content",
-                    "{from:?}: group {group} ends at revision {revision}, {} was committed",
+                    "restore from {from:?}: group {group} is at revision {revision}, but the \
+                     committed revision was {}",
                     model.revision()
                 );
                 ensure!(
                     ends.is_empty() || ends.contains(&(group, revision)),
                     "restored-content",
-                    "{from:?}: group {group} is at {revision}, told was {ends:?}"
+                    "restore from {from:?}: group {group} is at revision {revision}, but the \
+                     restore reported {ends:?}"
                 );
                 if revision >= model.compacted() && !ahead {
                     let expected = model.range_at(&everything, revision);
                     ensure!(
                         found.0 == expected,
                         "restored-content",
-                        "{from:?}: member {m} group {group} at {revision} has {:?}\n  expected \
-                         {expected:?}",
+                        "restore from {from:?}: member {m} group {group} at revision {revision} \
+                         has {:?}\n  expected {expected:?}",
                         found.0
                     );
                 }
@@ -242,7 +258,8 @@ impl World {
                     lab.live(m).hash_kv(group) == lab.live(0).hash_kv(group)
                         && lab.live(m).leases(group) == lab.live(0).leases(group),
                     "restored-content",
-                    "{from:?}: members 0 and {m} of one restored cluster differ in group {group}"
+                    "restore from {from:?}: members 0 and {m} of the restored cluster differ in \
+                     group {group}"
                 );
             }
         }
@@ -257,7 +274,10 @@ impl World {
                 if let Err(why) = strangers(old, lab.live(n)) {
                     return broken!(
                         "foreign-heard",
-                        format!("old member {m}, new member {n}: {why}"),
+                        format!(
+                            "member {m} of the original cluster and member {n} of the restored \
+                             cluster: {why}"
+                        ),
                     );
                 }
             }
@@ -344,6 +364,6 @@ pub(super) fn restore_maybe_crashing(
     match attempt() {
         Ok(end) => Ok(Some(end)),
         Err(RestoreError::Exists { .. }) => Ok(None),
-        Err(error) => Err(format!("{error}, after {first:?}")),
+        Err(error) => Err(format!("{error}; the interrupted first attempt returned {first:?}")),
     }
 }

@@ -90,7 +90,7 @@ impl World {
         let series = || -> Result<Box<dyn RestoreSource>, RestoreError> {
             let disk: Arc<dyn Disk> = Arc::new(past.base.clone());
             let Source::Snapshot(base) = backup::open(&disk, Path::new(SNAPSHOT))? else {
-                unreachable!("it was written as a snapshot")
+                unreachable!("the backup was written as a snapshot")
             };
             let after = vec![past.after.clone()];
             Ok(Box::new(Series { base, after: Box::new(after.into_iter().map(Ok)) }))
@@ -140,7 +140,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     let incarnation = Incarnation(draws.next_u64() | 1);
     lab.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
     if !lab.settle(&groups)? {
-        return Err("a member alone does not lead".to_owned());
+        return Err("the only member did not become leader".to_owned());
     }
     let mut past = Past {
         base: MemDisk::new(0),
@@ -184,7 +184,7 @@ impl Past {
             }
             let proposal = decode_proposal(&entry.data).expect("an applied entry decodes");
             let AnyCommand::Keyspace(command) = &proposal.command else { continue };
-            let model = self.models.get_mut(&group).expect("one of the groups");
+            let model = self.models.get_mut(&group).expect("every group has a model");
             let by = proposal.caller.as_ref();
             let outcome = model.apply_for(by, command, entry.index, entry.term);
             let (reply, revision) = (outcome.reply, outcome.revision);

@@ -134,7 +134,7 @@ impl World {
 
     /// Installs a release for the member's next start.
     fn install(&mut self, m: usize, supported: ClusterVersion) {
-        self.note(|| format!("{m} gets the binary of version {supported}"));
+        self.note(|| format!("{m} is given a binary that supports cluster version {supported}"));
         self.slots[m].setup.binary.supported = supported;
         if supported == NEW {
             self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
@@ -219,7 +219,11 @@ impl World {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
         let negotiates =
             matches!(message, NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. });
-        ensure!(is_known || negotiates, "version-gate", "member {to} is too old for {message:?}");
+        ensure!(
+            is_known || negotiates,
+            "version-gate",
+            "member {to} runs a release that is too old for {message:?}"
+        );
         Ok(is_known)
     }
 
@@ -240,7 +244,7 @@ impl World {
                         AnyCommand::Root(ClusterCommand::SetClusterVersion { .. })
                     ),
                 "version-gate",
-                "member {m} is too old for entry {}: {command:?}",
+                "member {m} runs a release that is too old for entry {}: {command:?}",
                 entry.index
             );
         }
@@ -253,7 +257,7 @@ impl World {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
             "version-gate",
-            "member {m} is too old for cluster version {}",
+            "member {m} runs a release that is too old for cluster version {}",
             root.version
         );
         let before = self.chaos.roster.root.clone();
@@ -268,7 +272,8 @@ impl World {
             ensure!(
                 required == [root.version; 2] || slot.wiped || slot.damaged.is_some(),
                 "version-unprepared",
-                "the cluster version is {}, and the directory of {id} requires {required:?}",
+                "the cluster version is {}, but the data directory of {id} requires only \
+                 {required:?}",
                 root.version
             );
         }
@@ -295,7 +300,8 @@ impl World {
         ensure!(
             !binary.hold && self.now_us >= upgraded_us + delay_us,
             "rollback-lost",
-            "member {m} with {binary:?} has prepared unasked; it was upgraded at {upgraded_us} us"
+            "member {m} with {binary:?} gave up the ability to roll back without a request; it \
+             was upgraded at {upgraded_us} us"
         );
         Ok(())
     }
@@ -325,7 +331,7 @@ impl World {
         ensure!(
             (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
             "not-finalized",
-            "all members run the new release, and the cluster version stays {OLD}"
+            "all members run the new release, but the cluster version is still {OLD}"
         );
         Ok(())
     }

@@ -125,7 +125,13 @@ impl World {
                     return Ok(false);
                 }
                 if wiped {
-                    return broken!("wiped-accepted", format!("{from} and {to} shake hands"));
+                    return broken!(
+                        "wiped-accepted",
+                        format!(
+                            "members {from} and {to} completed a handshake, although one of them \
+                             was wiped"
+                        )
+                    );
                 }
                 for (knows, other) in [(from, b), (to, a)] {
                     let removed =
@@ -133,7 +139,8 @@ impl World {
                     ensure!(
                         !removed,
                         "removed-accepted",
-                        "member {knows} has applied the removal of {other} and shakes hands"
+                        "member {knows} has applied the removal of {other}, but accepted its \
+                         handshake"
                     );
                 }
                 self.net.connect(from, to, processes);
@@ -167,7 +174,7 @@ impl World {
                         ensure!(
                             self.is_removed(m),
                             "handshake-refused",
-                            "{by} takes member {m} for removed"
+                            "{by} refused member {m} as removed, but it was not removed"
                         );
                         is_removal = true;
                         let agreed = self.live(m).is_refused_by(by) || !self.chaos.is_on;
@@ -181,7 +188,10 @@ impl World {
                 if !wiped {
                     return broken!(
                         "handshake-refused",
-                        format!("{from} refuses {to}: {here:?}; {to} refuses {from}: {there:?}"),
+                        format!(
+                            "a handshake between valid members failed; {from} about {to}: \
+                             {here:?}; {to} about {from}: {there:?}"
+                        ),
                     );
                 }
                 self.report.faults.mattered(Fault::Wipe);

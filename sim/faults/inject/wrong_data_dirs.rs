@@ -53,14 +53,18 @@ impl World {
                 ensure!(
                     text.contains(&ours.to_string()) && text.contains(&theirs.to_string()),
                     "cluster-id-untold",
-                    "member {m} refuses a directory of {theirs}, and says: {text}"
+                    "member {m} refused a data directory of cluster {theirs} without naming both \
+                     cluster IDs: {text}"
                 );
             }
             Err(error) => return broken!("other-cluster-dir", format!("member {m}: {error}")),
             Ok(_) => {
                 return broken!(
                     "other-cluster-dir",
-                    format!("member {m} ({node}) of {ours} starts on a directory of {theirs}"),
+                    format!(
+                        "member {m} ({node}) of cluster {ours} started on a data directory of \
+                         cluster {theirs}"
+                    ),
                 );
             }
         }
@@ -70,7 +74,7 @@ impl World {
         ensure!(
             contents(&disk) == before,
             "refused-dir-changed",
-            "member {m} has changed the directory of {theirs} that it refused"
+            "member {m} changed the data directory of cluster {theirs} that it refused"
         );
         // Also test the reverse: the other cluster's settings with this member's directory.
         let own = self.slots[m].disk.fork();
@@ -85,13 +89,14 @@ impl World {
         ensure!(
             matches!(verdict, Err(BootError::OtherCluster { .. })),
             "other-cluster-dir",
-            "a member of {theirs} on the directory of member {m} of {ours}: {verdict:?}"
+            "a member of cluster {theirs} was not refused for its cluster ID on the data \
+             directory of member {m} of cluster {ours}: {verdict:?}"
         );
         let after = contents(&own);
         ensure!(
             after == before,
             "refused-dir-changed",
-            "a member of {theirs} has changed the directory of member {m}: {:?}",
+            "a member of cluster {theirs} changed the data directory of member {m}: {:?}",
             changed_files(&before, &after)
         );
         self.report.faults.mattered(Fault::OtherClusterDir);
@@ -123,13 +128,14 @@ impl World {
                     if (expected, found) == (ours, theirs)
             ),
             "other-member-dir",
-            "member {m} ({ours}) on the directory of {other} ({theirs}): {:?}",
+            "member {m} ({ours}) was not refused for its member ID on the data directory of \
+             member {other} ({theirs}): {:?}",
             booted.err()
         );
         ensure!(
             contents(&disk) == before,
             "refused-dir-changed",
-            "member {m} has changed the directory of {other}"
+            "member {m} changed the data directory of member {other}"
         );
         self.report.faults.mattered(Fault::OtherMemberDir);
         Ok(())
@@ -206,8 +212,8 @@ impl World {
                 ensure!(
                     there == own && gone.values().all(is_untouched),
                     "older-store",
-                    "member {m} with an older store comes up with {there:?} and the destroyed \
-                     {:?}, with its own with {own:?}",
+                    "member {m} recovered {there:?} and the destroyed groups {:?} from an older \
+                     store file, but {own:?} from its current one",
                     ends(gone)
                 );
                 // The WAL had everything that the old store lacks.
@@ -222,7 +228,10 @@ impl World {
             // The member could not start from its current directory either.
             (Err(_), _) => {}
             (Ok(_), Err(error)) => {
-                return broken!("older-store", format!("member {m} with an older store: {error}"));
+                return broken!(
+                    "older-store",
+                    format!("member {m} failed to start with an older store file: {error}")
+                );
             }
         }
         Ok(())

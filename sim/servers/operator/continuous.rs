@@ -88,7 +88,7 @@ impl Connector for Client {
         endpoint: &'a str,
         keyspace: Option<&'a str>,
     ) -> BoxFutureRef<'a, Result<Connection, String>> {
-        let channel = self.channel(endpoint.parse().expect("one of `endpoints`"));
+        let channel = self.channel(endpoint.parse().expect("the endpoint is one of `endpoints`"));
         Box::pin(async move {
             Ok(Connection::new(
                 keyspace.into_iter().fold(channel, |channel, name| channel.within(name)),
@@ -173,7 +173,7 @@ impl Backup {
 
     fn location(&self, disk: Arc<dyn Disk>) -> Location {
         let scratch = Path::new("/scratch");
-        disk.create_dir_all(scratch).expect("the disk works");
+        disk.create_dir_all(scratch).expect("this disk has no faults");
         Location { store: self.bucket.clone(), disk, scratch: scratch.to_path_buf() }
     }
 
@@ -275,7 +275,11 @@ impl Backup {
         let listed = continuous::list(&location).await.unwrap_or_default();
         if listed.len() > 1 && at_ms.is_none() {
             let unnamed = continuous::prepare(&location, &Selection::default()).await;
-            ensure!(unnamed.is_err(), "operator-state", "{what} picks a history without asking");
+            ensure!(
+                unnamed.is_err(),
+                "operator-state",
+                "{what} chose one of several timelines, although none was specified"
+            );
         }
         let covers = |ranges: &[(u64, u64)]| {
             at_ms.is_some_and(|ms| ranges.iter().any(|&(from, to)| (from..=to).contains(&ms)))
@@ -319,7 +323,7 @@ impl Backup {
                         restore_source(&disk, &mut source, false, config)
                             .map_err(|it| it.to_string())
                     });
-                is_usable("a history that `verify` accepts", restored.is_ok(), &restored.err())?;
+                is_usable("a timeline that `verify` accepts", restored.is_ok(), &restored.err())?;
             }
         }
         Ok(())

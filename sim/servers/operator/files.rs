@@ -81,8 +81,9 @@ impl Operator {
         let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
         // Pause between chunks only until the file's initial length is copied. Otherwise the member
         // might extend the file faster than it is copied.
-        let len = file.len().expect("the disk works") as usize;
-        while let read @ 1.. = file.read_at(&mut chunk, copy.len() as u64).expect("the disk works")
+        let len = file.len().expect("this disk has no faults") as usize;
+        while let read @ 1.. =
+            file.read_at(&mut chunk, copy.len() as u64).expect("this disk has no faults")
         {
             copy.extend(&chunk[..read]);
             if copy.len() < len {

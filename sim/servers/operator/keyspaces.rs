@@ -52,7 +52,8 @@ async fn write_steadily(
         ensure!(
             revision == number as i64 + 2,
             "operator-state",
-            "write {number} to {name} is answered at revision {revision} by member {host}"
+            "write {number} to {name} was acknowledged at the wrong revision {revision} by member \
+             {host}"
         );
         // Record the revision only if `host` can never serve an older one later. With two replicas
         // it can: a member without a replica relays reads to either of them, and one may lag.

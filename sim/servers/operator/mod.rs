@@ -121,7 +121,13 @@ pub async fn run(world: Arc<World>) -> Checked {
         world.recorder.note(|| format!("operator: {step:?}"));
         checked = match race(operator.step(step), world.sleep_us(STEP_US_MAX)).await {
             First::A(checked) => checked,
-            First::B(()) => broken!("no-service", format!("{step:?} hangs\n  {}", world.states())),
+            First::B(()) => broken!(
+                "no-service",
+                format!(
+                    "the operator's step {step:?} did not finish in time\n  {}",
+                    world.states()
+                )
+            ),
         };
         if checked.is_err() || world.recorder.is_broken() {
             break;

@@ -112,7 +112,7 @@ impl Keyspace {
     fn explain(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
         if !self.created.is_possible(window) || self.deleted.is_some_and(|it| it.is_certain(window))
         {
-            return Err("it did not exist then".to_string());
+            return Err("the keyspace did not exist at that time".to_string());
         }
         let count = |holds: fn(&Span, Window) -> bool| {
             self.writes.iter().take_while(|(_, span)| holds(span, window)).count()
@@ -120,14 +120,18 @@ impl Keyspace {
         let (least, most) = (count(Span::is_certain), count(Span::is_possible));
         let writes = observed.revision as usize - 1;
         if !(least..=most).contains(&writes) {
-            return Err(format!("its revision was {} to {}", least + 1, most + 1));
+            return Err(format!(
+                "the keyspace's revision was between {} and {} at that time",
+                least + 1,
+                most + 1
+            ));
         }
         if observed.rows != self.rows(writes) {
-            return Err(format!("that revision held {:?}", self.rows(writes)));
+            return Err(format!("the keyspace held {:?} at that revision", self.rows(writes)));
         }
         if (observed.quota_bytes, observed.replicas) != (self.quota_bytes, self.replicas) {
             return Err(format!(
-                "its quota was {}, its replicas {}",
+                "the keyspace had a quota of {} bytes and {} replicas",
                 self.quota_bytes, self.replicas
             ));
         }
@@ -175,7 +179,10 @@ impl History {
             |name: &String| missing.contains(name) || observed.iter().any(|it| it.name == *name);
         let lost = |it: &&Keyspace| it.exists_certainly(window) && !is_accounted_for(&it.name);
         if let Some(lost) = self.keyspaces.iter().find(lost) {
-            return Err(format!("keyspace {} is lost, and nothing said so", lost.name));
+            return Err(format!(
+                "keyspace {} is missing, but was not reported as missing",
+                lost.name
+            ));
         }
         let explain = |observed: &Observed| {
             let namesakes = self.keyspaces.iter().filter(|it| it.name == observed.name);
@@ -186,7 +193,10 @@ impl History {
                     Err(objection) => objections.push(objection),
                 }
             }
-            Err(format!("{observed:?}\n  was no state in {window:?}: {objections:?}"))
+            Err(format!(
+                "{observed:?}\n  matches no state of the keyspace during {window:?}: \
+                 {objections:?}"
+            ))
         };
         observed.iter().map(explain).collect()
     }
@@ -209,7 +219,12 @@ pub fn check_state(
             Err(objection) => objections.push(objection),
         }
     }
-    ensure!(false, "operator-state", "{step} in {window:?}:\n  {}", objections.join("\n  "));
+    ensure!(
+        false,
+        "operator-state",
+        "{step} matches no state of the cluster during {window:?}:\n  {}",
+        objections.join("\n  ")
+    );
     Ok(Vec::new())
 }
 

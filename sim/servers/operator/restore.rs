@@ -42,12 +42,12 @@ pub fn is_unchanged(what: &str, before: &Files, disk: &MemDisk) -> Checked {
     let after = Files::of(disk);
     let differs = |path: &&PathBuf| before.0.get(*path) != after.0.get(*path);
     let changed: Vec<&PathBuf> = before.0.keys().chain(after.0.keys()).filter(differs).collect();
-    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed and changed {changed:?}");
+    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed, but changed {changed:?}");
     Ok(())
 }
 
 pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
-    ensure!(is_accepted, "operator-refused", "{what} is refused: {error:?}");
+    ensure!(is_accepted, "operator-refused", "{what} was refused: {error:?}");
     Ok(())
 }
 
@@ -64,14 +64,14 @@ pub fn self_check() {
 }
 
 pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
-    let directory = path.parent().expect("an absolute path");
+    let directory = path.parent().expect("the path is absolute");
     let written = disk.create_dir_all(directory).and_then(|()| {
         let file = Disk::open(disk, path, OpenMode::CreateNew)?;
         file.write_at(&[contents], 0)?;
         file.sync_data()?;
         disk.sync_dir(directory)
     });
-    written.expect("the disk works");
+    written.expect("this disk has no faults");
 }
 
 /// A backup that the operator can restore from.
@@ -93,11 +93,13 @@ fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     let path = Path::new("/data/member/snap/db");
     let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
     let store = store.expect("a restored store opens");
-    let root =
-        ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE))).expect("it has a root");
+    let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))
+        .expect("the store has a root group");
     let observe = |group: GroupId| {
-        let view = quorate::kv::mvcc::Keyspace::open(group, &store).expect("it is listed").view();
-        let rows = view.range(&everything()).expect("it can be read").kvs;
+        let view = quorate::kv::mvcc::Keyspace::open(group, &store)
+            .expect("a listed keyspace opens")
+            .view();
+        let rows = view.range(&everything()).expect("a restored keyspace can be read").kvs;
         let listed = root.catalogue.groups.get(&group);
         Observed {
             name: listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string(),
@@ -146,7 +148,11 @@ impl Operator {
         let mut outcome = restore(false);
         if let Ok(report) = &outcome {
             let missing = &report.missing;
-            ensure!(missing.is_empty(), "operator-state", "{what} succeeds without {missing:?}");
+            ensure!(
+                missing.is_empty(),
+                "operator-state",
+                "{what} succeeded, but lacks {missing:?}"
+            );
         }
         if file.kind != Kind::Snapshot && matches!(outcome, Err(RestoreError::Incomplete { .. })) {
             is_unchanged(&what, &before, disk)?;
@@ -162,7 +168,11 @@ impl Operator {
             }
         };
         let restored = Files::of(disk);
-        ensure!(restore(true).is_err(), "operator-state", "{what} overwrites a restored member");
+        ensure!(
+            restore(true).is_err(),
+            "operator-state",
+            "{what} overwrote a member that was already restored"
+        );
         is_unchanged(&format!("{what}, repeated,"), &restored, disk)?;
         Ok(Some(Restored { what, window: file.window, report }))
     }
@@ -183,7 +193,11 @@ impl Operator {
         let observed = observe_store(disk);
         let found: Vec<i64> = observed.iter().map(|it| it.revision).collect();
         let reported: Vec<i64> = report.keyspaces.iter().map(|it| it.revision).collect();
-        ensure!(found == reported, "operator-state", "{what} yields {found:?} and says {report:?}");
+        ensure!(
+            found == reported,
+            "operator-state",
+            "{what} yielded {found:?}, but reported {report:?}"
+        );
         let missing: Vec<String> = report.missing.into_iter().map(|it| it.name).collect();
         self.world.recorder.mattered(Fault::Operator);
         check_state(&what, &lock(&self.histories), window, &observed, &missing).map(Some)

@@ -14,7 +14,7 @@ fn model() -> Model {
     let mut model = Model::default();
     for value in ["a", "b"] {
         let put = PutRequest { key: "k".into(), value: value.into(), ..PutRequest::default() };
-        model.apply(&Command::Put(put), Term(1)).reply.expect("a put");
+        model.apply(&Command::Put(put), Term(1)).reply.expect("the put succeeds");
     }
     model
 }

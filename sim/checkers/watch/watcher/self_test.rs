@@ -27,7 +27,8 @@ fn receive(watcher: &mut Watcher, out: WatchOut) -> Checked {
 /// Returns a watcher with one established watch.
 fn watching() -> Watcher {
     let mut watcher = asking();
-    receive(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 }).expect("as asked");
+    receive(&mut watcher, WatchOut::Created { watch_id: ID, revision: 5 })
+        .expect("the watch is created as requested");
     watcher
 }
 
@@ -60,7 +61,7 @@ pub fn self_check() {
     control("watch-id", |corrupt| receive(&mut watching(), events(ID + i64::from(corrupt), true)));
     control("watch-canceled", |corrupt| {
         let mut watcher = watching();
-        watcher.by_id(ID).expect("it is there").cancelling = !corrupt;
+        watcher.by_id(ID).expect("the watch exists").cancelling = !corrupt;
         let canceled = WatchOut::Canceled { watch_id: ID, compact_revision: None, revision: 5 };
         receive(&mut watcher, canceled)
     });
