@@ -1,7 +1,7 @@
 //! One-line descriptions of etcd's requests and responses. Anything without a specific format
 //! falls back to its `Debug` text, so that new variants still appear.
 
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use bytes::Bytes;
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::lease_messages::LeaseMessage;

@@ -10,8 +10,11 @@
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
 mod checkers;
+mod coverage;
 mod describe;
 mod faults;
+mod isolation;
+mod job;
 mod plan;
 mod runner;
 mod servers;

@@ -1,7 +1,7 @@
 //! The final checks of a run. All faults are healed, all members catch up, and all data is read.
 //! Then every member loses power at once, and all data is read again.
 
-use super::history::Call;
+use super::call::Call;
 use super::invariants::is_corrupted;
 use super::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;

@@ -242,7 +242,8 @@ macro_rules! ensure {
     ($cond:expr, $rule:literal, $($arg:tt)+) => {
         if !$cond && !$crate::checkers::invariants::is_rule_disabled($rule) {
             let rule = $crate::checkers::invariants::rule!($rule);
-            return Err($crate::checkers::raft::Violation { rule, detail: format!($($arg)+) });
+            let detail = format!($($arg)+);
+            return Err(quorate_dst::kit::invariants::Violation { rule, detail });
         }
     };
 }

@@ -6,7 +6,7 @@
 //! themselves, and writes must succeed. Runs with the `no-space` fault first do a similar check on
 //! disks that another program has filled.
 
-use super::history::Call;
+use super::call::Call;
 use super::invariants::is_corrupted;
 use super::raft::{Checked, ensure};
 use crate::faults::Fault;

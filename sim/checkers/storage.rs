@@ -7,20 +7,19 @@
 //! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,
 //! the member must be able to recover all data from the older checkpoint.
 
+use super::older_checkpoint::without_newest_meta;
 use super::raft::{Checked, ensure};
 use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
-use quorate::kv::types::{GroupId, LogIndex, StorageError};
+use quorate::kv::types::{GroupId, LogIndex};
 use quorate_engine::apply::meta::GroupMeta;
-use quorate_engine::io::{Disk, MemDisk};
-use quorate_storage::btree::{Store, StoreOptions};
+use quorate_engine::io::Disk;
+use quorate_storage::btree::StoreOptions;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
-use quorate_storage::wal::{GroupLog, Record};
+use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
-const PAGE: u64 = 4096;
 /// A WAL of up to this many segments always passes the size check. A larger one may be at most
 /// `SLACK` times the size of the data that it must keep.
 const SEGMENTS_FREE: usize = 4;
@@ -137,7 +136,7 @@ impl World {
         }
         let there = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let options = StoreOptions { cache_bytes: self.plan.cache_bytes };
-        let found = without_newest_meta(&there, options, None);
+        let found = without_newest_meta(&there, Path::new(STORE), options, None);
         ensure!(found.is_ok(), "older-checkpoint", "member {m}: {}", found.unwrap_err());
         Ok(())
     }
@@ -146,61 +145,4 @@ impl World {
 fn applied(metas: &BTreeMap<GroupId, bytes::Bytes>, group: GroupId) -> Option<LogIndex> {
     let meta = GroupMeta::decode(metas.get(&group)?, Path::new(STORE)).ok()?;
     Some(meta.applied)
-}
-
-/// Erases the newest meta page, and verifies the previous checkpoint and that `logs` continue from
-/// it. This modifies `disk`, which must be a copy.
-pub fn without_newest_meta(
-    disk: &MemDisk,
-    options: StoreOptions,
-    logs: Option<&BTreeMap<GroupId, GroupLog>>,
-) -> Result<(), String> {
-    let path = Path::new(STORE);
-    let arc: Arc<dyn Disk> = Arc::new(disk.clone());
-    let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;
-    let (checkpoint, metas) = (newest.checkpoint(), newest.group_metas());
-    drop(newest);
-    disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
-    let older = match Store::open(arc, path, options) {
-        Ok(older) => older,
-        // The remaining meta page is invalid, after a torn write. There is no older checkpoint to
-        // verify.
-        Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
-            return Ok(());
-        }
-        Err(error) => {
-            return Err(format!(
-                "the store does not open without checkpoint {checkpoint}: {error}"
-            ));
-        }
-    };
-    if older.checkpoint() + 1 != checkpoint {
-        return Ok(());
-    }
-    let report = older.verify().map_err(|error| error.to_string())?;
-    if !report.problems.is_empty() {
-        return Err(format!(
-            "checkpoint {} fails verification (the newest is {checkpoint}): {:?}",
-            older.checkpoint(),
-            report.problems
-        ));
-    }
-    let held = older.group_metas();
-    for (group, log) in logs.into_iter().flatten() {
-        let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
-        let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
-        let (old, new) = (decode(old)?, decode(new)?);
-        // A gap between the older checkpoint and the log is allowed only if a Raft snapshot was
-        // installed since that checkpoint.
-        if log.start.0 > old.applied && new.installed.0 <= old.applied {
-            return Err(format!(
-                "group {group}: the Raft log begins after {}, but checkpoint {} has applied only \
-                 {}",
-                log.start.0,
-                older.checkpoint(),
-                old.applied
-            ));
-        }
-    }
-    Ok(())
 }

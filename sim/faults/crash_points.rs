@@ -16,6 +16,7 @@ use quorate_engine::io::MemDisk;
 use quorate_engine::workers::apply::StateJob;
 use quorate_engine::workers::store::StoreJob;
 use quorate_engine::workers::wal::WalJob;
+use quorate_storage::io::mem_disk::CrashMode;
 use quorate_storage::types::map::Map;
 use std::collections::BTreeMap;
 use std::fmt;
@@ -305,4 +306,26 @@ pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
         if never.is_empty() { "" } else { "; never hit: " },
         named.join(", ")
     )
+}
+
+/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Point {
+    pub place: Place,
+    pub mode: CrashMode,
+}
+
+impl fmt::Display for Point {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}.{:?}", self.place, self.mode)
+    }
+}
+
+impl FromStr for Point {
+    type Err = ();
+    fn from_str(text: &str) -> Result<Point, ()> {
+        let (place, mode) = text.rsplit_once('.').ok_or(())?;
+        let mode = CrashMode::ALL.into_iter().find(|m| format!("{m:?}") == mode).ok_or(())?;
+        Ok(Point { place: place.parse()?, mode })
+    }
 }

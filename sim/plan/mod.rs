@@ -7,14 +7,14 @@
 //! removing one decision does not shift the others.
 
 pub mod auth;
+pub mod releases;
 pub mod scenario;
 mod self_test;
 pub mod swarm;
+pub mod watch;
 
-use crate::checkers::watch::WatchPlan;
 use crate::faults::Fault;
-pub use self_test::self_check;
-
+use crate::faults::crash_points::Point;
 use auth::AuthPlan;
 use bytes::Bytes;
 use quorate::kv::types::KeyRange;
@@ -24,13 +24,15 @@ use quorate_dst::kit::net::Delay;
 use quorate_dst::kit::tape::Tape;
 use quorate_engine::workers::apply::StateBounds;
 use quorate_raft::types::prng::Prng;
+pub use self_test::self_check;
 use std::collections::BTreeMap;
 use swarm::Swarm;
+use watch::WatchPlan;
 
 pub use quorate_dst::kit::{MS, SECOND};
 
 /// The seed of a run, optionally with a point at which to crash a member.
-pub type Seed = quorate_dst::kit::seed::Seed<crate::world::Point>;
+pub type Seed = quorate_dst::kit::seed::Seed<Point>;
 
 listed! {
 /// Kinds of client operations, each with its own weight.

@@ -1,6 +1,7 @@
 //! Parses the runner's options from the environment and from `cargo test`'s arguments.
 
-use super::{Job, TIERS, Tier};
+use super::{TIERS, Tier};
+use crate::job::Job;
 use crate::plan::Seed;
 use quorate_dst::kit::tape::Tape;
 use std::ops::Range;

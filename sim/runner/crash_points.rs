@@ -5,14 +5,15 @@
 //! mode of the disk, which keeps all unsynced writes, none, only the latest, or a random subset.
 //! Unless all points are requested, a few are sampled for each pair of effect kinds.
 
-use super::failure::{self, Class};
+use super::failure::Class;
 use super::run_seed::run_isolated;
 use super::scheduler::Board;
-use super::{Job, Tier, lock};
+use super::{Tier, failure};
 use crate::faults::crash_points;
-use crate::faults::crash_points::{Pair, PairCount, Place};
+use crate::faults::crash_points::{Pair, PairCount, Place, Point};
+use crate::isolation::lock;
+use crate::job::Job;
 use crate::plan::Seed;
-use crate::world::Point;
 use quorate_raft::types::prng::Prng;
 use quorate_storage::io::mem_disk::CrashMode;
 use std::collections::BTreeMap;

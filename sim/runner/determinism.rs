@@ -3,11 +3,13 @@
 //! Another process has different addresses, hasher keys and environment variables. If any of them
 //! leaks into a run, the trace hash changes.
 
+use super::Tier;
 use super::args::{Args, Seeds};
 use super::failure::replay_command;
 use super::run_seed::run_isolated;
 use super::scheduler::{Board, check_same_trace};
-use super::{Job, Outcome, Tier, lock};
+use crate::isolation::lock;
+use crate::job::{Job, Outcome};
 use crate::plan::Seed;
 use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};

@@ -1,9 +1,10 @@
 //! Failure reports, which end in one line with everything needed to reproduce the failure.
 
-use super::{Job, Outcome, TIERS, Tier, trace_output};
+use super::{TIERS, Tier};
 use crate::checkers::raft::Violation;
+use crate::job::{Job, Outcome};
 use crate::plan::Seed;
-use quorate_dst::kit::trace::hash_bytes;
+use quorate_dst::kit::trace::{hash_bytes, text};
 use std::fmt;
 use std::path::Path;
 use std::process::Command;
@@ -101,7 +102,7 @@ pub fn replay_command(tier: &Tier, seed: &Seed) -> String {
 /// Prints a failure report. The line that begins with `FAILED` is enough to replay the failure.
 pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
     let seed = &job.seed;
-    trace_output::print_tail(outcome, violation, if job.verbose { 60 } else { 25 });
+    print_tail(outcome, violation, if job.verbose { 60 } else { 25 });
     println!("seed {seed} violates [{}]: {}", violation.rule, violation.detail);
     let plan = (tier.plan)(seed);
     println!("  plan: {plan}");
@@ -117,4 +118,21 @@ pub fn print(tier: &Tier, job: &Job, outcome: &Outcome, violation: &Violation) {
             _ => replay_command(tier, seed),
         }
     );
+}
+
+/// Prints the last important events. If the violation names a group, events of other groups are
+/// omitted.
+fn print_tail(outcome: &Outcome, violation: &Violation, lines_max: usize) {
+    let key_lines = if outcome.renderings.key_lines.is_empty() {
+        &outcome.lines
+    } else {
+        &outcome.renderings.key_lines
+    };
+    let newest = text::tail(key_lines, &violation.detail, lines_max);
+    if !newest.is_empty() {
+        println!("    {}", text::HEAD);
+    }
+    for line in newest {
+        println!("    {}", line.chars().take(200).collect::<String>());
+    }
 }

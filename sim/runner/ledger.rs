@@ -5,7 +5,7 @@
 //! failed seeds. The file is checked in, so that the results of nightly runs can be looked up.
 
 use super::failure::commit;
-use super::scheduler::Totals;
+use super::totals::Totals;
 use std::time::{Duration, Instant};
 
 /// Interval at which a run in progress saves its results to `ledger.txt`.

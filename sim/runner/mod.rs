@@ -15,7 +15,6 @@
 
 mod args;
 mod corpus;
-pub mod coverage;
 mod crash_points;
 mod determinism;
 mod failure;
@@ -24,47 +23,19 @@ mod run_seed;
 mod scheduler;
 mod self_tests;
 mod shrink;
+mod totals;
 mod trace_output;
 
-pub use run_seed::{simulated, take_panic};
-
 use crate::checkers::invariants;
-use crate::checkers::raft::Violation;
-use crate::checkers::watch::WatchCounts;
-use crate::faults::crash_points::{Pair, PairCount, Place};
-use crate::faults::{Counters, Fault};
+use crate::faults::Fault;
+use crate::isolation::{install_panic_hook, simulated};
+use crate::job::{Job, Outcome};
 use crate::plan::{Plan, Seed};
-use crate::servers;
-use crate::world::{self, Sampled};
+use crate::{servers, world};
 use args::{Args, Mode};
-use quorate_dst::kit::tape::Tape;
-use quorate_dst::kit::trace::Renderings;
-use quorate_storage::types::map::Set;
 use scheduler::Board;
-use std::collections::BTreeMap;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
-
-/// One run of a seed, and what to record about it.
-#[derive(Clone, Debug, Default)]
-pub struct Job {
-    pub seed: Seed,
-    /// Whether to record the event log.
-    pub verbose: bool,
-    /// Whether to record every random decision in `Outcome::tape`.
-    pub record: bool,
-    /// Whether to list every possible crash point in `Outcome::places`.
-    pub places: bool,
-    /// Recorded decisions to replay instead of the random ones.
-    pub tape: Option<Arc<Tape>>,
-}
-
-impl Job {
-    pub fn new(seed: Seed) -> Job {
-        Job { seed, ..Job::default() }
-    }
-}
 
 /// A simulator tier, which is one way to run seeds.
 pub struct Tier {
@@ -110,34 +81,6 @@ const SERVERS: Tier = Tier {
     budget: Duration::from_secs(30),
 };
 
-/// The result of running one seed.
-#[derive(Debug, Default)]
-pub struct Outcome {
-    pub trace: u64,
-    pub events: u64,
-    pub virtual_us: u64,
-    pub acked: u64,
-    pub elections: u64,
-    pub restarts: u64,
-    pub snapshots: u64,
-    pub watched: WatchCounts,
-    pub checked: Sampled,
-    pub faults: Counters,
-    pub violation: Option<Violation>,
-    /// The event log as text, if it was recorded.
-    pub lines: Vec<String>,
-    /// The most important events and the timeline data, if the event log was recorded.
-    pub renderings: Renderings,
-    pub tape: Option<Tape>,
-    pub pairs: BTreeMap<Pair, PairCount>,
-    pub places: Vec<Place>,
-    /// Whether the run reached the requested crash point and crashed there.
-    pub point_reached: bool,
-    /// The protocol states that the run reached, in the abstract form that `coverage` defines.
-    pub states: Set<u64>,
-    pub probes: BTreeMap<&'static str, u64>,
-}
-
 /// Maximum time spent on extra runs that crash members at kinds of crash points that no seed has
 /// hit (see `crash_points::fill`).
 const FILL_MAX: Duration = Duration::from_secs(600);
@@ -154,7 +97,7 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    run_seed::install_panic_hook();
+    install_panic_hook();
     // Cache the commit now, because the working tree may change during a long run.
     failure::commit();
     match args.mode {
@@ -213,8 +156,4 @@ fn run_tiers(args: &Args) -> ExitCode {
     }
     println!("{passed} passed, {failed} failed");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

@@ -1,34 +1,11 @@
-//! Runs a seed on a dedicated thread, and captures its panic message.
+//! Runs a seed on a dedicated thread, so that a panic ends only that seed.
 
-use super::{Job, Outcome, Tier};
+use super::Tier;
 use crate::checkers::raft::{Checked, broken};
-use std::cell::RefCell;
+use crate::isolation::take_panic;
+use crate::job::{Job, Outcome};
 
 const STACK_BYTES: usize = 16 << 20;
-
-thread_local! {
-    static LAST_PANIC: RefCell<Option<String>> = const { RefCell::new(None) };
-}
-
-/// Takes the message of this thread's latest panic.
-pub fn take_panic() -> String {
-    LAST_PANIC.with(|p| p.borrow_mut().take()).unwrap_or_default()
-}
-
-/// Installs a panic hook that stores the message and the product's and simulator's stack frames
-/// instead of printing them. Panics are an expected kind of failure.
-pub fn install_panic_hook() {
-    std::panic::set_hook(Box::new(|info| {
-        let trace = std::backtrace::Backtrace::force_capture().to_string();
-        let ours: Vec<&str> = trace
-            .lines()
-            .filter(|l| l.contains("quorate::") || l.contains("at ./s"))
-            .take(24)
-            .collect();
-        let message = format!("{info}\n{}", ours.join("\n"));
-        LAST_PANIC.with(|p| *p.borrow_mut() = Some(message));
-    }));
-}
 
 /// Calls `run` on a fresh thread, and returns its result or its panic message.
 pub fn on_fresh_thread<T: Send + 'static>(
@@ -43,12 +20,6 @@ pub fn on_fresh_thread<T: Send + 'static>(
         .expect("cannot spawn a thread")
         .join()
         .expect("each run catches its own panics")
-}
-
-/// Runs a future on madsim's executor, where time and randomness depend only on `seed`.
-pub fn simulated<F: Future>(seed: u64, play: F) -> F::Output {
-    let config = madsim::Config::default();
-    madsim::runtime::Runtime::with_seed_and_config(seed, config).block_on(play)
 }
 
 /// Runs one seed on a dedicated thread. A panic becomes a violation of the `panic` invariant.

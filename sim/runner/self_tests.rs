@@ -1,11 +1,13 @@
 //! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
 
-use super::run_seed::{on_fresh_thread, simulated};
-use super::{Job, Outcome, ledger, scheduler, world};
+use super::run_seed::on_fresh_thread;
+use super::{ledger, scheduler, world};
 use crate::checkers::invariants::Control;
 use crate::checkers::invariants::control::assert_detected;
 use crate::checkers::raft::{committed_log, votes};
 use crate::checkers::{auto_compaction, history, invariants, linearizability, model, raft, watch};
+use crate::isolation::simulated;
+use crate::job::{Job, Outcome};
 use crate::plan::{Plan, Seed};
 use crate::{servers, workload};
 use quorate_dst::kit::trace::html;

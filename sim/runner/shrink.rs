@@ -1,9 +1,10 @@
 //! Reduces a failing run to a smaller one, using the shrinker in `quorate_dst`. The smaller run
 //! must violate the same invariant or, for a panic, fail at the same source location.
 
-use super::failure::{self, Class};
+use super::failure::Class;
 use super::run_seed::run_isolated;
-use super::{Job, Outcome, Tier};
+use super::{Tier, failure};
+use crate::job::{Job, Outcome};
 use crate::plan::Seed;
 use quorate_dst::kit::shrink::{Shrinker, simpler};
 use quorate_dst::kit::tape::{Decision, Tape};

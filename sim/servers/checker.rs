@@ -5,12 +5,12 @@
 //! before the call began. Calls are checked in the order in which they end, so the first match is
 //! always a valid choice. The remaining checks are in `history`, as for the `members` tier.
 
-use crate::checkers::history::{Answer, Call, CallId, History};
+use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::history::History;
 use crate::checkers::model::Outcome;
 use crate::checkers::raft::{Checked, ensure};
-use quorate::api::convert;
-use quorate::api::errors;
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::{convert, errors};
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
 use quorate::kv::types::{ApiError, Entry, EntryKind, GroupId, LogIndex, Term};

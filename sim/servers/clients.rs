@@ -6,12 +6,12 @@
 
 use super::checker::Response;
 use super::rpc::Channel;
-use super::run_state::lock;
 use super::select::{First, race};
 use super::world::{World, member_ids};
-use crate::checkers::history::Call;
+use crate::checkers::call::Call;
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{SECOND, everything};
 use crate::workload::Client;
 use quorate::api::convert;

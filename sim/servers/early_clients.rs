@@ -5,7 +5,7 @@
 //! enabled before.
 
 use super::rpc::Channel;
-use super::world::World;
+use super::world::{Served, World};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use quorate::api::proto::etcdserverpb as pb;
@@ -16,13 +16,6 @@ use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use std::sync::Arc;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
-
-/// The newest state of one keyspace that a member has served.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Served {
-    pub revision: i64,
-    pub has_auth: bool,
-}
 
 #[derive(Clone, Copy, Debug)]
 enum Request {

@@ -1,14 +1,15 @@
 //! Captures the members' log output for the trace, and counts the messages that checkers rely on.
 
-use super::run_state::{Recorder, lock};
+use super::run_state::Recorder;
+use crate::isolation::lock;
 use madsim::task::NodeId;
 use std::collections::BTreeMap;
-use std::fmt::{self, Write as _};
+use std::fmt;
+use std::fmt::Write as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use tracing::field::{Field, Visit};
-use tracing::span;
-use tracing::{Event, Level, Metadata, Subscriber};
+use tracing::{Event, Level, Metadata, Subscriber, span};
 
 /// Counts of notable log messages.
 #[derive(Default)]

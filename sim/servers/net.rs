@@ -11,11 +11,12 @@
 //!   end 0 <--pipe 1-- end 1
 //! ```
 
-use super::clock::Wheel;
 use super::process::SimProcess;
-use super::run_state::{Recorder, lock};
+use super::run_state::Recorder;
 use super::select::race;
+use super::timer_wheel::Wheel;
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::Plan;
 use bytes::{Bytes, BytesMut};
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Connection, Listener, Net, ReadHalf, WriteHalf};

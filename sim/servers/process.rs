@@ -1,20 +1,16 @@
-//! A simulated process, and the `Io` that it is given.
+//! A simulated process and its tasks.
 //!
 //! Each process is a separate madsim node. madsim runs the destructors of a killed node's tasks at
 //! some later time, so disk and network operations from a dead process are ignored.
 
-use super::clock::{SimClock, Sleep};
-use super::disk::SimDisk;
-use super::net::{Fabric, SimNet};
-use super::run_state::{Recorder, lock};
-use crate::plan::Plan;
+use super::run_state::Recorder;
+use super::timer_wheel::Sleep;
 use madsim::runtime::{Handle, NodeHandle};
-use quorate_engine::io::{BoxFuture, Entropy, Io, MemDisk, TaskHandle, TaskKind, Tasks, tasks};
-use quorate_raft::types::prng::Prng;
+use quorate_engine::io::{BoxFuture, TaskHandle, TaskKind, Tasks, tasks};
 use std::future::Future;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 
 /// The latencies of disk operations.
@@ -35,7 +31,7 @@ pub struct SimProcess {
     pub number: u64,
     pub host: usize,
     pub costs: Costs,
-    recorder: Arc<Recorder>,
+    pub recorder: Arc<Recorder>,
     node: NodeHandle,
     dead: AtomicBool,
     debt_us: AtomicU64,
@@ -109,33 +105,9 @@ impl SimProcess {
     }
 }
 
-/// Builds the simulated `Io` for one process.
-pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, plan: &Plan) -> Io {
-    let purpose = format!("entropy-{}", sim_process.number);
-    Io {
-        disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
-        clock: Arc::new(SimClock::new(
-            sim_process.recorder.wheel.clone(),
-            &sim_process.recorder,
-            plan,
-            sim_process.number,
-        )),
-        net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
-        tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
-        entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
-    }
-}
-
-struct SimEntropy(Mutex<Prng>);
-
-impl Entropy for SimEntropy {
-    fn u64(&self) -> u64 {
-        lock(&self.0).next_u64()
-    }
-}
-
-struct SimTasks {
-    sim_process: Arc<SimProcess>,
+/// Spawns tasks in one simulated process.
+pub struct SimTasks {
+    pub sim_process: Arc<SimProcess>,
 }
 
 impl Tasks for SimTasks {

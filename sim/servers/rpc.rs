@@ -7,6 +7,7 @@
 use super::process::SimProcess;
 use super::select::{First, race};
 use super::world::World;
+use crate::isolation::lock;
 use bytes::Bytes;
 use http_body::{Body, Frame};
 use quorate::api::connection::server::{ConnectionInfo, RequestHandler as _};
@@ -73,7 +74,7 @@ impl Channel {
     }
 
     fn delay_us(&self) -> u64 {
-        self.delays.as_ref().map_or(0, |delays| super::run_state::lock(delays).between(20, 1_500))
+        self.delays.as_ref().map_or(0, |delays| lock(delays).between(20, 1_500))
     }
 }
 

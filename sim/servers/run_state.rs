@@ -1,16 +1,13 @@
 //! The record of one run, shared by all of its tasks: the trace, the fault counters and the first
 //! violation.
 
-use super::clock::Wheel;
+use super::timer_wheel::Wheel;
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::{Counters, Fault};
+use crate::isolation::lock;
 use quorate_dst::kit::trace::{EMPTY_HASH, fold, hash_bytes};
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
-
-/// A seed runs on one thread, so its locks are never contended. Poisoning is ignored, because a
-/// panic ends the seed anyway.
-pub use crate::runner::lock;
 
 /// Maximum number of lines kept for a failure report.
 const LINES_MAX: usize = 8_000;

@@ -7,12 +7,12 @@
 //! revision is known in advance. All tenants use the same keys, user and password.
 
 use super::rpc::Channel;
-use super::run_state::lock;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, SECOND};
 use bytes::{Bytes, BytesMut};
 use quorate::api::errors;
@@ -22,7 +22,8 @@ use quorate::api::proto::etcdserverpb::lease_client::LeaseClient;
 use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use quorate::api::proto::{etcdserverpb as pb, mvccpb, quorate as own};
-use quorate::backup::{self, Source};
+use quorate::backup;
+use quorate::backup::Source;
 use quorate::kv::codec::load::encode_chunk;
 use quorate::kv::types::load::LoadChunk;
 use quorate::kv::types::{ApiError, GroupId};

@@ -11,12 +11,12 @@ mod self_test;
 pub(super) use self_test::self_check;
 
 use super::rpc::Channel;
-use super::run_state::lock;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Change, Model};
 use crate::checkers::raft::{Checked, Violation, ensure};
+use crate::isolation::lock;
 use crate::plan::Plan;
 use quorate::api::convert;
 use quorate::api::proto::etcdserverpb as pb;

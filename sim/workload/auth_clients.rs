@@ -9,7 +9,7 @@
 
 use super::programs::PROGRAM_LEASES;
 use super::{Client, LATE_CALLS, LEASES_EACH, LEASES_MAX};
-use crate::checkers::history::{Answer, Call, LeaseRow};
+use crate::checkers::call::{Answer, Call, LeaseRow};
 use crate::plan::Plan;
 use crate::plan::auth::{Credential, ROLES, USERS, permission};
 use bytes::Bytes;

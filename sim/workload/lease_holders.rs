@@ -5,7 +5,7 @@
 //! holds a few short leases, lets some expire, and retries immediately if it gets no response.
 
 use super::{Client, LEASES_EACH};
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use crate::plan::{MS, Plan, SECOND};
 use quorate::kv::types::reply::Reply;
 use quorate::kv::types::{Command, GroupId, LeaseId};

@@ -12,7 +12,7 @@ mod requests;
 
 pub use programs::{ProgramChecker, self_check};
 
-use crate::checkers::history::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call, CallId};
 use crate::plan::{OpKind, Plan};
 use auth_clients::{AuthState, Identity};
 use bytes::Bytes;

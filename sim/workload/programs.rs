@@ -6,7 +6,7 @@
 //! revisions of writes made under a lock never decrease in revision order.
 
 use super::{Client, LEASES_EACH};
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use crate::plan::Plan;

@@ -6,7 +6,8 @@
 use super::World;
 use super::live_member::Live;
 use super::slot::{Held, Step};
-use crate::checkers::history::{Answer, Call, CallId, RequiredPermission};
+use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::history::RequiredPermission;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Access, Verdict};
 use crate::checkers::raft::{Checked, Violation};

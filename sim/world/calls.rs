@@ -4,7 +4,7 @@ use super::World;
 use super::auth::always_reaches_core;
 use super::event::Event;
 use super::slot::{Condition, Held, Step};
-use crate::checkers::history::{Answer, Call, CallId, is_refusal};
+use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::raft::{Checked, ensure};
 use crate::describe;
 use crate::plan::auth::Credential;

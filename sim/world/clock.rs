@@ -7,9 +7,8 @@
 
 use super::World;
 use super::event::Event;
-use super::slot::Slot;
 use crate::faults::Fault;
-use crate::plan::{MS, Plan, SECOND};
+use crate::plan::{Plan, SECOND};
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Clock {
@@ -54,37 +53,6 @@ impl Clock {
 
     pub fn drifts(&self) -> bool {
         self.drift_ppm != 0
-    }
-}
-
-impl Slot {
-    /// Returns the reading of the member's clock.
-    pub fn now_ms(&self, now_us: u64) -> u64 {
-        let stood_us = self.clock_stopped_total_us + self.clock_stopped_for_us(now_us);
-        self.clock.reading_us(now_us - self.started_us - stood_us) / MS
-    }
-
-    /// Returns how long the clock has been stopped in the current pause.
-    fn clock_stopped_for_us(&self, now_us: u64) -> u64 {
-        let until_us = self.paused_until_us.min(now_us);
-        self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
-    }
-
-    /// Stops the clock, as on a suspended machine. It later resumes from the same reading.
-    pub fn stop_clock(&mut self, now_us: u64) {
-        self.clock_stopped_total_us += self.clock_stopped_for_us(now_us);
-        self.clock_stopped_at_us = Some(now_us);
-    }
-
-    /// Returns the fault that currently keeps the member from handling an event, if any.
-    pub fn held_by(&self, now_us: u64, needs_core: bool) -> Option<Fault> {
-        if self.paused_until_us > now_us {
-            Some(self.paused_by)
-        } else if needs_core && self.stalled_until_us > now_us {
-            Some(Fault::LeaderStall)
-        } else {
-            None
-        }
     }
 }
 

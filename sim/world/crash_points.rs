@@ -3,33 +3,9 @@
 
 use super::World;
 use crate::faults::Fault;
-use crate::faults::crash_points::{Moment, Place};
+use crate::faults::crash_points::Moment;
 use crate::plan::SECOND;
-use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
-use std::fmt;
-use std::str::FromStr;
-
-/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Point {
-    pub place: Place,
-    pub mode: CrashMode,
-}
-
-impl fmt::Display for Point {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:?}", self.place, self.mode)
-    }
-}
-
-impl FromStr for Point {
-    type Err = ();
-    fn from_str(text: &str) -> Result<Point, ()> {
-        let (place, mode) = text.rsplit_once('.').ok_or(())?;
-        let mode = CrashMode::ALL.into_iter().find(|m| format!("{m:?}") == mode).ok_or(())?;
-        Ok(Point { place: place.parse()?, mode })
-    }
-}
+use quorate_storage::io::mem_disk::CrashPlan;
 
 impl World {
     /// Records that member `m` begins a step (one unit of work). If this run is to crash at a disk

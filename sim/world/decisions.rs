@@ -1,10 +1,11 @@
 //! Makes a run's decisions (fault actions and client calls), either randomly from the seed or by
 //! replaying a *tape*, which is a recording of them. Also records a tape on request.
 
+use super::World;
 use super::event::Event;
-use super::{Point, World};
-use crate::checkers::history::Call;
+use crate::checkers::call::Call;
 use crate::faults::Act;
+use crate::faults::crash_points::Point;
 use crate::plan::MS;
 use quorate::kv::types::GroupId;
 use quorate_dst::kit::seed;

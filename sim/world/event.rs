@@ -1,11 +1,12 @@
 //! The events of the simulation.
 
 use super::live_member::Work;
-use super::watches::Watching;
-use crate::checkers::history::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::watch::{Asked, WatchRequest};
 use crate::faults::{Act, Fault};
 use crate::plan::auth::Credential;
 use quorate::kv::Action;
+use quorate::kv::mvcc::watch::WatchOut;
 use quorate::kv::types::{GroupId, Incarnation, NodeId};
 use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
@@ -28,6 +29,42 @@ pub struct Way {
     pub sender: (Incarnation, bool),
     /// The process that sent the frame.
     pub sent_by: Process,
+}
+
+/// Events between a watcher and its member.
+#[derive(Debug)]
+pub enum Watching {
+    Think {
+        w: usize,
+    },
+    Dial {
+        w: usize,
+    },
+    Asked {
+        stream: u64,
+        ask: WatchRequest,
+    },
+    Response {
+        stream: u64,
+        outs: Vec<WatchOut>,
+    },
+    /// The client learns that it lacks permission for a watch.
+    Denied {
+        stream: u64,
+        asked: Asked,
+    },
+    /// The client has read a message, so the member may send one more on the stream.
+    Taken {
+        stream: u64,
+    },
+    /// The client notices that its connection is gone.
+    Broken {
+        stream: u64,
+    },
+    /// The member notices that its client is gone.
+    Closed {
+        stream: u64,
+    },
 }
 
 pub enum Event {

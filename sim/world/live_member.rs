@@ -1,14 +1,13 @@
 //! One running member: its core, its workers, and stand-ins for the state that the transport and
 //! API keep in production.
 
-use crate::checkers::history::{Answer, LeaseRow};
+use crate::checkers::call::{Answer, LeaseRow};
 use crate::checkers::model::UserRows;
+use crate::checkers::older_checkpoint::without_newest_meta;
 use crate::checkers::raft::{LogShape, RaftState};
-use crate::checkers::storage;
-use crate::checkers::watch::WatchPlan;
+use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
 use crate::plan::Plan;
-use crate::runner::coverage::{CoverageSample, conf_kind, peer_phase, role};
-use quorate::kv::Applier;
+use crate::plan::watch::WatchPlan;
 use quorate::kv::auth::AuthState;
 use quorate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use quorate::kv::types::auth::TokenChange;
@@ -18,11 +17,12 @@ use quorate::kv::types::{
     ApiError, ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError,
     Term,
 };
-use quorate::kv::{Action, BootConfig, Effect, Engine, Events};
+use quorate::kv::{Action, Applier, BootConfig, Effect, Engine, Events};
 use quorate::member::WatchRegistry;
 use quorate::member::tokens::Tokens;
 use quorate_dst::kit::disk::is_checkpointed;
-use quorate_dst::kit::handshake::{self, Endpoint};
+use quorate_dst::kit::handshake;
+use quorate_dst::kit::handshake::Endpoint;
 use quorate_dst::kit::trace::hash_bytes;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
@@ -191,7 +191,7 @@ impl Live {
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
-        let older = storage::without_newest_meta(&disk.fork(), store_options, Some(&logs));
+        let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
         let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
         let found = Found { logs, checkpoint, older };
         let identity = LocalIdentity {

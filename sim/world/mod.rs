@@ -12,6 +12,7 @@ mod crash_points;
 mod decisions;
 mod event;
 mod idle_checks;
+pub mod inject;
 mod lifecycle;
 pub mod live_member;
 mod messages;
@@ -23,29 +24,28 @@ mod tracing_hooks;
 mod watches;
 pub mod workers;
 
-pub use crash_points::Point;
 pub use event::{Event, Process};
 pub use lifecycle::UPKEEP_US;
 pub use messages::Kept;
 pub use quorate_dst::kit::net::SLOTS_MAX;
-pub use sampled_checks::Sampled;
 pub use self_test::self_check;
 pub use slot::{Condition, Gone, Slot};
 
 use crate::checkers::auto_compaction::Ages;
+use crate::checkers::check_counts::Sampled;
 use crate::checkers::history::History;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Safety, Violation, broken};
+use crate::coverage::Coverage;
 use crate::faults::crash_points::Effects;
-use crate::faults::inject::{Chaos, Service};
 use crate::faults::{Counters, Fault};
+use crate::isolation::take_panic;
+use crate::job::{Job, Outcome};
 use crate::plan::Plan;
-use crate::runner;
-use crate::runner::coverage::Coverage;
-use crate::runner::{Job, Outcome};
 use crate::workload::{Client, ProgramChecker};
 use calls::Calls;
 use decisions::Decisions;
+use inject::{Chaos, Service};
 use live_member::Work;
 use quorate::kv::Action;
 use quorate::kv::types::NodeId;
@@ -127,7 +127,7 @@ fn run_world(mut world: World) -> Outcome {
             world.add_black_box_verdict(&mut violation);
             Some(violation)
         }
-        Err(_) => Checked::err(broken!("panic", runner::take_panic())),
+        Err(_) => Checked::err(broken!("panic", take_panic())),
     };
     // After a panic, reading the final state may panic again.
     let last = catch_unwind(AssertUnwindSafe(|| world.last())).unwrap_or_default();

@@ -4,7 +4,7 @@
 
 use super::World;
 use super::event::Event;
-use crate::checkers::history::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call, CallId};
 use crate::checkers::raft::{Checked, ensure};
 use quorate::kv::mvcc::{DeferredRange, KeyspaceView, RangeRead, ReadError, TxnRead};
 use quorate::kv::types::auth::Caller;

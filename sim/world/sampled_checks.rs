@@ -10,7 +10,6 @@ use crate::plan::{MS, SECOND};
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// A replica is compared with the model at one in this many applied indexes.
 const REPLICA_ONE_IN: u64 = 32;
@@ -23,62 +22,6 @@ const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 
 /// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
-
-/// How many of each kind of sampled check a run has performed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sampled {
-    pub replicas: u64,
-    pub hash_kvs: u64,
-    /// Number of hashes that were compared with another member's hash of the same revision.
-    pub hash_pairs: u64,
-    pub leases_run_out: u64,
-    pub black_box_keys: u64,
-    pub black_box_calls: u64,
-    pub undecided: u64,
-    pub updates: u64,
-    pub locks: u64,
-    /// Number of permission checks that passed while auth was enabled.
-    pub permitted: u64,
-    pub denied: u64,
-}
-
-impl Sampled {
-    pub fn add(&mut self, more: Sampled) {
-        self.replicas += more.replicas;
-        self.hash_kvs += more.hash_kvs;
-        self.hash_pairs += more.hash_pairs;
-        self.leases_run_out += more.leases_run_out;
-        self.black_box_keys += more.black_box_keys;
-        self.black_box_calls += more.black_box_calls;
-        self.undecided += more.undecided;
-        self.updates += more.updates;
-        self.locks += more.locks;
-        self.permitted += more.permitted;
-        self.denied += more.denied;
-    }
-}
-
-impl fmt::Display for Sampled {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} replicas, {} HashKVs ({} compared with another member's), {} expired leases, {} \
-             keys with {} calls checked for black-box linearizability ({} undecided), {} updates, \
-             {} locks, {} requests permitted and {} denied by auth",
-            self.replicas,
-            self.hash_kvs,
-            self.hash_pairs,
-            self.leases_run_out,
-            self.black_box_keys,
-            self.black_box_calls,
-            self.undecided,
-            self.updates,
-            self.locks,
-            self.permitted,
-            self.denied
-        )
-    }
-}
 
 impl World {
     /// Checks, at sampled indexes, that a fully caught-up replica has the model's leases, alarms,

@@ -7,13 +7,14 @@
 
 use super::live_member::{Live, STORE};
 use super::{Slot, World};
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants;
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::Checked;
 use crate::faults::{Act, Fault};
+use crate::isolation::{simulated, take_panic};
+use crate::job::Job;
 use crate::plan::{MS, OpKind, Plan, SECOND};
-use crate::runner::{Job, simulated, take_panic};
 use quorate::kv::types::command::{AlarmAction, AlarmKind, AlarmRequest};
 use quorate::kv::types::reply::ClusterReply;
 use quorate::kv::types::{

@@ -1,14 +1,15 @@
 //! The world's record of each member, which outlives the member's processes.
 
+use super::clock::Clock;
 use super::event::{Event, Process};
 use super::live_member::{CLUSTER, Live, MemberSetup, Origin};
 use super::reads::Reading;
-use crate::checkers::history::{Call, CallId};
+use crate::checkers::call::{Call, CallId};
 use crate::faults::Fault;
 use crate::faults::crash_points::{Effects, Pair};
-use crate::plan::Plan;
 use crate::plan::auth::Credential;
-use crate::world::clock::Clock;
+use crate::plan::releases::first_binary;
+use crate::plan::{MS, Plan};
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::{GroupId, Incarnation, NodeId};
 use quorate_engine::io::MemDisk;
@@ -134,7 +135,7 @@ impl Slot {
             node: founder(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
-            binary: crate::faults::inject::first_binary(plan, m),
+            binary: first_binary(plan, m),
         };
         Slot::new(plan, m, setup)
     }
@@ -188,5 +189,34 @@ impl Slot {
 
     pub fn is_gone(&self) -> bool {
         matches!(self.condition, Condition::Gone(_))
+    }
+
+    /// Returns the reading of the member's clock.
+    pub fn now_ms(&self, now_us: u64) -> u64 {
+        let stood_us = self.clock_stopped_total_us + self.clock_stopped_for_us(now_us);
+        self.clock.reading_us(now_us - self.started_us - stood_us) / MS
+    }
+
+    /// Returns how long the clock has been stopped in the current pause.
+    pub(super) fn clock_stopped_for_us(&self, now_us: u64) -> u64 {
+        let until_us = self.paused_until_us.min(now_us);
+        self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
+    }
+
+    /// Stops the clock, as on a suspended machine. It later resumes from the same reading.
+    pub fn stop_clock(&mut self, now_us: u64) {
+        self.clock_stopped_total_us += self.clock_stopped_for_us(now_us);
+        self.clock_stopped_at_us = Some(now_us);
+    }
+
+    /// Returns the fault that currently keeps the member from handling an event, if any.
+    pub fn held_by(&self, now_us: u64, needs_core: bool) -> Option<Fault> {
+        if self.paused_until_us > now_us {
+            Some(self.paused_by)
+        } else if needs_core && self.stalled_until_us > now_us {
+            Some(Fault::LeaderStall)
+        } else {
+            None
+        }
     }
 }

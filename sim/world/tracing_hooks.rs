@@ -2,13 +2,12 @@
 //! and the final state of the cluster. This code only reads the world, and most of it runs only
 //! when tracing is on.
 
-use super::World;
-use super::clock;
+use super::inject::Phase;
 use super::live_member::Work;
 use super::slot::{Condition, Gone};
+use super::{World, clock};
 use crate::describe::DESCRIBER;
 use crate::faults::Fault;
-use crate::faults::inject::Phase;
 use quorate::kv::Engine;
 use quorate::kv::types::GroupId;
 use quorate_dst::kit::trace::{ActiveFault, FinalState, Row};

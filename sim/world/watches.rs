@@ -8,7 +8,7 @@
 //! resumes on another member, and the old member may notice late.
 
 use super::World;
-use super::event::{Event, Process};
+use super::event::{Event, Process, Watching};
 use super::slot::Condition;
 use crate::checkers::history::RequiredPermission;
 use crate::checkers::invariants::is_corrupted;
@@ -21,7 +21,6 @@ use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
 use quorate::kv::types::{ApiError, GroupId};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -35,42 +34,6 @@ const PASSES_MAX: usize = 64;
 /// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
 /// responses to requests are always queued.
 const BUFFER_SLACK_BYTES: usize = 256 << 10;
-
-/// Events between a watcher and its member.
-#[derive(Debug)]
-pub enum Watching {
-    Think {
-        w: usize,
-    },
-    Dial {
-        w: usize,
-    },
-    Asked {
-        stream: u64,
-        ask: WatchRequest,
-    },
-    Response {
-        stream: u64,
-        outs: Vec<WatchOut>,
-    },
-    /// The client learns that it lacks permission for a watch.
-    Denied {
-        stream: u64,
-        asked: Asked,
-    },
-    /// The client has read a message, so the member may send one more on the stream.
-    Taken {
-        stream: u64,
-    },
-    /// The client notices that its connection is gone.
-    Broken {
-        stream: u64,
-    },
-    /// The member notices that its client is gone.
-    Closed {
-        stream: u64,
-    },
-}
 
 /// All watchers and their streams.
 pub struct Watchers {

@@ -14,91 +14,21 @@ mod responses;
 mod self_test;
 
 pub use permissions::RequiredPermission;
-pub use responses::is_refusal;
 pub use self_test::self_check;
 
+use super::call::{Answer, Call, CallId};
 use super::linearizability::{Record, Verdict};
 use super::model::{Model, Outcome, Users};
 use super::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
 use quorate::kv::types::auth::Caller;
-use quorate::kv::types::command::{AlarmKind, Proposal, RangeRequest, RequestOp, TxnRequest};
-use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{
-    AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LeaseId, LogIndex, RequestId,
-};
+use quorate::kv::types::command::{AlarmKind, Proposal};
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{AnyCommand, Command, Entry, EntryKind, GroupId, LogIndex, RequestId};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use responses::same_command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-pub type CallId = u64;
-/// A lease's ID, TTL in seconds and keys.
-pub type LeaseRow = (LeaseId, i64, Vec<Bytes>);
-
-/// A client's request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Call {
-    Write(Command),
-    Range(RangeRequest),
-    ReadTxn(TxnRequest),
-    KeepAlive(LeaseId),
-    LeaseTtl(LeaseId),
-    /// Lists every lease with its keys. This is not a real RPC; it combines LeaseLeases and
-    /// LeaseTimeToLive.
-    Leases,
-}
-
-impl Call {
-    pub fn is_serializable(&self) -> bool {
-        match self {
-            Call::Range(r) => r.serializable,
-            Call::ReadTxn(t) => t
-                .success
-                .iter()
-                .chain(&t.failure)
-                .all(|op| matches!(op, RequestOp::Range(r) if r.serializable)),
-            _ => false,
-        }
-    }
-}
-
-/// The response that a client receives.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// The result of a write. `index` is the Raft log index at which the command was applied.
-    Wrote {
-        reply: Result<Reply, ApiError>,
-        revision: i64,
-        index: LogIndex,
-    },
-    Range {
-        reply: RangeReply,
-        revision: i64,
-    },
-    ReadTxn {
-        reply: TxnReply,
-        revision: i64,
-    },
-    KeptAlive {
-        ttl_seconds: i64,
-    },
-    LeaseTtl {
-        granted_seconds: i64,
-        remaining_seconds: i64,
-    },
-    Leases {
-        leases: Vec<LeaseRow>,
-        /// The applied index of the state from which the leases were read.
-        applied: LogIndex,
-    },
-    /// An error response, which carries no revision or index. `never` guarantees that the command
-    /// was not applied and never will be.
-    Failed {
-        error: ApiError,
-        never: bool,
-    },
-}
 
 /// The highest log index, revision and compact revision acknowledged so far. These are lower bounds
 /// for any call that begins later.

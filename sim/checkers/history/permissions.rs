@@ -6,7 +6,8 @@
 //! member may still allow something that has since been forbidden, but nothing else. Independently
 //! of those decisions, no response may contain a key that its caller may not read.
 
-use super::{Answer, CallId, History, Keyspace};
+use super::{History, Keyspace};
+use crate::checkers::call::{Answer, CallId};
 use crate::checkers::invariants::control::control;
 use crate::checkers::model::{Access, Users, Verdict};
 use crate::checkers::raft::{Checked, ensure};

@@ -1,7 +1,8 @@
 //! Checks that each response equals the model's at the response's log index, and that this index
 //! respects the real-time order of calls.
 
-use super::{Answer, Applied, Call, Keyspace, Open, unique_value};
+use super::{Applied, Keyspace, Open, unique_value};
+use crate::checkers::call::{Answer, Call, is_refusal};
 use crate::checkers::raft::{Checked, broken, ensure};
 use quorate::kv::mvcc::quota_cost;
 use quorate::kv::types::command::AlarmKind;
@@ -282,18 +283,6 @@ fn is_apply_error(error: &ApiError) -> bool {
             | ApiError::RootUserNotExist
             | ApiError::UserExists
     ) || is_refusal(error)
-}
-
-/// Returns whether `error` is an authorization failure. A member can return one before it proposes
-/// the command (with `never` set in `Answer::Failed`), or when it applies the command.
-pub fn is_refusal(error: &ApiError) -> bool {
-    matches!(
-        error,
-        ApiError::PermissionDenied
-            | ApiError::AuthOldRevision
-            | ApiError::UserEmpty
-            | ApiError::UserNotFound
-    )
 }
 
 /// Returns whether `committed` equals `sent`, apart from what the member fills in: a generated

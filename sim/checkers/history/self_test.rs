@@ -1,6 +1,7 @@
 //! Checker self-tests. Each corrupts one record of a valid history and expects a violation.
 
-use super::{Answer, Call, History};
+use super::History;
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::Violation;
 use bytes::Bytes;

@@ -19,7 +19,7 @@ mod self_test;
 
 pub use self_test::self_check;
 
-use super::history::{Answer, Call, is_refusal};
+use super::call::{Answer, Call, is_refusal};
 use super::raft::{Checked, Violation, broken, ensure};
 use bytes::Bytes;
 use quorate::kv::types::command::Compare;

@@ -1,7 +1,7 @@
 //! Projects range and txn calls onto operations on single keys.
 
 use super::{Op, RecordedCall, Step, UNKNOWN_MAX, is_without_effect};
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use bytes::Bytes;
 use quorate::kv::types::command::{
     DeleteRangeRequest, PutRequest, RangeRequest, RequestOp, TxnRequest,

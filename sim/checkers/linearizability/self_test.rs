@@ -2,8 +2,9 @@
 //! reject.
 
 use super::Record;
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::assert_detected;
+use Do::{Begin, End};
 use bytes::Bytes;
 use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
@@ -81,7 +82,6 @@ enum Do {
     Begin(u64, Call),
     End(u64, Answer),
 }
-use Do::{Begin, End};
 
 fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::checkers::raft::Violation> {
     let mut record = Record::default();

@@ -4,12 +4,12 @@ mod self_test;
 
 pub(super) use self_test::self_check;
 
-use super::WatchPlan;
 use super::expected_events::{WatchChecker, all_different};
 use crate::checkers::model::Model;
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
 use crate::plan::auth::{Credential, USERS};
+use crate::plan::watch::WatchPlan;
 use crate::plan::{Plan, key};
 use bytes::Bytes;
 use quorate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};

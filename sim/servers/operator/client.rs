@@ -1,9 +1,9 @@
 //! The operator's requests: each is sent to one member after another until one answers.
 
 use super::model::{COUNT, Observed, keys_of};
+use crate::isolation::lock;
 use crate::plan::SECOND;
 use crate::servers::rpc::Channel;
-use crate::servers::run_state::lock;
 use crate::servers::select::{First, race};
 use crate::servers::world::World;
 use bytes::Bytes;

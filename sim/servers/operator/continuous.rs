@@ -2,18 +2,20 @@
 
 use super::Operator;
 use super::client::Client;
-use super::model::Window;
-use super::restore::{Files, Restored, is_unchanged, is_usable};
+use super::model::{Restored, Window};
+use super::refusals::{Files, is_unchanged, is_usable};
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
-use crate::servers::process::{Costs, SimProcess, io};
+use crate::servers::process::{Costs, SimProcess};
+use crate::servers::process_io::io;
 use crate::servers::run_state::Recorder;
 use madsim::runtime::Handle;
 use quorate::backup::restore_source;
+use quorate::continuous;
 use quorate::continuous::{
-    self, Chunks, Connection, Connector, Location, MemoryStore, Object, ObjectStore, Observer,
-    Options, Selection, Sink, Target,
+    Chunks, Connection, Connector, Location, MemoryStore, Object, ObjectStore, Observer, Options,
+    Selection, Sink, Target,
 };
 use quorate::member::RestoreConfig;
 use quorate_engine::io::{BoxFutureRef, Disk, MemDisk};

@@ -1,7 +1,7 @@
 //! Emulates `etcdutl snapshot restore`, whose data directory a member takes over at its first
 //! start.
 
-use super::restore::put_file;
+use super::files::put_file;
 use prost::encoding::{bytes, uint64};
 use quorate::member::RestoreConfig;
 use quorate_engine::io::MemDisk;

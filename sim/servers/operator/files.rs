@@ -1,12 +1,12 @@
 //! Steps that save backup files: snapshots, and copies of a member's files.
 
-use super::Operator;
-use super::client;
-use super::members::WAL_DIR;
 use super::model::Window;
+use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::Checked;
 use crate::plan::{MS, SECOND};
-use quorate_engine::io::{Disk, OpenMode};
+use quorate::backup;
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
 const STORE: &str = "/data/member/snap/db";
@@ -107,4 +107,15 @@ impl Operator {
         }
         self.keep(Kind::DirectoryCopy, self.now_us() - REPLICA_LAG_US_MAX, copy);
     }
+}
+
+pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
+    let directory = path.parent().expect("the path is absolute");
+    let written = disk.create_dir_all(directory).and_then(|()| {
+        let file = Disk::open(disk, path, OpenMode::CreateNew)?;
+        file.write_at(&[contents], 0)?;
+        file.sync_data()?;
+        disk.sync_dir(directory)
+    });
+    written.expect("this disk has no faults");
 }

@@ -1,12 +1,12 @@
 //! Steps that create, change and delete keyspaces, and the writer that each keyspace has.
 
-use super::Operator;
-use super::client::{self, Client};
+use super::client::Client;
 use super::model::{History, Keyspace, Span};
+use super::{Operator, client};
 use crate::checkers::raft::{Checked, ensure};
+use crate::isolation::lock;
 use crate::plan::MS;
 use crate::servers::rpc::Channel;
-use crate::servers::run_state::lock;
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use quorate::api::proto::quorate as own;

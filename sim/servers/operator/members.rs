@@ -1,23 +1,20 @@
 //! Steps that crash, stop, start and replace members.
 
-use super::Operator;
-use super::client::{self, done_or};
-use super::restore::{Files, is_unchanged, is_usable};
+use super::client::done_or;
+use super::refusals::{Files, is_unchanged, is_usable};
+use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
-use crate::servers::net::address;
 use crate::servers::rpc::Channel;
 use crate::servers::world::Role;
-use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::api::proto::quorate as own;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
 use quorate_engine::io::MemDisk;
 
 const POLL_US: u64 = 5 * MS;
-pub const WAL_DIR: &str = "/elsewhere/wal";
 
 impl Operator {
     pub(super) fn disk(&self, host: usize) -> MemDisk {

@@ -15,18 +15,22 @@ mod files;
 mod keyspaces;
 mod members;
 mod model;
+mod refusals;
 mod restore;
 
-use super::run_state::lock;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use client::Client;
 use model::{History, Window, check_state};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+
+/// The WAL directory of a member that keeps its WAL outside its data directory.
+const WAL_DIR: &str = "/elsewhere/wal";
 
 const STEPS: usize = 14;
 /// Timeout for one step. No step takes this long while the network and disks work.
@@ -85,7 +89,7 @@ pub fn plan(seed_plan: &Plan) -> Plan {
 
 pub fn self_check() {
     model::self_check();
-    restore::self_check();
+    refusals::self_check();
 }
 
 struct Operator {

@@ -7,7 +7,9 @@
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
+use quorate::backup::RestoreReport;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 /// A key that every write puts, so that its version is the number of writes to the keyspace.
 pub const COUNT: &str = "count";
@@ -226,6 +228,13 @@ pub fn check_state(
         objections.join("\n  ")
     );
     Ok(Vec::new())
+}
+
+/// The result of a successful restore. It must hold a state that the cluster had during `window`.
+pub struct Restored {
+    pub what: String,
+    pub window: Window,
+    pub report: RestoreReport,
 }
 
 /// Checker self-test, in which each corruption of a valid observation must be detected.

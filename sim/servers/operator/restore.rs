@@ -1,91 +1,34 @@
 //! Steps that lose the cluster and bring it back, and that test backups by restoring them.
 
-use super::Operator;
 use super::continuous::Point;
-use super::files::{Kind, SavedFile};
-use super::members::WAL_DIR;
-use super::model::{History, Keyspace, Observed, Span, Window, check_state};
-use super::{client, etcd_tool};
-use crate::checkers::invariants::control::control;
+use super::files::{Kind, SavedFile, put_file};
+use super::model::{History, Keyspace, Observed, Restored, Span, check_state};
+use super::refusals::{Files, is_unchanged, is_usable};
+use super::{Operator, WAL_DIR, client, etcd_tool};
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
-use crate::servers::net::address;
-use crate::servers::run_state::lock;
-use quorate::backup::{self, RestoreOptions, RestoreReport};
+use quorate::backup;
+use quorate::backup::RestoreOptions;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, Incarnation, Member};
 use quorate::member::{RestoreConfig, RestoreError};
 use quorate_engine::cluster::membership;
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
-use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
-use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// How long to monitor a member that was restored from a different backup than its peers.
 const ODD_MEMBER_US: u64 = 8 * SECOND;
 
-/// The contents of all files on a disk.
-#[derive(PartialEq, Eq)]
-pub struct Files(BTreeMap<PathBuf, Option<Vec<u8>>>);
-
-impl Files {
-    pub fn of(disk: &MemDisk) -> Files {
-        Files(disk.files().into_iter().map(|path| (path.clone(), disk.contents(path))).collect())
-    }
-}
-
-pub fn is_unchanged(what: &str, before: &Files, disk: &MemDisk) -> Checked {
-    let after = Files::of(disk);
-    let differs = |path: &&PathBuf| before.0.get(*path) != after.0.get(*path);
-    let changed: Vec<&PathBuf> = before.0.keys().chain(after.0.keys()).filter(differs).collect();
-    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed, but changed {changed:?}");
-    Ok(())
-}
-
-pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
-    ensure!(is_accepted, "operator-refused", "{what} was refused: {error:?}");
-    Ok(())
-}
-
-/// Checker self-tests.
-pub fn self_check() {
-    control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
-    control("refusal-destroys", |corrupt| {
-        let disk = MemDisk::new(1);
-        put_file(&disk, Path::new("/data/db"), b"precious");
-        let before = Files::of(&disk);
-        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
-        is_unchanged("a start", &before, &disk)
-    });
-}
-
-pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
-    let directory = path.parent().expect("the path is absolute");
-    let written = disk.create_dir_all(directory).and_then(|()| {
-        let file = Disk::open(disk, path, OpenMode::CreateNew)?;
-        file.write_at(&[contents], 0)?;
-        file.sync_data()?;
-        disk.sync_dir(directory)
-    });
-    written.expect("this disk has no faults");
-}
-
 /// A backup that the operator can restore from.
 #[derive(Clone)]
 enum Source {
     File(SavedFile),
     Continuous(Point),
-}
-
-/// The result of a successful restore. It must hold a state that the cluster had during `window`.
-pub struct Restored {
-    pub what: String,
-    pub window: Window,
-    pub report: RestoreReport,
 }
 
 /// Reads the keyspaces of a restored store, without starting a member on it.

@@ -19,19 +19,20 @@ mod placement;
 mod quorum_loss;
 mod restored_cluster;
 mod restored_start;
+mod roster;
 mod upgrade;
 mod wiped_disks;
 mod wrong_data_dirs;
 
 pub use foreign_cluster::Foreign;
-pub use membership::Roster;
-pub use upgrade::first_binary;
+pub use roster::Roster;
 
-use crate::checkers::history::CallId;
+use super::{Event, Kept, World};
+use crate::checkers::call::CallId;
 use crate::checkers::raft::Checked;
-use crate::faults::{Act, Fault, Nemesis};
+use crate::faults::nemesis::Nemesis;
+use crate::faults::{Act, Fault};
 use crate::plan::Plan;
-use crate::world::{Event, Kept, World};
 use bytes::Bytes;
 use quorate::kv::types::GroupId;
 use quorate_engine::io::MemDisk;

@@ -10,6 +10,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::plan::Plan;
+use crate::plan::releases::{NEW, OLD};
 use crate::world::live_member::{CLUSTER, STORE};
 use crate::world::{Event, World};
 use bytes::Bytes;
@@ -20,7 +21,6 @@ use quorate::kv::types::{
 };
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
-use quorate_engine::core::upgrade::UpgradeConfig;
 use quorate_engine::io::MemDisk;
 use quorate_engine::multiraft::{ApplyJob, NodeMessage};
 use quorate_engine::types::version::ClusterVersion;
@@ -31,8 +31,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-const NEW: ClusterVersion = ClusterVersion::LATEST;
-const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
 const META_PAGE_BYTES: usize = 4096;
 
 pub struct Upgrades {
@@ -51,18 +49,6 @@ impl Upgrades {
             first_upgraded_us: BTreeMap::new(),
         }
     }
-}
-
-/// Returns the release and flags for the first start of the member in slot `m`.
-pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
-    let mut config = UpgradeConfig::default();
-    if plan.on(Fault::Upgrade) {
-        let mut rng = plan.stream(&format!("binary-{m}"));
-        config.supported = if m < plan.members || rng.chance(1, 2) { OLD } else { NEW };
-        config.hold = rng.chance(1, 6);
-        config.finalize_after_ms = plan.election_us() / 1000 * (1 << (plan.seed / 2 % 6));
-    }
-    config
 }
 
 /// Returns the cluster version that each of the store's two meta pages requires, or nothing if

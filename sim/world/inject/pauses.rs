@@ -6,7 +6,8 @@
 //! must serve every group.
 
 use super::Phase;
-use crate::faults::{Fault, log_uniform};
+use crate::faults::Fault;
+use crate::faults::nemesis::log_uniform;
 use crate::plan::{MS, SECOND};
 use crate::world::{Event, World};
 use quorate_dst::kit::net::SILENCE_US;

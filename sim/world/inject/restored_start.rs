@@ -9,7 +9,7 @@ use super::restored_cluster::{
     Open, SNAPSHOT, opened, restore_config, restore_maybe_crashing, save,
 };
 use crate::checkers::auto_compaction;
-use crate::checkers::history::Answer;
+use crate::checkers::call::Answer;
 use crate::checkers::model::Model;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
@@ -20,7 +20,8 @@ use crate::world::World;
 use crate::world::live_member::{MemberSetup, Origin, STORE};
 use prost::Message as _;
 use quorate::api::proto::mvccpb;
-use quorate::backup::{self, Change, Changes, Series, Source};
+use quorate::backup;
+use quorate::backup::{Change, Changes, Series, Source};
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::reply::{Event, EventKind};
 use quorate::kv::types::{AnyCommand, ClusterId, EntryKind, GroupId, Incarnation, LeaseId, NodeId};

@@ -1,0 +1,69 @@
+//! Checks that a member could recover from the older of its store's two checkpoints.
+
+use quorate::kv::types::{GroupId, StorageError};
+use quorate_engine::apply::meta::GroupMeta;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::wal::GroupLog;
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+const PAGE: u64 = 4096;
+
+/// Erases the newest meta page of the store at `path`, and verifies the previous checkpoint and
+/// that `logs` continue from it. This modifies `disk`, which must be a copy.
+pub fn without_newest_meta(
+    disk: &MemDisk,
+    path: &Path,
+    options: StoreOptions,
+    logs: Option<&BTreeMap<GroupId, GroupLog>>,
+) -> Result<(), String> {
+    let arc: Arc<dyn Disk> = Arc::new(disk.clone());
+    let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;
+    let (checkpoint, metas) = (newest.checkpoint(), newest.group_metas());
+    drop(newest);
+    disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
+    let older = match Store::open(arc, path, options) {
+        Ok(older) => older,
+        // The remaining meta page is invalid, after a torn write. There is no older checkpoint to
+        // verify.
+        Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
+            return Ok(());
+        }
+        Err(error) => {
+            return Err(format!(
+                "the store does not open without checkpoint {checkpoint}: {error}"
+            ));
+        }
+    };
+    if older.checkpoint() + 1 != checkpoint {
+        return Ok(());
+    }
+    let report = older.verify().map_err(|error| error.to_string())?;
+    if !report.problems.is_empty() {
+        return Err(format!(
+            "checkpoint {} fails verification (the newest is {checkpoint}): {:?}",
+            older.checkpoint(),
+            report.problems
+        ));
+    }
+    let held = older.group_metas();
+    for (group, log) in logs.into_iter().flatten() {
+        let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
+        let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
+        let (old, new) = (decode(old)?, decode(new)?);
+        // A gap between the older checkpoint and the log is allowed only if a Raft snapshot was
+        // installed since that checkpoint.
+        if log.start.0 > old.applied && new.installed.0 <= old.applied {
+            return Err(format!(
+                "group {group}: the Raft log begins after {}, but checkpoint {} has applied only \
+                 {}",
+                log.start.0,
+                older.checkpoint(),
+                old.applied
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,61 @@
+//! The interface between the runner and the tiers: which seed to run, and the result.
+
+use crate::checkers::check_counts::Sampled;
+use crate::checkers::raft::Violation;
+use crate::checkers::watch::WatchCounts;
+use crate::faults::Counters;
+use crate::faults::crash_points::{Pair, PairCount, Place};
+use crate::plan::Seed;
+use quorate_dst::kit::tape::Tape;
+use quorate_dst::kit::trace::Renderings;
+use quorate_storage::types::map::Set;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// One run of a seed, and what to record about it.
+#[derive(Clone, Debug, Default)]
+pub struct Job {
+    pub seed: Seed,
+    /// Whether to record the event log.
+    pub verbose: bool,
+    /// Whether to record every random decision in `Outcome::tape`.
+    pub record: bool,
+    /// Whether to list every possible crash point in `Outcome::places`.
+    pub places: bool,
+    /// Recorded decisions to replay instead of the random ones.
+    pub tape: Option<Arc<Tape>>,
+}
+
+impl Job {
+    pub fn new(seed: Seed) -> Job {
+        Job { seed, ..Job::default() }
+    }
+}
+
+/// The result of running one seed.
+#[derive(Debug, Default)]
+pub struct Outcome {
+    pub trace: u64,
+    pub events: u64,
+    pub virtual_us: u64,
+    pub acked: u64,
+    pub elections: u64,
+    pub restarts: u64,
+    pub snapshots: u64,
+    pub watched: WatchCounts,
+    pub checked: Sampled,
+    pub faults: Counters,
+    pub violation: Option<Violation>,
+    /// The event log as text, if it was recorded.
+    pub lines: Vec<String>,
+    /// The most important events and the timeline data, if the event log was recorded.
+    pub renderings: Renderings,
+    pub tape: Option<Tape>,
+    pub pairs: BTreeMap<Pair, PairCount>,
+    pub places: Vec<Place>,
+    /// Whether the run reached the requested crash point and crashed there.
+    pub point_reached: bool,
+    /// The protocol states that the run reached, in the abstract form that `coverage` defines.
+    pub states: Set<u64>,
+    pub probes: BTreeMap<&'static str, u64>,
+}

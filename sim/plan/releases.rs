@@ -1,0 +1,24 @@
+//! The two releases of a run with upgrades, and the release on which each member starts.
+
+use super::Plan;
+use crate::faults::Fault;
+use quorate_engine::core::upgrade::UpgradeConfig;
+use quorate_engine::types::version::ClusterVersion;
+
+/// The cluster version of the current release.
+pub const NEW: ClusterVersion = ClusterVersion::LATEST;
+
+/// The cluster version of the previous release.
+pub const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
+
+/// Returns the release and flags for the first start of the member in slot `m`.
+pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
+    let mut config = UpgradeConfig::default();
+    if plan.on(Fault::Upgrade) {
+        let mut rng = plan.stream(&format!("binary-{m}"));
+        config.supported = if m < plan.members || rng.chance(1, 2) { OLD } else { NEW };
+        config.hold = rng.chance(1, 6);
+        config.finalize_after_ms = plan.election_us() / 1000 * (1 << (plan.seed / 2 % 6));
+    }
+    config
+}

@@ -1,0 +1,109 @@
+//! Adds up the results of a tier's seeds, for the final report and the ledger.
+
+use super::failure::Class;
+use crate::checkers::check_counts::Sampled;
+use crate::checkers::raft::Violation;
+use crate::checkers::watch::WatchCounts;
+use crate::faults::crash_points::{Pair, PairCount};
+use crate::faults::{Counters, crash_points};
+use crate::job::{Job, Outcome};
+use crate::plan::Seed;
+use quorate_storage::types::map::Map;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Maximum number of seeds in each list of `Totals::pair_seeds`.
+const PAIR_SEEDS_MAX: usize = 4;
+
+/// The accumulated results of all seeds of one tier.
+#[derive(Default)]
+pub struct Totals {
+    pub seeds: u64,
+    pub took: Duration,
+    /// CPU time of all threads, in seconds.
+    pub cpu_s: f64,
+    pub events: u64,
+    pub virtual_us: u64,
+    /// Number of events simulated, including the reruns that check determinism, so that it can be
+    /// compared with the CPU time. `run_us` is the virtual time, also including reruns.
+    pub run_events: u64,
+    pub run_us: u64,
+    pub acked: u64,
+    pub elections: u64,
+    pub restarts: u64,
+    pub snapshots: u64,
+    pub watched: WatchCounts,
+    pub checked: Sampled,
+    /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
+    pub twice: BTreeMap<Seed, (u64, u64)>,
+    pub faults: Counters,
+    pub pairs: BTreeMap<Pair, PairCount>,
+    /// For each pair of consecutive effects, a few passing seeds in which it occurs.
+    /// `crash_points::fill` reruns them with a crash between the two effects.
+    pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
+    /// Number of seeds that reached each protocol state (see `coverage`).
+    pub states: Map<u64, u32>,
+    pub probes: BTreeMap<&'static str, u64>,
+    pub failures: Vec<(Seed, Class)>,
+    /// Number of seeds that were the first to reach some protocol state. `derived` counts the
+    /// variants of such seeds that were run.
+    pub novel: u64,
+    pub derived: u64,
+    /// The seeds that passed, excluding variants derived from other seeds.
+    pub clean: Vec<u64>,
+    /// Number of passing seeds that are variants of other seeds (see `corpus`).
+    pub clean_derived: u64,
+}
+
+impl Totals {
+    pub fn add(
+        &mut self,
+        job: &Job,
+        outcome: &Outcome,
+        violation: Option<&Violation>,
+        twice: bool,
+    ) -> u64 {
+        self.seeds += 1;
+        let mut fresh = 0;
+        for state in &outcome.states {
+            let count = self.states.entry(*state).or_insert(0);
+            fresh += u64::from(*count == 0);
+            *count += 1;
+        }
+        self.novel += u64::from(fresh > 0);
+        self.derived += u64::from(!job.seed.is_plain());
+        self.events += outcome.events;
+        self.virtual_us += outcome.virtual_us;
+        let plays = 1 + u64::from(twice);
+        self.run_events += outcome.events * plays;
+        self.run_us += outcome.virtual_us * plays;
+        self.acked += outcome.acked;
+        self.elections += outcome.elections;
+        self.restarts += outcome.restarts;
+        self.snapshots += outcome.snapshots;
+        self.watched.add(outcome.watched);
+        self.checked.add(outcome.checked);
+        self.faults.merge(&outcome.faults);
+        crash_points::merge(&mut self.pairs, &outcome.pairs);
+        if violation.is_none() {
+            for pair in outcome.pairs.iter().filter(|(_, count)| count.seen > 0).map(|p| *p.0) {
+                let seeds = self.pair_seeds.entry(pair).or_default();
+                if seeds.len() < PAIR_SEEDS_MAX {
+                    seeds.push(job.seed.clone());
+                }
+            }
+        }
+        for (name, count) in &outcome.probes {
+            *self.probes.entry(name).or_default() += count;
+        }
+        if twice && violation.is_none() {
+            self.twice.insert(job.seed.clone(), (outcome.trace, outcome.events));
+        }
+        match violation {
+            Some(violation) => self.failures.push((job.seed.clone(), Class::of(violation))),
+            None if job.seed.is_plain() => self.clean.push(job.seed.number),
+            None => self.clean_derived += 1,
+        }
+        fresh
+    }
+}

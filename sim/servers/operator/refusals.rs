@@ -1,0 +1,44 @@
+//! Checks refused starts and restores: valid input is never refused, and a refusal changes no file.
+
+use super::files::put_file;
+use crate::checkers::invariants::control::control;
+use crate::checkers::raft::{Checked, ensure};
+use quorate_engine::io::MemDisk;
+use std::collections::BTreeMap;
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+
+/// The contents of all files on a disk.
+#[derive(PartialEq, Eq)]
+pub struct Files(BTreeMap<PathBuf, Option<Vec<u8>>>);
+
+impl Files {
+    pub fn of(disk: &MemDisk) -> Files {
+        Files(disk.files().into_iter().map(|path| (path.clone(), disk.contents(path))).collect())
+    }
+}
+
+pub fn is_unchanged(what: &str, before: &Files, disk: &MemDisk) -> Checked {
+    let after = Files::of(disk);
+    let differs = |path: &&PathBuf| before.0.get(*path) != after.0.get(*path);
+    let changed: Vec<&PathBuf> = before.0.keys().chain(after.0.keys()).filter(differs).collect();
+    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed, but changed {changed:?}");
+    Ok(())
+}
+
+pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
+    ensure!(is_accepted, "operator-refused", "{what} was refused: {error:?}");
+    Ok(())
+}
+
+/// Checker self-tests.
+pub fn self_check() {
+    control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
+    control("refusal-destroys", |corrupt| {
+        let disk = MemDisk::new(1);
+        put_file(&disk, Path::new("/data/db"), b"precious");
+        let before = Files::of(&disk);
+        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
+        is_unchanged("a start", &before, &disk)
+    });
+}

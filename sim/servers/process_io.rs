@@ -1,0 +1,36 @@
+//! Assembles the `Io` of a simulated process from its disk, clock, network, tasks and randomness.
+
+use super::clock::SimClock;
+use super::disk::SimDisk;
+use super::net::{Fabric, SimNet};
+use super::process::{SimProcess, SimTasks};
+use crate::isolation::lock;
+use crate::plan::Plan;
+use quorate_engine::io::{Entropy, Io, MemDisk};
+use quorate_raft::types::prng::Prng;
+use std::sync::{Arc, Mutex};
+
+/// Builds the simulated `Io` for one process.
+pub fn io(sim_process: &Arc<SimProcess>, disk: &MemDisk, fabric: &Arc<Fabric>, plan: &Plan) -> Io {
+    let purpose = format!("entropy-{}", sim_process.number);
+    Io {
+        disk: Arc::new(SimDisk::new(disk.clone(), sim_process.clone())),
+        clock: Arc::new(SimClock::new(
+            sim_process.recorder.wheel.clone(),
+            &sim_process.recorder,
+            plan,
+            sim_process.number,
+        )),
+        net: Arc::new(SimNet::new(fabric.clone(), sim_process.clone())),
+        tasks: Arc::new(SimTasks { sim_process: sim_process.clone() }),
+        entropy: Arc::new(SimEntropy(Mutex::new(plan.stream(&purpose)))),
+    }
+}
+
+struct SimEntropy(Mutex<Prng>);
+
+impl Entropy for SimEntropy {
+    fn u64(&self) -> u64 {
+        lock(&self.0).next_u64()
+    }
+}

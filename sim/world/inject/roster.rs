@@ -1,0 +1,215 @@
+//! Tracks the membership that the members have applied, and checks that they agree on it.
+//! `membership` requests the changes.
+
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::Fault;
+use crate::plan::releases::first_binary;
+use crate::plan::{MS, Plan};
+use crate::world::live_member::{CLUSTER, MemberSetup, Origin};
+use crate::world::{SLOTS_MAX, Slot, World};
+use quorate::kv::types::{
+    ConfChange, ConfChangeKind, ConfState, GroupId, Incarnation, LogIndex, NodeId, Phase,
+};
+use quorate_engine::cluster::catalogue::CatalogueEntry;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::core::action::Token;
+use quorate_raft::types::prng::Prng;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+/// First request ID (`Token`) of the requests that fault injection sends. Clients use far smaller
+/// IDs.
+pub(super) const TOKENS: u64 = 1 << 40;
+
+/// A membership change that the nemesis has requested.
+#[derive(Debug)]
+pub(super) struct Asked {
+    pub(super) fault: Fault,
+    pub(super) tokens: Vec<Token>,
+    /// The change's effect on a Raft configuration.
+    pub(super) change: ConfChange,
+    /// Whether any of the requests for this change succeeded. `unsure` is set if any ended with an
+    /// unknown outcome.
+    pub(super) done: bool,
+    pub(super) unsure: bool,
+    pub(super) until_us: u64,
+}
+
+/// The simulator's view of the membership, and the change in progress.
+pub struct Roster {
+    pub(super) rng: Prng,
+    /// The newest membership that any member has applied.
+    pub root: Arc<ClusterState>,
+    pub index: LogIndex,
+    /// The root group's state after each log index, with the first member that reported it.
+    reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
+    pub(super) asked: Option<Asked>,
+    /// New members whose addition was requested. Each counts toward `SLOTS_MAX`, because its
+    /// addition may still commit minutes after the request timed out.
+    pub(super) expected: BTreeSet<NodeId>,
+    pub(super) tokens: u64,
+    pub(super) urls: u64,
+    pub(super) created: u64,
+}
+
+impl Roster {
+    pub fn new(plan: &Plan) -> Roster {
+        Roster {
+            rng: plan.stream("membership"),
+            root: Arc::default(),
+            index: LogIndex::ZERO,
+            reported: BTreeMap::new(),
+            asked: None,
+            expected: BTreeSet::new(),
+            tokens: TOKENS,
+            urls: 100,
+            created: 0,
+        }
+    }
+
+    /// Resets the membership to `root` as of `index`, for a change that no log entry records.
+    pub fn reset_to(&mut self, index: LogIndex, root: Arc<ClusterState>) {
+        self.reported.clear();
+        (self.index, self.root, self.asked) = (index, root, None);
+    }
+
+    /// Returns the groups in the latest catalogue, including the root group.
+    pub fn groups(&self) -> Vec<GroupId> {
+        std::iter::once(GroupId::ROOT).chain(self.root.catalogue.groups.keys().copied()).collect()
+    }
+
+    /// Returns the groups that are serving, which excludes suspended ones.
+    pub fn served(&self) -> Vec<GroupId> {
+        let is_served = |group: &GroupId| self.root.catalogue.phase(*group) == Phase::Serving;
+        self.groups().into_iter().filter(is_served).collect()
+    }
+
+    /// Returns the latest committed root state.
+    pub fn root(&self) -> &ClusterState {
+        &self.root
+    }
+
+    /// Returns a log index of the root group at which `incarnation` was already recorded as the
+    /// data directory ID of `node`.
+    pub fn bound_at(&self, node: NodeId, incarnation: Incarnation) -> Option<LogIndex> {
+        let binds = |root: &ClusterState| {
+            root.members.get(&node).is_some_and(|m| m.incarnation == Some(incarnation))
+        };
+        self.reported.iter().find(|(_, (root, _))| binds(root)).map(|(index, _)| *index)
+    }
+
+    /// Returns the configuration that every group will converge to, given the current membership.
+    pub(super) fn wanted(&self) -> ConfState {
+        let departing = self.root.departing();
+        let mut conf = ConfState::default();
+        for member in self.root.members.values().filter(|m| !departing.contains(&m.id)) {
+            let list = if member.is_learner { &mut conf.learners } else { &mut conf.voters };
+            list.push(member.id);
+        }
+        conf
+    }
+}
+
+impl World {
+    /// Checks a group's configuration change at `index`. It may remove only members that the root
+    /// group has marked as departing, and must not add a removed member back.
+    pub fn on_conf_change(&self, group: GroupId, index: LogIndex, change: &ConfChange) -> Checked {
+        let Roster { root, reported, .. } = &self.chaos.roster;
+        if root.catalogue.groups.get(&group).is_none_or(|listed| listed.placement.is_some()) {
+            return Ok(());
+        }
+        let was_to_go = |id| reported.values().any(|(root, _)| root.departing().contains(id));
+        for (kind, id) in &change.changes {
+            let is_backwards = match kind {
+                ConfChangeKind::Remove => root.members.contains_key(id) && !was_to_go(id),
+                _ => {
+                    root.removed.contains(id)
+                        && self.checkers.safety.confs.dropped(group, index, *id)
+                }
+            };
+            ensure!(
+                !is_backwards,
+                "membership-backwards",
+                "group {group} at {index}: the change {kind:?} of {id} contradicts the root \
+                 group's membership"
+            );
+        }
+        Ok(())
+    }
+
+    /// Checks that `root`, the root group's state on member `m` after log index `index`, is the
+    /// same on all members. Also registers new groups and members with the simulator.
+    pub fn on_root(&mut self, m: usize, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
+        let node = self.slots[m].node;
+        let (old, who) =
+            self.chaos.roster.reported.entry(index).or_insert_with(|| (root.clone(), node)).clone();
+        ensure!(
+            old == *root,
+            "membership-equality",
+            "the root group's state at {index} differs: {node} has {root:?}, but {who} has {old:?}"
+        );
+        self.check_version(m, root)?;
+        if index <= self.chaos.roster.index {
+            return Ok(());
+        }
+        self.chaos.roster.index = index;
+        let before = std::mem::replace(&mut self.chaos.roster.root, root.clone());
+        for group in before.catalogue.groups.keys() {
+            if !root.catalogue.groups.contains_key(group) {
+                self.checkers.safety.on_destroyed(*group);
+                self.report.faults.mattered(Fault::GroupDestroy);
+            }
+        }
+        for (&group, listed) in &root.catalogue.groups {
+            let CatalogueEntry { born, keyspace, placement, .. } = &**listed;
+            if placement.as_ref().is_some_and(|it| !it.left.is_empty()) {
+                self.report.faults.mattered(Fault::GroupMove);
+            }
+            let was = before.catalogue.groups.get(&group).map(|it| &it.keyspace.limits);
+            if was.is_some_and(|was| *was != keyspace.limits) {
+                self.report.faults.mattered(Fault::GroupHistory);
+            }
+            if keyspace.phase != Phase::Serving {
+                self.report.faults.mattered(Fault::GroupSuspend);
+                self.service.groups.retain(|serving| *serving != group);
+            }
+            if self.checkers.safety.confs.is_known(group) {
+                continue;
+            }
+            self.checkers.safety.found(group, born.iter().copied().collect());
+            self.checkers.history.found(group, self.plan.drift_ppm());
+            self.report.faults.mattered(Fault::GroupCreate);
+        }
+        for (id, member) in &root.members {
+            if self.index_of(CLUSTER, *id).is_some() {
+                continue;
+            }
+            self.chaos.roster.expected.remove(id);
+            let m = self.slots.len();
+            assert!(m < SLOTS_MAX, "no slot is left for {id}");
+            let setup = MemberSetup {
+                cluster: CLUSTER,
+                node: *id,
+                peer_urls: member.peer_urls.clone(),
+                origin: Origin::Join,
+                binary: first_binary(&self.plan, m),
+            };
+            self.slots.push(Slot::new(&self.plan, m, setup));
+            if self.chaos.is_on && self.service.phase.is_none() {
+                self.maybe_crash_at_creation(m);
+            }
+            // The new member starts almost immediately, after a while, or only once all faults are
+            // healed. The last option exists only during the fault phase.
+            let mut rng = self.plan.stream(&format!("join-{m}"));
+            let delay = match rng.below(4) {
+                0 if self.chaos.is_on => self.plan.chaos_us * 2,
+                1 => rng.between(MS, self.plan.election_us() * 8),
+                _ => rng.between(MS, 200 * MS),
+            };
+            let at = self.now_us + delay;
+            self.note(|| format!("{m} will join as {id}"));
+            self.schedule_restart(m, at);
+        }
+        Ok(())
+    }
+}
