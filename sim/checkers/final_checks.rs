@@ -298,7 +298,7 @@ impl World {
                     found.1 == model.revision() && found.0 == expected,
                     "replica-content",
                     "member {m} group {group} is at revision {}, and the committed revision is \
-                     {}\n  found    {:?}\n  expected {expected:?}",
+                     {}\n  has      {:?}\n  expected {expected:?}",
                     found.1,
                     model.revision(),
                     found.0

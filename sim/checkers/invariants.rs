@@ -238,6 +238,10 @@ pub(crate) use rule;
 
 /// Returns a violation from the enclosing function, unless the condition holds or the invariant is
 /// disabled.
+///
+/// The timeline viewer (`quorate_dst::kit::trace`) parses the message to decide what to show. It
+/// looks for "group N", "index N", "N had been answered", and a line that begins with "answered" or
+/// "has" followed by one that begins with "expected".
 macro_rules! ensure {
     ($cond:expr, $rule:literal, $($arg:tt)+) => {
         if !$cond && !$crate::checkers::invariants::is_rule_disabled($rule) {

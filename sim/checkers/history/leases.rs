@@ -214,7 +214,7 @@ impl Leases {
         ensure!(
             ids.iter().eq(&expected),
             "lease-list",
-            "group {group}: the leases at applied index {applied} were listed as {ids:?}, \
+            "group {group}: the leases at log position {applied} were listed as {ids:?}, \
              expected {expected:?}"
         );
         Ok(())

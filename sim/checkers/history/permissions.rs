@@ -176,7 +176,7 @@ impl History {
         ensure!(
             open.call.is_serializable() || applied >= open.floor.index,
             "linearizable-read",
-            "group {}: {:?} was served at applied index {applied}, but {} was acknowledged before \
+            "group {}: {:?} was served at log position {applied}, but {} had been answered before \
              the call began",
             open.group,
             open.call,

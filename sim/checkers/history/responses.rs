@@ -54,8 +54,7 @@ impl Keyspace {
             (Call::Range(r), ApiError::FutureRevision) => ensure!(
                 r.revision > open.floor.revision,
                 "linearizable-read",
-                "group {}: revision {} was rejected as a future revision, but revision {} was \
-                 acknowledged before the call began",
+                "group {}: revision {} was rejected as a future revision, but revision {} had been answered before the call began",
                 open.group,
                 r.revision,
                 open.floor.revision
@@ -129,7 +128,7 @@ impl Keyspace {
                 ensure!(
                     index > open.floor.index,
                     "real-time-order",
-                    "group {group}: {sent:?} was committed at {index}, but {} was acknowledged \
+                    "group {group}: {sent:?} was committed at {index}, but {} had been answered \
                      before the call began",
                     open.floor.index
                 );
@@ -144,9 +143,7 @@ impl Keyspace {
                 ensure!(
                     outcome.reply == reply && outcome.revision == revision,
                     "wrong-reply",
-                    "group {group} index {index}: the response to {sent:?} at revision {revision} \
-                     differs from the model's\n  got      {reply:?}\n  expected {:?} at revision \
-                     {}",
+                    "group {group} index {index}: wrong response to {sent:?} at revision {revision}\n  answered {reply:?}\n  expected {:?} at {}",
                     outcome.reply,
                     outcome.revision
                 );
@@ -183,7 +180,7 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  got      {reply:?}\n  \
+                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
                      expected {expected:?}"
                 );
                 Ok(())
@@ -194,7 +191,7 @@ impl Keyspace {
                 ensure!(
                     reply == expected,
                     "wrong-read",
-                    "group {group}: {request:?} at revision {revision}\n  got      {reply:?}\n  \
+                    "group {group}: {request:?} at revision {revision}\n  answered {reply:?}\n  \
                      expected {expected:?}"
                 );
                 Ok(())
@@ -222,8 +219,7 @@ impl Keyspace {
                 ensure!(
                     applied >= open.floor.index,
                     "linearizable-read",
-                    "group {group}: leases were listed at applied index {applied}, but {} was \
-                     acknowledged before the call began",
+                    "group {group}: leases were listed at log position {applied}, but {} had been answered before the call began",
                     open.floor.index
                 );
                 let ids: Vec<_> = leases.iter().map(|lease| lease.0).collect();
@@ -248,7 +244,7 @@ impl Keyspace {
             ensure!(
                 revision >= open.floor.revision,
                 "linearizable-read",
-                "group {}: {:?} read revision {revision}, but revision {} was acknowledged before \
+                "group {}: {:?} read revision {revision}, but revision {} had been answered before \
                  the call began",
                 open.group,
                 open.call,

@@ -169,8 +169,7 @@ impl Record {
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
-                "group {}: {:?} was answered at revision {revision}, but revision {before} was \
-                 acknowledged before the call began",
+                "group {}: {:?} was answered at revision {revision}, but revision {before} had been answered before the call began",
                 recorded.group,
                 recorded.call
             );
