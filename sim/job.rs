@@ -1,10 +1,10 @@
 //! The interface between the runner and the tiers: which seed to run, and the result.
 
-use crate::checkers::check_counts::Sampled;
+use crate::checkers::check_counts::CheckCounts;
 use crate::checkers::raft::Violation;
 use crate::checkers::watch::WatchCounts;
 use crate::faults::Counters;
-use crate::faults::crash_points::{Pair, PairCount, Place};
+use crate::faults::crash_points::{CrashPosition, Pair, PairCount};
 use crate::plan::Seed;
 use quorate_dst::kit::tape::Tape;
 use quorate_dst::kit::trace::Renderings;
@@ -43,7 +43,7 @@ pub struct Outcome {
     pub restarts: u64,
     pub snapshots: u64,
     pub watched: WatchCounts,
-    pub checked: Sampled,
+    pub checked: CheckCounts,
     pub faults: Counters,
     pub violation: Option<Violation>,
     /// The event log as text, if it was recorded.
@@ -52,7 +52,7 @@ pub struct Outcome {
     pub renderings: Renderings,
     pub tape: Option<Tape>,
     pub pairs: BTreeMap<Pair, PairCount>,
-    pub places: Vec<Place>,
+    pub places: Vec<CrashPosition>,
     /// Whether the run reached the requested crash point and crashed there.
     pub point_reached: bool,
     /// The protocol states that the run reached, in the abstract form that `coverage` defines.

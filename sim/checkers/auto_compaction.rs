@@ -50,11 +50,11 @@ pub fn retention(plan: &Plan) -> Option<Retention> {
 
 /// The simulated time at which each revision of each group was committed.
 #[derive(Clone, Debug, Default)]
-pub struct Ages {
+pub struct RevisionTimes {
     newest: BTreeMap<GroupId, Vec<(u64, i64)>>,
 }
 
-impl Ages {
+impl RevisionTimes {
     pub fn committed(&mut self, now_us: u64, group: GroupId, revision: i64) {
         let newest = self.newest.entry(group).or_default();
         if newest.last().is_none_or(|(_, last)| *last < revision) {
@@ -100,13 +100,17 @@ impl Ages {
 /// Runs the self-tests of the compaction checkers.
 pub fn self_check() {
     let group = GroupId(1);
-    let mut ages = Ages::default();
+    let mut revision_times = RevisionTimes::default();
     for (at, revision) in [(10, 2), (20, 3), (30, 4)] {
-        ages.committed(at, group, revision);
+        revision_times.committed(at, group, revision);
     }
-    control("history-kept", |corrupt| ages.compacts(40, 20, group, if corrupt { 4 } else { 3 }));
-    control("history-kept", |corrupt| ages.compacts(if corrupt { 19 } else { 20 }, 20, group, 1));
+    control("history-kept", |corrupt| {
+        revision_times.compacts(40, 20, group, if corrupt { 4 } else { 3 })
+    });
+    control("history-kept", |corrupt| {
+        revision_times.compacts(if corrupt { 19 } else { 20 }, 20, group, 1)
+    });
     control("history-shortened", |corrupt| {
-        ages.check_compacted(25, group, if corrupt { 2 } else { 3 })
+        revision_times.check_compacted(25, group, if corrupt { 2 } else { 3 })
     });
 }

@@ -4,7 +4,7 @@ use std::fmt;
 
 /// How many of each kind of sampled check a run has performed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sampled {
+pub struct CheckCounts {
     pub replicas: u64,
     pub hash_kvs: u64,
     /// Number of hashes that were compared with another member's hash of the same revision.
@@ -20,8 +20,8 @@ pub struct Sampled {
     pub denied: u64,
 }
 
-impl Sampled {
-    pub fn add(&mut self, more: Sampled) {
+impl CheckCounts {
+    pub fn add(&mut self, more: CheckCounts) {
         self.replicas += more.replicas;
         self.hash_kvs += more.hash_kvs;
         self.hash_pairs += more.hash_pairs;
@@ -36,7 +36,7 @@ impl Sampled {
     }
 }
 
-impl fmt::Display for Sampled {
+impl fmt::Display for CheckCounts {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,

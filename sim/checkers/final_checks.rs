@@ -58,8 +58,8 @@ impl World {
         bytes.div_ceil(self.plan.snapshot_chunk_bytes as u64) * round_us
     }
 
-    pub fn finale(&mut self) -> Checked {
-        self.core_mode()?;
+    pub fn run_final_checks(&mut self) -> Checked {
+        self.check_quorum_liveness()?;
         self.copy_disks_for_damage();
         self.heal_all()?;
         self.serve_again()?;
@@ -175,7 +175,7 @@ impl World {
                 let wait = self.now_us + self.plan.timeout_us + SECOND;
                 self.run_to(wait, |w| w.service.wrote.contains(&group))?;
                 if self.clients[0].waits_for(call) {
-                    self.move_on(0);
+                    self.switch_member(0);
                 }
                 self.run_until(self.now_us + self.plan.tick_us)?;
             }

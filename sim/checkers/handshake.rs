@@ -26,7 +26,7 @@ const ACCEPTOR_NONCE: u64 = 0xacce;
 
 /// Lets two members of different clusters dial each other on every kind of stream. Both must
 /// refuse, name both cluster IDs, and remain unchanged.
-pub fn strangers(a: &Live, b: &Live) -> Result<(), String> {
+pub fn check_clusters_refuse_each_other(a: &Live, b: &Live) -> Result<(), String> {
     let before = (a.fingerprint(), b.fingerprint());
     for kind in KINDS {
         for (dialer, acceptor) in [(a, b), (b, a)] {

@@ -24,7 +24,7 @@ use quorate::kv::types::GroupId;
 const ONE_PEER: u64 = 4;
 
 impl World {
-    pub fn core_mode(&mut self) -> Checked {
+    pub fn check_quorum_liveness(&mut self) -> Checked {
         if !self.plan.on(Fault::CoreOnly) {
             return Ok(());
         }

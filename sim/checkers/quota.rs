@@ -208,7 +208,7 @@ impl World {
         self.run_to(self.now_us + time_limit_us, |w| !w.clients[0].waits_for(call))?;
         if self.clients[0].waits_for(call) {
             self.give_up(0, call)?;
-            self.move_on(0);
+            self.switch_member(0);
         }
         Ok(())
     }

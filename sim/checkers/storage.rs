@@ -22,7 +22,7 @@ use std::path::Path;
 
 /// A WAL of up to this many segments always passes the size check. A larger one may be at most
 /// `SLACK` times the size of the data that it must keep.
-const SEGMENTS_FREE: usize = 4;
+const SEGMENTS_ALWAYS_ALLOWED: usize = 4;
 const SLACK: u64 = 3;
 /// Maximum number of files in the WAL directory besides the segments in use: two preallocated spare
 /// segments, one spare being prepared, and one segment that was just released.
@@ -42,7 +42,7 @@ impl World {
         let Some(live) = &slot.live else { return Ok(()) };
         let sizes = live.member.log.wal.sizes();
         ensure!(
-            sizes.segments <= SEGMENTS_FREE
+            sizes.segments <= SEGMENTS_ALWAYS_ALLOWED
                 || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
             "unbounded",
             "member {m}: the WAL occupies {} segments and {} bytes, but only {} bytes are needed",
@@ -131,7 +131,11 @@ impl World {
         // The check reads the whole file, so it runs less often as the file grows.
         let one_in = OLDER_ONE_IN * (1 + (slot.disk.used_below(STORE).1 >> 20));
         let skipped = !self.report.trace.events().is_multiple_of(one_in);
-        if skipped || slot.damaged.is_some() || slot.sabotaged.is_some() || slot.disk.is_off() {
+        if skipped
+            || slot.damaged.is_some()
+            || slot.armed_disk_fault.is_some()
+            || slot.disk.is_off()
+        {
             return Ok(());
         }
         let there = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });

@@ -158,7 +158,7 @@ pub struct PairCount {
 /// A crash point: the position between two consecutive effects of a member. It is identified by the
 /// simulation event and by the index of the second effect within that event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct CrashPosition {
     pub member: usize,
     /// Number of the event, as counted by the trace.
     pub event: u64,
@@ -168,43 +168,48 @@ pub struct Place {
     pub pair: Pair,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for CrashPosition {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (Kind(before), Kind(after)) = self.pair;
         write!(f, "{}.{}.{}.{before}.{after}", self.member, self.event, self.nth)
     }
 }
 
-impl FromStr for Place {
+impl FromStr for CrashPosition {
     type Err = ();
-    fn from_str(text: &str) -> Result<Place, ()> {
+    fn from_str(text: &str) -> Result<CrashPosition, ()> {
         let numbers: Result<Vec<u64>, _> = text.split('.').map(str::parse).collect();
         let [member, event, nth, before, after] = numbers.unwrap_or_default()[..] else {
             return Err(());
         };
         let kind = |number| u8::try_from(number).map(Kind).map_err(|_| ());
-        Ok(Place { member: member as usize, event, nth, pair: (kind(before)?, kind(after)?) })
+        Ok(CrashPosition {
+            member: member as usize,
+            event,
+            nth,
+            pair: (kind(before)?, kind(after)?),
+        })
     }
 }
 
 /// Counts how often each pair of consecutive effects (sends, disk operations and so on) occurs in a
 /// run, and how often a member crashed between the two.
 #[derive(Default)]
-pub struct Effects {
+pub struct EffectPairCounts {
     pub pairs: Map<Pair, PairCount>,
     /// The unit of work in progress: the member that runs it, its latest effect, and how many
     /// non-disk and disk effects it has had.
     step: Option<(usize, Kind, [u64; 2])>,
     event: u64,
     /// Every possible crash point of the run so far, or `None` if they are not being recorded.
-    pub places: Option<Vec<Place>>,
+    pub places: Option<Vec<CrashPosition>>,
 }
 
-impl Effects {
+impl EffectPairCounts {
     /// Creates empty counters. If `keep` is true, every possible crash point is recorded in
     /// `places`.
-    pub fn new(keep: bool) -> Effects {
-        Effects { places: keep.then(Vec::new), ..Effects::default() }
+    pub fn new(keep: bool) -> EffectPairCounts {
+        EffectPairCounts { places: keep.then(Vec::new), ..EffectPairCounts::default() }
     }
 
     pub fn watch(disk: &MemDisk) {
@@ -243,7 +248,7 @@ impl Effects {
         counts[usize::from(kind.is_disk())] += 1;
         self.pairs.entry(pair).or_default().seen += 1;
         if let Some(places) = &mut self.places {
-            places.push(Place { member: m, event: self.event, nth, pair });
+            places.push(CrashPosition { member: m, event: self.event, nth, pair });
         }
         Some((pair, nth))
     }
@@ -311,7 +316,7 @@ pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
 /// A crash at one position of a run, with the mode that decides which unsynced writes survive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
-    pub place: Place,
+    pub place: CrashPosition,
     pub mode: CrashMode,
 }
 

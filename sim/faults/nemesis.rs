@@ -29,7 +29,7 @@ impl Nemesis {
 
     /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
     /// action's random details.
-    pub fn turn(&mut self) -> u64 {
+    pub fn reseed_for_next(&mut self) -> u64 {
         self.turns += 1;
         let word = seed::at(self.key, self.turns);
         self.rng = Prng::new(word);

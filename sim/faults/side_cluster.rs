@@ -19,7 +19,7 @@ use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::workers::apply::StateJob;
 use std::collections::BTreeMap;
 
-struct LabMember {
+struct SideMember {
     live: Live,
     node: NodeId,
     incarnation: Incarnation,
@@ -28,8 +28,8 @@ struct LabMember {
 /// A small cluster that runs separately from the main simulation. No member lags, so none ever
 /// needs a Raft snapshot.
 #[derive(Default)]
-pub struct Lab {
-    members: Vec<LabMember>,
+pub struct SideCluster {
+    members: Vec<SideMember>,
     now_ms: u64,
     tick_ms: u64,
     election_ms: u64,
@@ -44,14 +44,14 @@ pub struct Lab {
     pub applied: Vec<(GroupId, Entry)>,
 }
 
-/// The value to put in a divergence test. `Lab::diverging_member` applies `DIVERGED_VALUE` instead.
+/// The value to put in a divergence test. `SideCluster::diverging_member` applies `DIVERGED_VALUE` instead.
 pub const AGREED_VALUE: &[u8] = b"as it was agreed";
 const DIVERGED_VALUE: &[u8] = b"something entire";
 
-impl Lab {
-    pub fn new(plan: &Plan) -> Lab {
+impl SideCluster {
+    pub fn new(plan: &Plan) -> SideCluster {
         let (tick_ms, election_ms) = (plan.tick_us / MS, plan.election_us() / MS);
-        Lab { tick_ms, election_ms, next_token: 1, ..Lab::default() }
+        SideCluster { tick_ms, election_ms, next_token: 1, ..SideCluster::default() }
     }
 
     /// Starts a member from `disk`. `process` identifies the new process.
@@ -64,7 +64,7 @@ impl Lab {
         process: u64,
     ) -> Result<(), BootError> {
         let (live, _) = Live::boot(plan, setup, incarnation, disk, process)?;
-        self.members.push(LabMember { live, node: setup.node, incarnation });
+        self.members.push(SideMember { live, node: setup.node, incarnation });
         Ok(())
     }
 
@@ -88,7 +88,7 @@ impl Lab {
     pub fn run(
         &mut self,
         elections: u64,
-        is_done: impl Fn(&Lab) -> bool,
+        is_done: impl Fn(&SideCluster) -> bool,
     ) -> Result<bool, StorageError> {
         let end = self.now_ms + elections * self.election_ms;
         while self.now_ms < end && !is_done(self) {
@@ -125,7 +125,9 @@ impl Lab {
                 self.handle(m, Action::PeerUp { peer });
             }
         }
-        let led = |lab: &Lab| groups.iter().all(|group| lab.leader(*group).is_some());
+        let led = |side_cluster: &SideCluster| {
+            groups.iter().all(|group| side_cluster.leader(*group).is_some())
+        };
         self.run(10, led).map_err(|error| error.to_string())
     }
 
@@ -163,7 +165,8 @@ impl Lab {
         let caller =
             auth.map(|auth| Caller { user: ROOT.to_owned(), auth_revision: auth.revision() });
         self.handle(m, Action::Propose { group, token, command: kv::Request { caller, command } });
-        self.run(10, |lab| lab.answers.contains_key(&token)).map_err(|error| error.to_string())?;
+        self.run(10, |side_cluster| side_cluster.answers.contains_key(&token))
+            .map_err(|error| error.to_string())?;
         self.answers.remove(&token).ok_or_else(|| "no answer".to_owned())
     }
 
@@ -182,7 +185,7 @@ impl Lab {
         for _ in 0..1_000 {
             let mut busy = false;
             for m in 0..self.members.len() {
-                busy |= self.turn(m)?;
+                busy |= self.run_iteration(m)?;
             }
             for (from, incarnation, to, message) in std::mem::take(&mut self.wires) {
                 busy = true;
@@ -199,9 +202,9 @@ impl Lab {
 
     /// Runs one iteration of a member's core and all resulting work of its workers. Returns whether
     /// there was any.
-    fn turn(&mut self, m: usize) -> Result<bool, StorageError> {
+    fn run_iteration(&mut self, m: usize) -> Result<bool, StorageError> {
         let now_ms = self.now_ms;
-        let LabMember { live, node, incarnation } = &mut self.members[m];
+        let SideMember { live, node, incarnation } = &mut self.members[m];
         let mut effects = live.end_iteration();
         let is_busy = !effects.is_empty();
         while !effects.is_empty() {

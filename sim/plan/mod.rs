@@ -236,7 +236,7 @@ impl Plan {
             faults: swarm.faults,
             fault_gap_us: tick_us * swarm.gap_ticks,
         };
-        swarm.theme.shape(seed, &mut plan);
+        swarm.scenario.shape(seed, &mut plan);
         // A restored cluster inherits the old cluster's alarms, which would fail the check that it
         // accepts writes.
         if plan.on(Fault::Restored) {
@@ -282,7 +282,7 @@ impl Plan {
         pick(&mut self.stream("slack"), &[64 << 20, 64 << 20, 16 << 10, 128 << 10])
     }
     /// Returns how long a keyspace must be unused before it is evicted.
-    pub fn fold_ms(&self) -> u64 {
+    pub fn evict_after_ms(&self) -> u64 {
         pick(&mut self.stream("folds"), &[20, 50, 200, 5_000])
     }
     /// Returns the size of the buffer in which the store collects overwrites before it merges them
@@ -306,7 +306,7 @@ impl Plan {
     }
     /// Returns how long clients leave a non-root group idle at a time during the fault phase, if
     /// they do.
-    pub fn lull_us(&self) -> Option<u64> {
+    pub fn idle_period_us(&self) -> Option<u64> {
         pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
             .map(|n| n * self.election_us())
     }

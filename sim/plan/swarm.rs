@@ -21,15 +21,15 @@ pub struct Swarm {
     /// Whether the run has few, slow clients and no faults. This shows how fast virtual time passes
     /// when little happens, and whether an idle cluster stays quiescent.
     pub idle: bool,
-    pub theme: Scenario,
+    pub scenario: Scenario,
 }
 
 impl Swarm {
     pub fn new(seed: &Seed) -> Swarm {
         let mut rng = seed.stream("swarm");
         // Some runs have no faults, so that a bug that needs no fault shows up in a simple run.
-        let calm = rng.chance(1, 24);
-        let idle = rng.chance(1, 3) && calm;
+        let is_fault_free = rng.chance(1, 24);
+        let idle = rng.chance(1, 3) && is_fault_free;
         let mut density = rng.below(DENSITIES.iter().map(|d| d.1).sum());
         let acts = DENSITIES
             .iter()
@@ -57,16 +57,16 @@ impl Swarm {
                 ranked.push((draw, fault));
             } else {
                 let one_in = if fault.is_rare() { 8 } else { 3 };
-                faults.insert(fault, draw.is_multiple_of(one_in) && !calm);
+                faults.insert(fault, draw.is_multiple_of(one_in) && !is_fault_free);
             }
         }
         ranked.sort_unstable();
         for (rank, (draw, fault)) in ranked.into_iter().enumerate() {
             let on = if many { draw.is_multiple_of(2) } else { rank < acts };
-            faults.insert(fault, on && !calm);
+            faults.insert(fault, on && !is_fault_free);
         }
-        let theme = if calm { Scenario::None } else { Scenario::new(seed) };
-        theme.choose(seed, &mut faults, &mut gap_ticks);
-        Swarm { faults, gap_ticks, idle, theme }
+        let scenario = if is_fault_free { Scenario::None } else { Scenario::new(seed) };
+        scenario.choose(seed, &mut faults, &mut gap_ticks);
+        Swarm { faults, gap_ticks, idle, scenario }
     }
 }

@@ -7,10 +7,10 @@
 
 use super::failure::Class;
 use super::run_seed::run_isolated;
-use super::scheduler::Board;
+use super::scheduler::Scheduler;
 use super::{Tier, failure};
 use crate::faults::crash_points;
-use crate::faults::crash_points::{Pair, PairCount, Place, Point};
+use crate::faults::crash_points::{CrashPosition, Pair, PairCount, Point};
 use crate::isolation::lock;
 use crate::job::Job;
 use crate::plan::Seed;
@@ -102,10 +102,10 @@ const OTHERS_MAX: usize = 20;
 /// Fills the gaps in crash coverage. A gap is a pair of consecutive effects between which no member
 /// has crashed in any run. Reruns passing seeds with a crash at such a pair, until no gap is left
 /// or `budget` is used up. Seeds known to contain such a pair are tried first.
-pub fn fill(board: &Board, budget: Duration) {
+pub fn fill_coverage_gaps(scheduler: &Scheduler, budget: Duration) {
     let started = Instant::now();
     let seeds: Vec<Seed> = {
-        let totals = lock(&board.totals);
+        let totals = lock(&scheduler.totals);
         let missed = totals.pairs.iter().filter(|(_, count)| count.crashed == 0).map(|p| p.0);
         let known = missed.filter_map(|pair| totals.pair_seeds.get(pair)).flatten().cloned();
         let others = totals.clean.iter().map(|number| Seed::new(*number)).take(OTHERS_MAX);
@@ -114,27 +114,27 @@ pub fn fill(board: &Board, budget: Duration) {
     };
     let runs = AtomicUsize::new(0);
     for_each_parallel(&seeds, |seed| {
-        let missing = lock(&board.totals).pairs.values().any(|c| c.crashed == 0);
+        let missing = lock(&scheduler.totals).pairs.values().any(|c| c.crashed == 0);
         if !missing || started.elapsed() > budget {
             return;
         }
         let job = Job { places: true, ..Job::new(seed.clone()) };
-        let places = run_isolated(board.tier, &job).places;
+        let places = run_isolated(scheduler.tier, &job).places;
         let mut rng = Prng::stream(seed.number, "fill");
         for (pair, places) in by_pair(&places) {
-            let hit = lock(&board.totals).pairs.get(&pair).is_some_and(|c| c.crashed > 0);
+            let hit = lock(&scheduler.totals).pairs.get(&pair).is_some_and(|c| c.crashed > 0);
             if hit || started.elapsed() > budget {
                 continue;
             }
             let place = places[rng.below(places.len() as u64) as usize];
             let mode = MODES[rng.below(MODES.len() as u64) as usize];
             let job = Job::new(Seed { point: Some(Point { place, mode }), ..seed.clone() });
-            let mut outcome = run_isolated(board.tier, &job);
+            let mut outcome = run_isolated(scheduler.tier, &job);
             runs.fetch_add(1, Ordering::Relaxed);
-            crash_points::merge(&mut lock(&board.totals).pairs, &outcome.pairs);
+            crash_points::merge(&mut lock(&scheduler.totals).pairs, &outcome.pairs);
             if let Some(violation) = outcome.violation.take() {
-                lock(&board.totals).failures.push((job.seed.clone(), Class::of(&violation)));
-                failure::print(board.tier, &job, &outcome, &violation);
+                lock(&scheduler.totals).failures.push((job.seed.clone(), Class::of(&violation)));
+                failure::print(scheduler.tier, &job, &outcome, &violation);
             }
         }
     });
@@ -144,8 +144,8 @@ pub fn fill(board: &Board, budget: Duration) {
     );
 }
 
-fn by_pair(places: &[Place]) -> BTreeMap<Pair, Vec<Place>> {
-    let mut by_pair: BTreeMap<Pair, Vec<Place>> = BTreeMap::new();
+fn by_pair(places: &[CrashPosition]) -> BTreeMap<Pair, Vec<CrashPosition>> {
+    let mut by_pair: BTreeMap<Pair, Vec<CrashPosition>> = BTreeMap::new();
     for place in places {
         by_pair.entry(place.pair).or_default().push(*place);
     }
@@ -154,7 +154,7 @@ fn by_pair(places: &[Place]) -> BTreeMap<Pair, Vec<Place>> {
 
 /// Chooses the crash points to run: all of `places` if `all` is set, and otherwise a few for each
 /// pair of consecutive effects, spread over the whole run.
-fn choose(places: &[Place], all: bool) -> Vec<Place> {
+fn choose(places: &[CrashPosition], all: bool) -> Vec<CrashPosition> {
     if all {
         return places.to_vec();
     }

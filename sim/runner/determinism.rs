@@ -7,7 +7,7 @@ use super::Tier;
 use super::args::{Args, Seeds};
 use super::failure::replay_command;
 use super::run_seed::run_isolated;
-use super::scheduler::{Board, check_same_trace};
+use super::scheduler::{Scheduler, check_same_trace};
 use crate::isolation::lock;
 use crate::job::{Job, Outcome};
 use crate::plan::Seed;
@@ -54,14 +54,14 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
 
 /// Takes a sample of the seeds that already ran twice, reruns it in a child process, and reports
 /// any trace that differs.
-pub fn compare_processes(board: &Board) {
-    let twice = lock(&board.totals).twice.clone();
-    if twice.is_empty() || board.replays_tape() {
+pub fn compare_processes(scheduler: &Scheduler) {
+    let twice = lock(&scheduler.totals).twice.clone();
+    if twice.is_empty() || scheduler.replays_tape() {
         return;
     }
     let step = twice.len().div_ceil(PROCESS_SEEDS_MAX);
     let seeds: Vec<&Seed> = twice.keys().step_by(step).collect();
-    let there: BTreeMap<Seed, History> = match run_in_child(board.tier, &seeds) {
+    let there: BTreeMap<Seed, History> = match run_in_child(scheduler.tier, &seeds) {
         Ok(found) => found.into_iter().collect(),
         Err(text) => {
             println!("{text}");
@@ -80,7 +80,7 @@ pub fn compare_processes(board: &Board) {
         let Err(violation) = check_same_trace(&outcome, other.0, other.1) else { continue };
         println!("in a child process: {}", violation.detail);
         let outcome = Outcome { violation: Some(violation), ..outcome };
-        board.report(&Job::new(seed.clone()), outcome, false);
+        scheduler.report(&Job::new(seed.clone()), outcome, false);
     }
     println!("{equal} seeds produced the same trace in a child process");
 }

@@ -79,7 +79,8 @@ fn line(tier: &str, totals: &Totals) -> String {
     let failed: Vec<String> =
         totals.failures.iter().map(|(seed, class)| format!("{seed}:{}", class.rule)).collect();
     format!(
-        "{} {tier} clean {} ({} seeds and {} drawn from such, {:.0} virtual s, {} events) failed {}",
+        "{} {tier} clean {} ({} seeds and {} drawn from such, {:.0} virtual s, {} events) failed \
+         {}",
         commit(),
         ranges(&totals.clean),
         totals.clean.len(),

@@ -33,7 +33,7 @@ use crate::job::{Job, Outcome};
 use crate::plan::{Plan, Seed};
 use crate::{servers, world};
 use args::{Args, Mode};
-use scheduler::Board;
+use scheduler::Scheduler;
 use std::process::ExitCode;
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ use std::time::Duration;
 pub struct Tier {
     pub name: &'static str,
     /// Runs one seed to its end. It is called on a dedicated thread, and may panic.
-    pub play: fn(&Job) -> Outcome,
+    pub run: fn(&Job) -> Outcome,
     /// Returns the summary of a seed's plan, which a failure report prints and hashes.
     pub plan: fn(&Seed) -> String,
     /// The seeds of the default run, in addition to the regression seeds.
@@ -55,7 +55,7 @@ pub const TIERS: &[Tier] = &[MEMBERS, SERVERS];
 
 const MEMBERS: Tier = Tier {
     name: "members",
-    play: |job| {
+    run: |job| {
         // This tier does not use madsim's executor for scheduling. It runs inside madsim so that an
         // accidental use of the clock or of randomness still depends only on the seed.
         simulated(job.seed.number, async {
@@ -65,7 +65,7 @@ const MEMBERS: Tier = Tier {
                 }
                 None => Plan::of(&job.seed),
             };
-            world::play(plan, job)
+            world::run_seed(plan, job)
         })
     },
     plan: |seed| Plan::of(seed).summary(),
@@ -75,14 +75,14 @@ const MEMBERS: Tier = Tier {
 
 const SERVERS: Tier = Tier {
     name: "servers",
-    play: |job| simulated(job.seed.number, servers::play(job.clone())),
+    run: |job| simulated(job.seed.number, servers::run_seed(job.clone())),
     plan: |seed| servers::plan(seed).summary(),
     seeds: 1..101,
     budget: Duration::from_secs(30),
 };
 
 /// Maximum time spent on extra runs that crash members at kinds of crash points that no seed has
-/// hit (see `crash_points::fill`).
+/// hit (see `crash_points::fill_coverage_gaps`).
 const FILL_MAX: Duration = Duration::from_secs(600);
 
 pub fn main() -> ExitCode {
@@ -141,18 +141,21 @@ fn run_tiers(args: &Args) -> ExitCode {
     let mut failed = if args.child { 0 } else { self_tests::run(args.is_full_run()) };
     let mut passed = 0;
     for tier in &args.tiers {
-        let board = Board::new(tier, args);
-        board.play();
+        let scheduler = Scheduler::new(tier, args);
+        scheduler.run();
         if !args.child {
-            determinism::compare_processes(&board);
+            determinism::compare_processes(&scheduler);
         }
-        if board.is_bulk_run() {
-            crash_points::fill(&board, (args.budget_of(tier).min(FILL_MAX * 10)) / 10);
+        if scheduler.is_bulk_run() {
+            crash_points::fill_coverage_gaps(
+                &scheduler,
+                (args.budget_of(tier).min(FILL_MAX * 10)) / 10,
+            );
         }
-        board.summary();
-        board.update_ledger();
-        passed += board.passed();
-        failed += board.failed();
+        scheduler.summary();
+        scheduler.update_ledger();
+        passed += scheduler.passed();
+        failed += scheduler.failed();
     }
     println!("{passed} passed, {failed} failed");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }

@@ -25,7 +25,7 @@ pub fn on_fresh_thread<T: Send + 'static>(
 /// Runs one seed on a dedicated thread. A panic becomes a violation of the `panic` invariant.
 pub fn run_isolated(tier: &'static Tier, job: &Job) -> Outcome {
     let job = job.clone();
-    on_fresh_thread(move || (tier.play)(&job)).unwrap_or_else(|message| Outcome {
+    on_fresh_thread(move || (tier.run)(&job)).unwrap_or_else(|message| Outcome {
         violation: Checked::err(broken!("panic", message)),
         ..Outcome::default()
     })

@@ -28,7 +28,7 @@ const SEED_WALL_MAX: Duration = Duration::from_secs(900);
 const TWICE_ONE_IN: u64 = 20;
 const TWICE_FIRST: u64 = 5;
 
-pub struct Board {
+pub struct Scheduler {
     pub tier: &'static Tier,
     pub verbose: bool,
     /// Output file for the event log.
@@ -56,8 +56,8 @@ struct Source {
     exhausted: bool,
 }
 
-impl Board {
-    pub fn new(tier: &'static Tier, args: &Args) -> Board {
+impl Scheduler {
+    pub fn new(tier: &'static Tier, args: &Args) -> Scheduler {
         let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
         let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
             Seeds::Default => {
@@ -76,7 +76,7 @@ impl Board {
         };
         let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
         let corpus = long.then(Corpus::default);
-        Board {
+        Scheduler {
             tier,
             verbose: args.verbose,
             trace: args.trace.clone(),
@@ -93,7 +93,7 @@ impl Board {
     }
 
     /// Runs all requested seeds, on all cores.
-    pub fn play(&self) {
+    pub fn run(&self) {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| self.work())).collect();

@@ -93,11 +93,11 @@ fn every_invariant_has_a_self_test() {
 }
 
 fn member_canary() -> Outcome {
-    simulated(1, async { world::play(Plan::new(1), &Job::default()) })
+    simulated(1, async { world::run_seed(Plan::new(1), &Job::default()) })
 }
 
 fn server_canary() -> Outcome {
-    simulated(SERVERS_SEED, servers::play(Job::new(Seed::new(SERVERS_SEED))))
+    simulated(SERVERS_SEED, servers::run_seed(Job::new(Seed::new(SERVERS_SEED))))
 }
 
 /// Asserts that SIMULATION.md stays short, because everyone who replays a seed has to read it.

@@ -1,7 +1,7 @@
 //! Adds up the results of a tier's seeds, for the final report and the ledger.
 
 use super::failure::Class;
-use crate::checkers::check_counts::Sampled;
+use crate::checkers::check_counts::CheckCounts;
 use crate::checkers::raft::Violation;
 use crate::checkers::watch::WatchCounts;
 use crate::faults::crash_points::{Pair, PairCount};
@@ -33,13 +33,13 @@ pub struct Totals {
     pub restarts: u64,
     pub snapshots: u64,
     pub watched: WatchCounts,
-    pub checked: Sampled,
+    pub checked: CheckCounts,
     /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
     pub twice: BTreeMap<Seed, (u64, u64)>,
     pub faults: Counters,
     pub pairs: BTreeMap<Pair, PairCount>,
     /// For each pair of consecutive effects, a few passing seeds in which it occurs.
-    /// `crash_points::fill` reruns them with a crash between the two effects.
+    /// `crash_points::fill_coverage_gaps` reruns them with a crash between the two effects.
     pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
     /// Number of seeds that reached each protocol state (see `coverage`).
     pub states: Map<u64, u32>,

@@ -41,7 +41,7 @@ pub async fn run(world: Arc<World>, id: u64) {
     let mut rng = plan.stream(&format!("whims-{id}"));
     let delays = Arc::new(Mutex::new(plan.stream(&format!("line-{id}"))));
     loop {
-        client.turn(None, true);
+        client.reseed_for_next(None, true);
         world.sleep_us(client.think_us(&plan)).await;
         if world.is_quiet() {
             return;
@@ -51,7 +51,7 @@ pub async fn run(world: Arc<World>, id: u64) {
         let channel = Channel::new(world.clone(), host, delays.clone());
         let lost = rng.chance(1, LOST_ANSWER_ONE_IN) && plan.on(Fault::LostAnswer);
         if !send_call(&world, &mut client, channel.clone(), call, lost).await {
-            client.move_on(&hosts);
+            client.switch_member(&hosts);
         } else if rng.chance(1, ADMIN_ONE_IN) {
             let checked = admin_call(&world, host, channel, rng.below(6)).await;
             world.recorder.check(checked);

@@ -30,21 +30,21 @@ use std::sync::{Arc, Mutex};
 const POLL_US: u64 = 20 * MS;
 
 /// Runs the final checks, after fault injection has ended.
-pub struct Finale {
+pub struct FinalChecks {
     pub world: Arc<World>,
     pub watchers: Vec<Arc<Watcher>>,
     pub clients: Vec<JoinHandle<()>>,
     delays: Arc<Mutex<Prng>>,
 }
 
-impl Finale {
+impl FinalChecks {
     pub fn new(
         world: Arc<World>,
         watchers: Vec<Arc<Watcher>>,
         clients: Vec<JoinHandle<()>>,
-    ) -> Finale {
+    ) -> FinalChecks {
         let delays = Arc::new(Mutex::new(world.plan.stream("finale-lines")));
-        Finale { world, watchers, clients, delays }
+        FinalChecks { world, watchers, clients, delays }
     }
 
     /// Returns the timeout for recovery. It allows for elections, a client waiting on a dead
@@ -62,7 +62,7 @@ impl Finale {
         Channel::new(self.world.clone(), host, self.delays.clone())
     }
 
-    pub async fn play(
+    pub async fn run(
         mut self,
         tenant_tasks: Vec<JoinHandle<Result<Tenant, Violation>>>,
     ) -> Checked {
@@ -71,7 +71,7 @@ impl Finale {
         world.fabric.heal_all();
         for host in world.hosts() {
             let (disk, gone) = world.with(host, |machine| {
-                machine.sabotaged = None;
+                machine.armed_disk_fault = None;
                 (machine.disk.clone(), machine.process.is_none())
             });
             disk.clear_faults();

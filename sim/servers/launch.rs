@@ -85,9 +85,9 @@ impl World {
         self.recorder.note(|| format!("{host} process {number} exits: {end:?}"));
         process.sim_process.kill();
         self.fabric.process_gone(host, number, false);
-        let (disk, sabotaged, stopping) = self.with(host, |machine| {
+        let (disk, armed_disk_fault, stopping) = self.with(host, |machine| {
             machine.end = Some((role, format!("{end:?}")));
-            (machine.disk.clone(), machine.sabotaged, machine.stopping)
+            (machine.disk.clone(), machine.armed_disk_fault, machine.stopping)
         });
         // A process exit loses no data, except what a failed sync has dropped.
         disk.clear_faults();
@@ -101,11 +101,11 @@ impl World {
             ) => true,
             (End::Refused(text), Role::Misplaced) => text.contains("belongs to"),
             (End::Member(ExitReason::Storage(_)), _) | (End::Refused(_), Role::Member) => {
-                if let Some(fault) = sabotaged {
+                if let Some(fault) = armed_disk_fault {
                     self.recorder.mattered(fault);
-                    self.with(host, |machine| machine.sabotaged = None);
+                    self.with(host, |machine| machine.armed_disk_fault = None);
                 }
-                sabotaged.is_some()
+                armed_disk_fault.is_some()
             }
             _ => false,
         };

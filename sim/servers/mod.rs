@@ -66,7 +66,7 @@ pub fn self_check() {
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
-pub async fn play(job: Job) -> Outcome {
+pub async fn run_seed(job: Job) -> Outcome {
     let wheel = Wheel::new();
     let recorder = Recorder::new(wheel.clone(), job.verbose);
     let log_counts = Arc::new(LogCounts::default());
@@ -126,7 +126,7 @@ async fn run_phases(world: &Arc<World>) {
     if world.recorder.is_broken() {
         return;
     }
-    let finale = final_checks::Finale::new(world.clone(), watchers, clients);
-    let checked = finale.play(tenants).await;
+    let checks = final_checks::FinalChecks::new(world.clone(), watchers, clients);
+    let checked = checks.run(tenants).await;
     world.recorder.check(checked);
 }

@@ -298,7 +298,7 @@ async fn slow_disk(world: &Arc<World>, draw: Draw) {
 async fn disk_error(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     let disk = world.with(host, |machine| {
-        machine.sabotaged = Some(Fault::DiskError);
+        machine.armed_disk_fault = Some(Fault::DiskError);
         machine.disk.clone()
     });
     let op = [FaultOp::Write, FaultOp::Sync][(draw.number % 2) as usize];
@@ -309,7 +309,7 @@ async fn disk_error(world: &Arc<World>, draw: Draw) {
         down_then_up(world, host, draw.for_us).await;
     }
     disk.clear_faults();
-    world.with(host, |machine| machine.sabotaged = None);
+    world.with(host, |machine| machine.armed_disk_fault = None);
 }
 
 /// Checks that a member that exited after a disk failure reported the I/O error.

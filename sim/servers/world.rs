@@ -58,7 +58,7 @@ pub struct Machine {
     pub disk: MemDisk,
     pub process: Option<Process>,
     /// An injected disk fault that is expected to stop the process.
-    pub sabotaged: Option<Fault>,
+    pub armed_disk_fault: Option<Fault>,
     /// Whether a graceful stop was requested.
     pub stopping: bool,
     /// The role and exit reason of the latest process, if it exited by itself.
@@ -89,7 +89,7 @@ impl World {
         let machine = |host: usize| Machine {
             disk: MemDisk::new(plan.seed ^ (host as u64 + 1) << 32),
             process: None,
-            sabotaged: None,
+            armed_disk_fault: None,
             stopping: false,
             end: None,
             busy: false,

@@ -17,7 +17,7 @@ const LEASES_MAX: usize = 4;
 const SCAN_US: u64 = 500 * MS;
 
 #[derive(Clone, Debug)]
-struct Kept {
+struct HeldLease {
     id: LeaseId,
     /// When to send the next keepalive.
     due_us: u64,
@@ -26,7 +26,7 @@ struct Kept {
 #[derive(Clone, Debug)]
 pub(super) struct Keeper {
     group: GroupId,
-    leases: Vec<Kept>,
+    leases: Vec<HeldLease>,
 }
 
 impl Client {
@@ -87,7 +87,7 @@ impl Client {
         {
             let end_us = began_us + ttl * SECOND;
             let due_us = if late { end_us + after } else { end_us.saturating_sub(before) };
-            keeper.leases.push(Kept { id, due_us });
+            keeper.leases.push(HeldLease { id, due_us });
         }
     }
 }

@@ -116,7 +116,7 @@ impl Client {
     /// The client's random generator is reseeded for each call, from the call's number. When a
     /// recorded run is replayed, `replayed` gives the number and the seed. Calls made after fault
     /// injection has ended (`acting` is false) are numbered separately.
-    pub fn turn(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
+    pub fn reseed_for_next(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
         let place = if acting { &mut self.calls } else { &mut self.late_calls };
         *place += 1;
         let place = if acting { *place } else { *place + LATE_CALLS };
@@ -141,7 +141,7 @@ impl Client {
     }
 
     /// Switches to another member, chosen at random from `known`.
-    pub fn move_on(&mut self, known: &[usize]) {
+    pub fn switch_member(&mut self, known: &[usize]) {
         let others: Vec<usize> = known.iter().copied().filter(|m| *m != self.member).collect();
         if !others.is_empty() {
             self.member = others[self.rng.below(others.len() as u64) as usize];
@@ -279,7 +279,7 @@ impl Client {
         group: GroupId,
         keys_and_grants_only: bool,
     ) -> Command {
-        self.turn(None, true);
+        self.reseed_for_next(None, true);
         match self.rng.below(if keys_and_grants_only { 9 } else { 12 }) {
             0 => {
                 let id = LeaseId((self.id * LEASES_EACH + self.nth) as i64);

@@ -131,7 +131,12 @@ impl Live {
 }
 
 impl World {
-    fn who(&mut self, m: usize, group: GroupId, by: &Credential) -> Result<AuthOutcome, Violation> {
+    fn resolve_credential(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        by: &Credential,
+    ) -> Result<AuthOutcome, Violation> {
         if !self.plan.auth.on {
             return Ok(AuthOutcome::Is(None));
         }
@@ -193,7 +198,7 @@ impl World {
         {
             return self.refuse(call, ApiError::KeyspaceElsewhere, true);
         }
-        let caller = match self.who(m, group, &by)? {
+        let caller = match self.resolve_credential(m, group, &by)? {
             AuthOutcome::Is(caller) => caller,
             AuthOutcome::NotYet if !waited => {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };

@@ -104,7 +104,7 @@ impl World {
             return id;
         }
         let p = slot.process;
-        let delay = self.decisions.noise.between(20, 800);
+        let delay = self.decisions.latency_rng.between(20, 800);
         self.after(delay, Event::Request { m, p, call: id, group, what, by });
         id
     }
@@ -192,7 +192,7 @@ impl World {
     pub(super) fn answer(&mut self, call: CallId, answer: Answer) {
         let Some(&c) = self.calls.of.get(&call) else { return };
         self.report.trace.call_leaves(self.now_us, call);
-        let delay = self.decisions.noise.between(20, 800);
+        let delay = self.decisions.latency_rng.between(20, 800);
         self.after(delay, Event::Reply { c, call, answer: Box::new(answer) });
     }
 
@@ -235,7 +235,7 @@ impl World {
             self.clients[c].try_again(group, &open.call);
         }
         if matches!(answer, Answer::Failed { .. }) {
-            self.move_on(c);
+            self.switch_member(c);
         }
         self.checkers.history.end(self.now_us, call, answer)?;
         if std::mem::take(&mut self.clients[c].waits) {
@@ -262,7 +262,7 @@ impl World {
         let m = open.member;
         // With several open calls, only the first failure moves the client to another member.
         if self.clients[c].member == m {
-            self.move_on(c);
+            self.switch_member(c);
         }
         if std::mem::take(&mut self.clients[c].waits) {
             self.think_and_call(c);
@@ -291,9 +291,9 @@ impl World {
     }
 
     /// Points the client at another current member of the cluster.
-    pub fn move_on(&mut self, c: usize) {
+    pub fn switch_member(&mut self, c: usize) {
         let known = self.current_members();
-        self.clients[c].move_on(&known);
+        self.clients[c].switch_member(&known);
     }
 
     pub(super) fn current_members(&self) -> Vec<usize> {

@@ -47,7 +47,7 @@ impl Clock {
     }
 
     /// Describes the clock's offset and drift, for the event log.
-    pub fn words(&self) -> String {
+    pub fn describe(&self) -> String {
         format!("clock offset {} s, drift {:+} ppm", self.offset_us / SECOND, self.drift_ppm)
     }
 

@@ -15,9 +15,9 @@ impl World {
         if let Some(point) = self.decisions.point
             && (point.place.event, point.place.member) == (event, m)
             && point.place.pair.1.is_disk()
-            && self.slots[m].sabotaged.is_none()
+            && self.slots[m].armed_disk_fault.is_none()
         {
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             self.slots[m].disk.set_crash_after(point.place.nth + 1);
         }
         let disk = &self.slots[m].disk;
@@ -86,7 +86,7 @@ impl World {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             self.slots[m].disk.set_crash_after(1 + rng.below(40));
         }
     }
@@ -97,7 +97,7 @@ impl World {
         let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if in_fault_phase && self.chaos.details.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             let after = 1 + self.chaos.details.below(30);
             self.slots[m].disk.set_crash_after(after);
         }
@@ -115,7 +115,7 @@ impl World {
     /// restart and the final checks will show any harm from the crash.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
-        self.slots[m].sabotaged = None;
+        self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
         self.slots[m].disk.crash_with(CrashPlan { mode: point.mode, torn: true });
         self.chaos.ends_us = self.chaos.ends_us.min(self.now_us + SECOND);

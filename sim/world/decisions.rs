@@ -25,8 +25,8 @@ pub struct Decisions {
     pub(super) point: Option<Point>,
     /// Random generator for client and disk latencies. It is reseeded at each event from the
     /// event's time.
-    pub noise: Prng,
-    pub(super) noise_key: u64,
+    pub latency_rng: Prng,
+    pub(super) latency_key: u64,
 }
 
 impl World {
@@ -51,7 +51,7 @@ impl World {
             return act;
         }
         let plan = self.plan.clone();
-        let word = self.chaos.nemesis.turn();
+        let word = self.chaos.nemesis.reseed_for_next();
         let gap = self.chaos.nemesis.gap_us(&plan);
         self.schedule_act(gap);
         self.chaos.nemesis.next(&plan, self.slots.len()).map(|act| (word, act))
@@ -93,11 +93,11 @@ impl World {
     pub(super) fn next_call(&mut self, c: usize) -> Option<(GroupId, Call)> {
         let plan = self.plan.clone();
         let mut groups = self.groups();
-        if let Some(lull_us) =
-            plan.lull_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
+        if let Some(idle_period_us) =
+            plan.idle_period_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
         {
             // Leave the even and the odd groups idle in turn, so that faults hit quiescent groups.
-            let turn = self.now_us / lull_us;
+            let turn = self.now_us / idle_period_us;
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + turn).is_multiple_of(2));
         }
         if self.chaos.is_on
@@ -111,13 +111,13 @@ impl World {
                 return None;
             };
             let client = &mut self.clients[c];
-            client.turn(Some((scripted.nth, scripted.word)), true);
+            client.reseed_for_next(Some((scripted.nth, scripted.word)), true);
             client.member = scripted.to.min(self.slots.len() - 1);
             return Some(client.next_call(&plan, &groups, Some(GroupId(scripted.group))));
         }
         let acting = self.chaos.is_on;
         let client = &mut self.clients[c];
-        let (nth, word) = client.turn(None, acting);
+        let (nth, word) = client.reseed_for_next(None, acting);
         let (to, (group, call)) = (client.member, client.next_call(&plan, &groups, None));
         if acting && let Some(decided) = &mut self.decisions.kept {
             let said: String = format!("{call:?}").chars().take(DESCRIPTION_CHARS_MAX).collect();

@@ -16,7 +16,7 @@ pub type Process = u64;
 
 /// The sender, receiver and metadata of a peer message in flight. Each duplicate has its own.
 #[derive(Clone, Copy, Debug)]
-pub struct Way {
+pub struct Envelope {
     pub from: usize,
     pub to: usize,
     pub receiver: Process,
@@ -73,7 +73,7 @@ pub enum Event {
         p: Process,
     },
     Arrive {
-        way: Way,
+        envelope: Envelope,
         what: Rc<NodeMessage>,
     },
     /// One of the member's workers runs its next step.
@@ -160,7 +160,7 @@ impl Event {
 
     /// Returns the event's code for the trace, and the process, if any, that must still be running
     /// for it to happen.
-    pub(super) fn place(&self) -> (u64, Option<(usize, Process)>) {
+    pub(super) fn code_and_process(&self) -> (u64, Option<(usize, Process)>) {
         match self {
             Event::Tick { m, p } => (1, Some((*m, *p))),
             Event::Arrive { .. } => (2, None),
@@ -186,8 +186,8 @@ impl Event {
     /// Returns the member whose process handles the event, if any.
     pub(super) fn member(&self) -> Option<usize> {
         match self {
-            Event::Arrive { way, .. } => Some(way.to),
-            other => other.place().1.map(|(m, _)| m),
+            Event::Arrive { envelope, .. } => Some(envelope.to),
+            other => other.code_and_process().1.map(|(m, _)| m),
         }
     }
 

@@ -34,7 +34,7 @@ use std::collections::BTreeMap;
 pub const UPKEEP_US: u64 = 100 * MS;
 
 /// Maximum duration of one apply step in a fault-free phase.
-const CALM_APPLY_US: u64 = 3_000;
+const FAULT_FREE_APPLY_US: u64 = 3_000;
 
 impl World {
     pub fn live(&mut self, m: usize) -> &mut Live {
@@ -95,7 +95,7 @@ impl World {
         slot.live = Some(live);
         slot.condition = Condition::Up;
         let clock = self.slots[m].clock;
-        self.note(|| format!("{m} boots as process {process}, {}", clock.words()));
+        self.note(|| format!("{m} boots as process {process}, {}", clock.describe()));
         self.report.trace.word(process);
         let there = self.live(m).applier().store().checkpoint();
         let there = there + u64::from(is_corrupted("recovered-not-durable"));
@@ -439,7 +439,7 @@ impl World {
             });
             done?;
             let revision = self.checkers.history.model(job.group).revision();
-            self.checkers.ages.committed(self.now_us, job.group, revision);
+            self.checkers.revision_times.committed(self.now_us, job.group, revision);
         }
         Ok(())
     }
@@ -459,7 +459,7 @@ impl World {
         // Allow 1 ms less than the retention, because the member's clock rounds down to whole
         // milliseconds.
         let keep_us = kept.map_or(u64::MAX, |ms| self.slots[m].clock.true_us((ms - 1) * MS));
-        self.checkers.ages.compacts(self.now_us, keep_us, group, progress.revision)
+        self.checkers.revision_times.compacts(self.now_us, keep_us, group, progress.revision)
     }
 
     /// Records an event that a Raft replica logs, and fails if it reports a bad message.
@@ -528,7 +528,7 @@ impl World {
         if slow {
             self.report.faults.mattered(Fault::SlowDisk);
         }
-        let spread = 1 + self.decisions.noise.below(base_us.max(1));
+        let spread = 1 + self.decisions.latency_rng.below(base_us.max(1));
         if slow { spread * 30 + 20 * MS } else { spread }
     }
 
@@ -565,8 +565,8 @@ impl World {
                 self.stall_apply(m);
             }
             // In a fault-free phase, applying must be fast enough to keep up with the load.
-            let most_us = if self.net.is_calm() { CALM_APPLY_US } else { u64::MAX };
-            let delay = 1 + self.decisions.noise.below(self.plan.apply_us.min(most_us));
+            let most_us = if self.net.is_calm() { FAULT_FREE_APPLY_US } else { u64::MAX };
+            let delay = 1 + self.decisions.latency_rng.below(self.plan.apply_us.min(most_us));
             self.after(delay, Event::Work { m, p, work: Work::State });
         }
         if let Some(base_us) = store_us.filter(|_| !busy[2]) {
@@ -587,7 +587,7 @@ impl World {
         }
         let at_point = self.is_cut_at_point(m);
         let slot = &mut self.slots[m];
-        let Some(fault) = slot.sabotaged.take() else {
+        let Some(fault) = slot.armed_disk_fault.take() else {
             return broken!(
                 "storage-error",
                 format!("member {m} failed during {doing} without an injected fault: {error}")

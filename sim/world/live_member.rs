@@ -142,7 +142,7 @@ pub struct Live {
 }
 
 /// The state that would survive a power failure right after a member starts.
-pub struct Found {
+pub struct DurableState {
     pub logs: BTreeMap<GroupId, LogShape>,
     /// The number of the latest checkpoint, or what is wrong with the store.
     pub checkpoint: Result<u64, String>,
@@ -158,7 +158,7 @@ impl Live {
         incarnation: Incarnation,
         disk: &MemDisk,
         process: u64,
-    ) -> Result<(Live, Found), BootError> {
+    ) -> Result<(Live, DurableState), BootError> {
         let origin =
             quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
         let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
@@ -193,7 +193,7 @@ impl Live {
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
         let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
         let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
-        let found = Found { logs, checkpoint, older };
+        let found = DurableState { logs, checkpoint, older };
         let identity = LocalIdentity {
             cluster: setup.cluster,
             node: setup.node,
@@ -305,13 +305,14 @@ impl Live {
     /// Returns whether, as far as this member knows, the Raft log records the ID of its data
     /// directory.
     pub fn is_bound(&self) -> bool {
-        self.bound(self.endpoint.identity.node) == Some(self.endpoint.identity.incarnation)
+        self.recorded_incarnation(self.endpoint.identity.node)
+            == Some(self.endpoint.identity.incarnation)
     }
 
     /// Adds the members in `root`, which a peer has reported, to the transport's table of known
     /// peers. In production, `transport::roster` does this.
-    pub fn heard_of(&mut self, root: &ClusterState) {
-        self.endpoint.heard_of(root);
+    pub fn add_reported_peers(&mut self, root: &ClusterState) {
+        self.endpoint.add_reported_peers(root);
     }
 
     /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers
@@ -441,7 +442,7 @@ impl Live {
     }
 
     /// Returns the incarnation (data directory ID) that this member has on record for `node`.
-    pub fn bound(&self, node: NodeId) -> Option<Incarnation> {
+    pub fn recorded_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         self.member.core.root().members.get(&node)?.incarnation
     }
 
@@ -490,7 +491,7 @@ impl Live {
     }
 
     /// Returns the revision, compact revision and alarms of the applied state.
-    pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
+    pub fn revisions_and_alarms(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
         let view = self.view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
     }
@@ -572,7 +573,7 @@ pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
         tail_bytes: plan.wal_tail_bytes,
         tail_entries: plan.tail_entries,
         slack_bytes: plan.slack_bytes(),
-        fold_ms: plan.fold_ms(),
+        fold_ms: plan.evict_after_ms(),
         buffer_bytes: plan.buffer_bytes(),
     };
     boot.chunk_bytes = plan.snapshot_chunk_bytes;

@@ -2,7 +2,7 @@
 
 use super::SLOTS_MAX;
 use super::World;
-use super::event::{Event, Process, Way};
+use super::event::{Envelope, Event, Process};
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::Fault;
@@ -16,11 +16,11 @@ use std::rc::Rc;
 
 /// Maximum number of duplicated messages held back for one member until it becomes leader. Beyond
 /// that, a new one replaces an old one.
-const KEPT_MAX: usize = 64;
+const HELD_DUPLICATES_MAX: usize = 64;
 
 /// A duplicate of a message, which the network holds back until its receiver becomes leader.
-pub struct Kept {
-    way: Way,
+pub struct HeldDuplicate {
+    envelope: Envelope,
     what: Rc<NodeMessage>,
     /// How long after the receiver becomes leader the duplicate arrives.
     after_us: u64,
@@ -93,27 +93,28 @@ impl World {
             let (copy, stream, at) = (flight.copy, flight.stream, flight.arrives_us);
             let trace_id =
                 self.report.trace.sent(self.now_us, (from, to), &what, copy.map(Fault::name), at);
-            let way = Way { from, to, receiver, copy, trace_id, stream, sender, sent_by: p };
+            let envelope =
+                Envelope { from, to, receiver, copy, trace_id, stream, sender, sent_by: p };
             if copy == Some(Fault::TurnReplay) {
-                self.keep(Kept { way, what, after_us: at - self.now_us });
+                self.keep(HeldDuplicate { envelope, what, after_us: at - self.now_us });
             } else {
-                self.at(at, Event::Arrive { way, what });
+                self.at(at, Event::Arrive { envelope, what });
             }
         }
         Ok(())
     }
 
-    fn keep(&mut self, copy: Kept) {
-        let kept = self.chaos.kept.entry(copy.way.to).or_default();
-        if kept.len() < KEPT_MAX {
+    fn keep(&mut self, copy: HeldDuplicate) {
+        let kept = self.chaos.kept.entry(copy.envelope.to).or_default();
+        if kept.len() < HELD_DUPLICATES_MAX {
             return kept.push(copy);
         }
         // The list is full. Replace a random duplicate instead of the oldest, so that some very old
         // ones remain.
-        let at = (copy.after_us % KEPT_MAX as u64) as usize;
+        let at = (copy.after_us % HELD_DUPLICATES_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
         self.report.trace.record_fate(
-            gone.way.trace_id,
+            gone.envelope.trace_id,
             self.now_us,
             Fate::Lost(Fault::TurnReplay.name()),
         );
@@ -123,14 +124,14 @@ impl World {
     /// that group's leader.
     pub(super) fn replay_held_copies(&mut self, m: usize, group: GroupId) {
         let Some(kept) = self.chaos.kept.get_mut(&m) else { return };
-        let is_about = |copy: &Kept| match &*copy.what {
+        let is_about = |copy: &HeldDuplicate| match &*copy.what {
             NodeMessage::Raft(messages) => messages.iter().any(|message| message.group == group),
             _ => false,
         };
         let (now, later) = std::mem::take(kept).into_iter().partition(is_about);
         *kept = later;
-        for Kept { way, what, after_us } in now {
-            self.after(after_us, Event::Arrive { way, what });
+        for HeldDuplicate { envelope, what, after_us } in now {
+            self.after(after_us, Event::Arrive { envelope, what });
         }
     }
 
@@ -160,8 +161,8 @@ impl World {
         })
     }
 
-    pub(super) fn arrive(&mut self, way: Way, what: &Rc<NodeMessage>) -> Checked {
-        let Way { from, to, receiver, copy, trace_id, stream, sender, sent_by } = way;
+    pub(super) fn arrive(&mut self, envelope: Envelope, what: &Rc<NodeMessage>) -> Checked {
+        let Envelope { from, to, receiver, copy, trace_id, stream, sender, sent_by } = envelope;
         self.report.trace.word((from * SLOTS_MAX + to) as u64);
         let slot = &self.slots[to];
         if slot.live.is_none() {

@@ -26,18 +26,18 @@ pub mod workers;
 
 pub use event::{Event, Process};
 pub use lifecycle::UPKEEP_US;
-pub use messages::Kept;
+pub use messages::HeldDuplicate;
 pub use quorate_dst::kit::net::SLOTS_MAX;
 pub use self_test::self_check;
 pub use slot::{Condition, Gone, Slot};
 
-use crate::checkers::auto_compaction::Ages;
-use crate::checkers::check_counts::Sampled;
+use crate::checkers::auto_compaction::RevisionTimes;
+use crate::checkers::check_counts::CheckCounts;
 use crate::checkers::history::History;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Safety, Violation, broken};
 use crate::coverage::Coverage;
-use crate::faults::crash_points::Effects;
+use crate::faults::crash_points::EffectPairCounts;
 use crate::faults::{Counters, Fault};
 use crate::isolation::take_panic;
 use crate::job::{Job, Outcome};
@@ -45,7 +45,7 @@ use crate::plan::Plan;
 use crate::workload::{Client, ProgramChecker};
 use calls::Calls;
 use decisions::Decisions;
-use inject::{Chaos, Service};
+use inject::{Chaos, LivenessCheck};
 use live_member::Work;
 use quorate::kv::Action;
 use quorate::kv::types::NodeId;
@@ -79,7 +79,7 @@ pub struct World {
     pub calls: Calls,
     pub watching: Watchers,
     pub chaos: Chaos,
-    pub service: Service,
+    pub service: LivenessCheck,
     pub checkers: Checkers,
     pub decisions: Decisions,
     pub report: Report,
@@ -90,10 +90,10 @@ pub struct Checkers {
     pub history: History,
     pub safety: Safety,
     pub promises: ProgramChecker,
-    pub ages: Ages,
+    pub revision_times: RevisionTimes,
     hash_kvs: HashKvs,
     /// Counts of the checks that the sampled checkers performed.
-    pub sampled: Sampled,
+    pub sampled: CheckCounts,
 }
 
 /// The trace, coverage and statistics that a run reports at its end.
@@ -101,13 +101,13 @@ pub struct Report {
     pub faults: Counters,
     pub trace: Trace,
     pub coverage: Coverage,
-    pub effects: Effects,
+    pub effects: EffectPairCounts,
     pub restarts: u64,
     pub snapshots: u64,
 }
 
 /// Runs one seed to its end.
-pub fn play(plan: Plan, job: &Job) -> Outcome {
+pub fn run_seed(plan: Plan, job: &Job) -> Outcome {
     run_world(World::new(plan, job))
 }
 
@@ -161,8 +161,8 @@ impl World {
     pub fn new(plan: Plan, job: &Job) -> World {
         let plan = Rc::new(plan);
         let script = job.tape.as_ref().map(|tape| Script::new(tape));
-        let slots = (0..plan.members).map(|m| Slot::founding(&plan, m)).collect();
-        let founders: Vec<NodeId> = (0..plan.members).map(slot::founder).collect();
+        let slots = (0..plan.members).map(|m| Slot::of_initial_member(&plan, m)).collect();
+        let initial_members: Vec<NodeId> = (0..plan.members).map(slot::initial_member_id).collect();
         let (clients, keepers) = (plan.clients as u64, plan.lease_keepers);
         let plain = (0..clients).map(|c| Client::new(&plan, c));
         let clients =
@@ -189,27 +189,27 @@ impl World {
             calls: Calls::default(),
             watching: Watchers::new(&plan),
             chaos: Chaos::new(&plan),
-            service: Service::default(),
+            service: LivenessCheck::default(),
             checkers: Checkers {
                 history,
-                safety: Safety::new(plan.groups, &founders),
+                safety: Safety::new(plan.groups, &initial_members),
                 promises: ProgramChecker::new(plan.drift_ppm()),
-                ages: Ages::default(),
+                revision_times: RevisionTimes::default(),
                 hash_kvs: HashKvs::default(),
-                sampled: Sampled::default(),
+                sampled: CheckCounts::default(),
             },
             decisions: Decisions {
                 script,
                 kept: job.record.then(Vec::new),
                 point: job.seed.point,
-                noise: plan.stream("noise"),
-                noise_key: plan.name.key("noise"),
+                latency_rng: plan.stream("noise"),
+                latency_key: plan.name.key("noise"),
             },
             report: Report {
                 faults: Counters::default(),
                 trace: Trace::new(job.verbose),
                 coverage: Coverage::default(),
-                effects: Effects::new(job.places),
+                effects: EffectPairCounts::new(job.places),
                 restarts: 0,
                 snapshots: 0,
             },
@@ -274,7 +274,7 @@ impl World {
         assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
         // Delay the first fault, so that the members can learn each other's incarnations (data
         // directory IDs). In some runs the fault still comes before they have.
-        self.chaos.nemesis.turn();
+        self.chaos.nemesis.reseed_for_next();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.schedule_act(self.plan.election_us() * 3 + gap);
         self.chaos.is_on = true;
@@ -294,7 +294,7 @@ impl World {
         }
         self.chaos.is_on = false;
         self.force_new_cluster()?;
-        self.finale()
+        self.run_final_checks()
     }
 
     /// Runs events until `end_us`.
@@ -303,16 +303,16 @@ impl World {
             self.next_event()?;
         }
         self.advance(end_us);
-        self.reseed_noise();
+        self.reseed_latency_rng();
         Ok(())
     }
 
-    /// Reseeds the random generator for latencies (`noise`) from the current time, for code that
+    /// Reseeds the random generator for latencies (`latency_rng`) from the current time, for code that
     /// runs between events. Otherwise latencies would depend on the previous event. That can differ
     /// in a replay, which omits the nemesis events that injected no fault.
-    fn reseed_noise(&mut self) {
-        self.decisions.noise =
-            Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), u64::MAX));
+    fn reseed_latency_rng(&mut self) {
+        self.decisions.latency_rng =
+            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), u64::MAX));
     }
 
     /// Runs events until `done` returns true. Returns false if `end_us` comes first.
@@ -324,19 +324,19 @@ impl World {
         while !done(self) {
             if self.queue.next_us().is_none_or(|at_us| at_us > end_us) {
                 self.advance(end_us);
-                self.reseed_noise();
+                self.reseed_latency_rng();
                 return Ok(done(self));
             }
             self.next_event()?;
         }
-        self.reseed_noise();
+        self.reseed_latency_rng();
         Ok(true)
     }
 
     fn next_event(&mut self) -> Checked {
         let Some((at_us, event)) = self.queue.pop() else { return Ok(()) };
         self.advance(at_us);
-        let (kind, target) = event.place();
+        let (kind, target) = event.code_and_process();
         if let Some((m, p)) = target {
             let slot = &self.slots[m];
             if slot.process != p || slot.live.is_none() {
@@ -358,8 +358,8 @@ impl World {
         // Seed the latency generator from the event's time, member and kind, so that removing a
         // decision elsewhere does not change this event's latencies.
         let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
-        self.decisions.noise =
-            Prng::new(seed::at(seed::at(self.decisions.noise_key, self.now_us), place));
+        self.decisions.latency_rng =
+            Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), place));
         let done = self.event(event);
         self.trace_active_faults();
         done
@@ -387,7 +387,7 @@ impl World {
                 }
                 Ok(())
             }
-            Event::Arrive { way, what } => self.arrive(way, &what),
+            Event::Arrive { envelope, what } => self.arrive(envelope, &what),
             Event::Work { m, work, .. } => self.work(m, work),
             Event::Tell { m, action, .. } => {
                 self.report.trace.word(m as u64);

@@ -171,7 +171,7 @@ impl World {
     pub(super) fn read_on(&mut self, m: usize, call: CallId) -> Checked {
         // The client may have abandoned the call.
         let Some(mut reading) = self.slots[m].readings.remove(&call) else { return Ok(()) };
-        let steps = self.decisions.noise.between(1, STEPS_MAX) as usize;
+        let steps = self.decisions.latency_rng.between(1, STEPS_MAX) as usize;
         if let Some((group, ..)) = reading.shown.as_ref().filter(|_| steps.is_multiple_of(8))
             && let Some(view) = self.live(m).view(*group)
         {
@@ -180,7 +180,8 @@ impl World {
         match reading.advance(steps) {
             Ok(false) => {
                 self.slots[m].readings.insert(call, reading);
-                let (delay, p) = (self.decisions.noise.between(10, 300), self.slots[m].process);
+                let (delay, p) =
+                    (self.decisions.latency_rng.between(10, 300), self.slots[m].process);
                 self.after(delay, Event::ReadOn { m, p, call });
             }
             Ok(true) => {

@@ -29,7 +29,7 @@ impl World {
     pub fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
         // Make no extra reads from a disk that is damaged or about to fail.
         let slot = &self.slots[m];
-        if slot.damaged.is_some() || slot.sabotaged.is_some() {
+        if slot.damaged.is_some() || slot.armed_disk_fault.is_some() {
             return Ok(());
         }
         let spread = index.0.wrapping_add(group.0 * 7);
@@ -51,7 +51,7 @@ impl World {
             "member {m} group {group} at {index}: leases {leases:?}, expected {:?}",
             model.leases()
         );
-        let numbers = live.numbers(group);
+        let numbers = live.revisions_and_alarms(group);
         let expected = (model.revision(), model.compacted(), model.alarms());
         ensure!(
             numbers == expected,
@@ -70,7 +70,7 @@ impl World {
 
     pub(super) fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {
         let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
-        let (revision, _, _) = live.numbers(group);
+        let (revision, _, _) = live.revisions_and_alarms(group);
         let (hash, compacted) = live.hash_kv(group);
         self.checkers.sampled.hash_kvs += 1;
         let key = (group, revision, compacted);
@@ -149,7 +149,7 @@ impl World {
             let model = self.checkers.history.model(group);
             // No compaction runs while a CORRUPT alarm is raised.
             if !model.has_alarm(AlarmKind::Corrupt) {
-                self.checkers.ages.check_compacted(then_us, group, model.compacted())?;
+                self.checkers.revision_times.check_compacted(then_us, group, model.compacted())?;
             }
         }
         Ok(())

@@ -67,7 +67,7 @@ fn later(world: &mut World, us: u64) -> Checked {
 }
 
 /// Stops the clients and waits until all members have converged.
-fn calm(world: &mut World) -> Checked {
+fn wait_until_converged(world: &mut World) -> Checked {
     world.calls.are_stopped = true;
     later(world, 2 * world.plan.timeout_us)?;
     world.settle()
@@ -126,7 +126,7 @@ pub fn self_check() {
         files();
         bounds();
         replicas();
-        strangers();
+        check_clusters_refuse_each_other();
         directories();
         restores();
         space_and_idle();
@@ -216,7 +216,7 @@ fn files() {
     });
     let error = |path: &str| StorageError::corrupt(path, 0, "a page", "nothing");
     with_corrupted_world("storage-error", |world, corrupt| {
-        world.slots[0].sabotaged = (!corrupt).then_some(Fault::DiskError);
+        world.slots[0].armed_disk_fault = (!corrupt).then_some(Fault::DiskError);
         world.storage_error(0, "a self-test", &error(STORE))
     });
     with_corrupted_world("damage-unnamed", |world, corrupt| {
@@ -228,7 +228,7 @@ fn files() {
 
 fn bounds() {
     with_corrupted_world("unbounded", |world, corrupt| {
-        calm(world)?;
+        wait_until_converged(world)?;
         let disk = world.slots[0].disk.clone();
         let open = |_| disk.open(Path::new(STORE), OpenMode::Read).expect("the store exists");
         let _handles: Vec<_> = (0..if corrupt { 40 } else { 0 }).map(open).collect();
@@ -269,11 +269,11 @@ fn heartbeat(world: &World, from: usize, to: usize) -> NodeMessage {
 
 fn replicas() {
     with_corrupted_observation("replica-content", |world| {
-        calm(world)?;
+        wait_until_converged(world)?;
         world.compare_with_model()
     });
     with_corrupted_world("replica-leases", |world, corrupt| {
-        calm(world)?;
+        wait_until_converged(world)?;
         let applied = world.checkers.safety.committed_index(G);
         let mut leases = world.live(0).leases(G);
         if corrupt {
@@ -282,8 +282,8 @@ fn replicas() {
         world.check_lease_list(0, G, &Answer::Leases { leases, applied })
     });
     with_corrupted_world("hash-kv", |world, corrupt| {
-        calm(world)?;
-        let (revision, _, _) = world.live(0).numbers(G);
+        wait_until_converged(world)?;
+        let (revision, _, _) = world.live(0).revisions_and_alarms(G);
         let (hash, compacted) = world.live(0).hash_kv(G);
         world.checkers.hash_kvs.insert((G, revision, compacted), (hash ^ u32::from(corrupt), 1));
         world.compare_hash_kv(0, G)
@@ -319,7 +319,7 @@ fn replicas() {
     });
 }
 
-fn strangers() {
+fn check_clusters_refuse_each_other() {
     with_corrupted_world("wiped-accepted", |world, corrupt| {
         let m = follower(world);
         world.continue_act(Act::Crash { member: m, down_us: 100 * MS })?;
@@ -435,7 +435,7 @@ fn space_and_idle() {
         with_corrupted_observation(rule, |world| {
             Rc::make_mut(&mut world.plan).faults.insert(Fault::GroupMove, true);
             world.place_first();
-            calm(world)?;
+            wait_until_converged(world)?;
             world.wait_for_placement()
         });
     }
@@ -447,7 +447,7 @@ fn space_and_idle() {
                 plan.watch.watchers = 0;
                 (plan.rest_ticks, plan.woken_per_tick) = if corrupt { never } else { (1, 1) };
             });
-            calm(world)?;
+            wait_until_converged(world)?;
             world.check_idle_cluster()?;
             world.crash_quiescent_leader()
         });
@@ -485,7 +485,7 @@ fn service() {
     with_corrupted_observation("suspended-served", |world| later(world, SECOND));
     with_corrupted_world("not-converged", |world, corrupt| {
         still(world, 0..usize::from(corrupt));
-        calm(world)
+        wait_until_converged(world)
     });
     with_corrupted_world("lease-late", |world, corrupt| {
         let grant = Command::LeaseGrant { id: LeaseId(5), ttl_seconds: 2 };

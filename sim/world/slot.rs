@@ -6,7 +6,7 @@ use super::live_member::{CLUSTER, Live, MemberSetup, Origin};
 use super::reads::Reading;
 use crate::checkers::call::{Call, CallId};
 use crate::faults::Fault;
-use crate::faults::crash_points::{Effects, Pair};
+use crate::faults::crash_points::{EffectPairCounts, Pair};
 use crate::plan::auth::Credential;
 use crate::plan::releases::first_binary;
 use crate::plan::{MS, Plan};
@@ -97,7 +97,7 @@ pub struct Slot {
     /// Whether the member was asked to stop gracefully, as part of a rolling restart.
     pub rolling: bool,
     /// The disk error or power failure that is armed on the member's disk.
-    pub sabotaged: Option<Fault>,
+    pub armed_disk_fault: Option<Fault>,
     /// If this is n > 0, the member crashes just before its n-th effect from now, such as a send or
     /// a response.
     pub crash_in_effects: u64,
@@ -117,7 +117,7 @@ pub struct Slot {
 }
 
 /// Returns the ID of initial member `m`.
-pub fn founder(m: usize) -> NodeId {
+pub fn initial_member_id(m: usize) -> NodeId {
     NodeId(0x100 + m as u64 * 0x11)
 }
 
@@ -128,11 +128,12 @@ pub fn first_url(m: usize) -> String {
 
 impl Slot {
     /// Creates the slot of an initial member of the cluster.
-    pub fn founding(plan: &Plan, m: usize) -> Slot {
-        let members = (0..plan.members).map(|o| (founder(o), vec![first_url(o)])).collect();
+    pub fn of_initial_member(plan: &Plan, m: usize) -> Slot {
+        let members =
+            (0..plan.members).map(|o| (initial_member_id(o), vec![first_url(o)])).collect();
         let setup = MemberSetup {
             cluster: CLUSTER,
-            node: founder(m),
+            node: initial_member_id(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
             binary: first_binary(plan, m),
@@ -149,7 +150,7 @@ impl Slot {
             node: setup.node,
             disk: {
                 let disk = MemDisk::new(plan.seed.wrapping_mul(31).wrapping_add(m as u64));
-                Effects::watch(&disk);
+                EffectPairCounts::watch(&disk);
                 disk
             },
             incarnation: Incarnation(ids.next_u64() | 1),
@@ -175,7 +176,7 @@ impl Slot {
             wiped: false,
             settled: matches!(setup.origin, Origin::New { .. }),
             rolling: false,
-            sabotaged: None,
+            armed_disk_fault: None,
             crash_in_effects: 0,
             crash_at_pair: None,
             rare_again: None,

@@ -21,7 +21,7 @@ const WHOLE_CLUSTER: usize = 255;
 impl World {
     /// Returns every fault that is currently active and observable. Each gets a bar in the
     /// timeline, whichever act started it.
-    fn standing(&self) -> Vec<ActiveFault> {
+    fn active_faults(&self) -> Vec<ActiveFault> {
         let mut out = Vec::new();
         let one = |name, m| ActiveFault { name, from: m, to: m };
         for (m, slot) in self.slots.iter().enumerate() {
@@ -46,7 +46,7 @@ impl World {
                     out.push(one(fault.name(), m));
                 }
             }
-            if let Some(fault) = slot.sabotaged {
+            if let Some(fault) = slot.armed_disk_fault {
                 out.push(one(fault.name(), m));
             }
             if slot.wiped {
@@ -74,7 +74,7 @@ impl World {
 
     pub(super) fn trace_active_faults(&mut self) {
         if self.report.trace.is_on() {
-            let now = self.standing();
+            let now = self.active_faults();
             self.report.trace.standing(self.now_us, &now);
         }
     }

@@ -133,7 +133,7 @@ impl World {
     fn leave(&mut self, w: usize, stream: u64) {
         let known = self.current_members();
         self.watching.watchers[w].stream = None;
-        self.watching.watchers[w].move_on(&known);
+        self.watching.watchers[w].switch_member(&known);
         if let Some(open) = self.watching.streams.get_mut(&stream) {
             open.left = true;
         }
@@ -175,7 +175,7 @@ impl World {
 
     fn dial_elsewhere(&mut self, w: usize) {
         let known = self.current_members();
-        self.watching.watchers[w].move_on(&known);
+        self.watching.watchers[w].switch_member(&known);
         self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
     }
 

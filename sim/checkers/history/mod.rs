@@ -97,7 +97,7 @@ pub struct History {
     /// except for serializable reads.
     silence_since_us: Option<u64>,
     /// The groups that have lost their quorum. An empty set means all groups.
-    silent: BTreeSet<GroupId>,
+    groups_without_quorum: BTreeSet<GroupId>,
     /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
     /// alarm is committed.
     pub quota: bool,
@@ -116,13 +116,13 @@ impl History {
     pub fn new(groups: u64, drift_ppm: u64) -> History {
         let mut history = History::default();
         for g in 1..=groups {
-            history.found(GroupId(g), drift_ppm);
+            history.add_group(GroupId(g), drift_ppm);
         }
         history
     }
 
     /// Starts tracking a newly created group.
-    pub fn found(&mut self, group: GroupId, drift_ppm: u64) {
+    pub fn add_group(&mut self, group: GroupId, drift_ppm: u64) {
         let floor = Floor { revision: 1, compacted: -1, ..Floor::default() };
         let mut keyspace = Keyspace { next: BOOT_INDEX, floor, ..Keyspace::default() };
         keyspace.leases.rules = LeaseRules { drift_ppm, grace_us: self.grace_us };
@@ -154,7 +154,7 @@ impl History {
     /// Runs the black-box linearizability checker, which does not use the Raft log. Returns an
     /// empty result if nothing was recorded.
     pub fn black_box(&self) -> Result<Verdict, Violation> {
-        self.record.as_ref().map_or(Ok(Verdict::default()), Record::judge)
+        self.record.as_ref().map_or(Ok(Verdict::default()), Record::check_linearizable)
     }
 
     pub fn model(&self, group: GroupId) -> &Model {
@@ -169,11 +169,11 @@ impl History {
     pub fn quorum_lost(&mut self, now_us: u64) {
         self.quorum_lost_in(now_us, BTreeSet::new());
     }
-    /// Marks the quorum of the groups in `silent` as lost. Calls to them that begin after `now_us`
+    /// Marks the quorum of the groups in `groups_without_quorum` as lost. Calls to them that begin after `now_us`
     /// must not succeed, except for serializable reads.
-    pub fn quorum_lost_in(&mut self, now_us: u64, silent: BTreeSet<GroupId>) {
+    pub fn quorum_lost_in(&mut self, now_us: u64, groups_without_quorum: BTreeSet<GroupId>) {
         self.silence_since_us = Some(now_us);
-        self.silent = silent;
+        self.groups_without_quorum = groups_without_quorum;
     }
     pub fn quorum_restored(&mut self) {
         self.silence_since_us = None;
@@ -306,8 +306,9 @@ impl History {
             let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
             return keyspace.failed(&open, error, *never, quota);
         }
-        let silent = self.silent.is_empty() || self.silent.contains(&open.group);
-        if let Some(since) = self.silence_since_us.filter(|_| silent) {
+        let groups_without_quorum = self.groups_without_quorum.is_empty()
+            || self.groups_without_quorum.contains(&open.group);
+        if let Some(since) = self.silence_since_us.filter(|_| groups_without_quorum) {
             ensure!(
                 open.started_us <= since || open.call.is_serializable(),
                 "answer-without-quorum",

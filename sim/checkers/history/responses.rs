@@ -54,7 +54,8 @@ impl Keyspace {
             (Call::Range(r), ApiError::FutureRevision) => ensure!(
                 r.revision > open.floor.revision,
                 "linearizable-read",
-                "group {}: revision {} was rejected as a future revision, but revision {} had been answered before the call began",
+                "group {}: revision {} was rejected as a future revision, but revision {} had \
+                 been answered before the call began",
                 open.group,
                 r.revision,
                 open.floor.revision
@@ -143,7 +144,8 @@ impl Keyspace {
                 ensure!(
                     outcome.reply == reply && outcome.revision == revision,
                     "wrong-reply",
-                    "group {group} index {index}: wrong response to {sent:?} at revision {revision}\n  answered {reply:?}\n  expected {:?} at {}",
+                    "group {group} index {index}: wrong response to {sent:?} at revision \
+                     {revision}\n  answered {reply:?}\n  expected {:?} at {}",
                     outcome.reply,
                     outcome.revision
                 );
@@ -219,7 +221,8 @@ impl Keyspace {
                 ensure!(
                     applied >= open.floor.index,
                     "linearizable-read",
-                    "group {group}: leases were listed at log position {applied}, but {} had been answered before the call began",
+                    "group {group}: leases were listed at log position {applied}, but {} had been \
+                     answered before the call began",
                     open.floor.index
                 );
                 let ids: Vec<_> = leases.iter().map(|lease| lease.0).collect();
@@ -244,8 +247,8 @@ impl Keyspace {
             ensure!(
                 revision >= open.floor.revision,
                 "linearizable-read",
-                "group {}: {:?} read revision {revision}, but revision {} had been answered before \
-                 the call began",
+                "group {}: {:?} read revision {revision}, but revision {} had been answered \
+                 before the call began",
                 open.group,
                 open.call,
                 open.floor.revision

@@ -102,7 +102,7 @@ struct Op {
     /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
     /// The alternative sequences of steps that the call may have performed. Exactly one took place.
-    ways: Vec<Vec<Step>>,
+    executions: Vec<Vec<Step>>,
 }
 
 impl Record {
@@ -119,7 +119,7 @@ impl Record {
     }
 
     /// Checks all recorded calls for linearizability.
-    pub fn judge(&self) -> Result<Verdict, Violation> {
+    pub fn check_linearizable(&self) -> Result<Verdict, Violation> {
         self.revisions_in_order()?;
         let mut verdict = Verdict::default();
         for ((group, key), ops) in per_key::keys(&self.calls) {
@@ -169,7 +169,8 @@ impl Record {
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
-                "group {}: {:?} was answered at revision {revision}, but revision {before} had been answered before the call began",
+                "group {}: {:?} was answered at revision {revision}, but revision {before} had \
+                 been answered before the call began",
                 recorded.group,
                 recorded.call
             );

@@ -11,7 +11,7 @@ use quorate::kv::types::{ApiError, Command, GroupId, KeyRange};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// If an unanswered txn has more possible executions than this, its compares are ignored.
-const WAYS_MAX: usize = 8;
+const EXECUTIONS_MAX: usize = 8;
 
 /// Returns the operations on each key that can be checked.
 pub fn keys(calls: &[RecordedCall]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
@@ -32,9 +32,9 @@ pub fn keys(calls: &[RecordedCall]) -> BTreeMap<(GroupId, Bytes), Vec<Op>> {
     for (group, key) in known.difference(&leased) {
         let mut ops = Vec::new();
         for recorded in calls.iter().filter(|recorded| recorded.group == *group) {
-            if let Some(ways) = ways(recorded, key) {
+            if let Some(executions) = executions(recorded, key) {
                 let ended = recorded.end.as_ref().filter(|end| is_known(&end.1)).map(|end| end.0);
-                ops.push(Op { began: recorded.began, ended, ways });
+                ops.push(Op { began: recorded.began, ended, executions });
             }
         }
         if ops.iter().filter(|op| op.ended.is_none()).count() <= UNKNOWN_MAX {
@@ -70,7 +70,7 @@ fn is_known(answer: &Answer) -> bool {
 
 /// Returns the possible step sequences of a call on `key`, or `None` if the call neither observes
 /// nor changes the key.
-fn ways(recorded: &RecordedCall, key: &Bytes) -> Option<Vec<Vec<Step>>> {
+fn executions(recorded: &RecordedCall, key: &Bytes) -> Option<Vec<Vec<Step>>> {
     let answer = recorded.end.as_ref().map(|end| &end.1).filter(|answer| is_known(answer));
     let some = |steps: Vec<Step>| (!steps.is_empty()).then(|| vec![steps]);
     match (&recorded.call, answer) {
@@ -110,7 +110,7 @@ fn ways(recorded: &RecordedCall, key: &Bytes) -> Option<Vec<Vec<Step>>> {
             some(steps)
         }
         (Call::Write(command), None) => {
-            let ways = match command {
+            let executions = match command {
                 Command::Put(put) if put.key == *key => {
                     let mut steps = Vec::new();
                     put_steps(put, None, 0, &mut steps);
@@ -122,15 +122,16 @@ fn ways(recorded: &RecordedCall, key: &Bytes) -> Option<Vec<Vec<Step>>> {
                 Command::Txn(txn) => unknown_txn(txn, key),
                 _ => Vec::new(),
             };
-            let ways: Vec<_> = ways.into_iter().filter(|way| changes(way)).collect();
-            (!ways.is_empty()).then_some(ways)
+            let executions: Vec<_> =
+                executions.into_iter().filter(|execution| changes(execution)).collect();
+            (!executions.is_empty()).then_some(executions)
         }
         _ => None,
     }
 }
 
-fn changes(way: &[Step]) -> bool {
-    way.iter().any(|step| matches!(step, Step::Put { .. } | Step::Delete))
+fn changes(execution: &[Step]) -> bool {
+    execution.iter().any(|step| matches!(step, Step::Put { .. } | Step::Delete))
 }
 
 /// Appends the steps of a put. `prev` is the response's `prev_kv`, or `None` if there was no
@@ -255,19 +256,21 @@ fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
     for (holds, ops) in [(true, &txn.success), (false, &txn.failure)] {
         let mut compares = Vec::new();
         branch_compares(txn, holds, key, &mut compares);
-        let mut ways: Vec<(Vec<Step>, Vec<Step>)> = vec![(compares, Vec::new())];
+        let mut executions: Vec<(Vec<Step>, Vec<Step>)> = vec![(compares, Vec::new())];
         for op in ops {
             match op {
                 RequestOp::Put(put) if put.key == *key => {
-                    ways.iter_mut().for_each(|way| put_steps(put, None, 0, &mut way.1));
+                    executions
+                        .iter_mut()
+                        .for_each(|execution| put_steps(put, None, 0, &mut execution.1));
                 }
                 RequestOp::DeleteRange(delete) if delete.range.contains(key) => {
-                    ways.iter_mut().for_each(|way| way.1.push(Step::Delete));
+                    executions.iter_mut().for_each(|execution| execution.1.push(Step::Delete));
                 }
                 RequestOp::Txn(inner) => {
                     let inner = unknown_txn(inner, key);
                     let mut more = Vec::new();
-                    for way in &ways {
+                    for execution in &executions {
                         for steps in &inner {
                             // Nested compares are evaluated together with the outer ones, before
                             // any write.
@@ -275,26 +278,26 @@ fn unknown_txn(txn: &TxnRequest, key: &Bytes) -> Vec<Vec<Step>> {
                                 .iter()
                                 .position(|s| !matches!(s, Step::Compare { .. }))
                                 .unwrap_or(steps.len());
-                            let mut way = way.clone();
-                            way.0.extend_from_slice(&steps[..split]);
-                            way.1.extend_from_slice(&steps[split..]);
-                            more.push(way);
+                            let mut execution = execution.clone();
+                            execution.0.extend_from_slice(&steps[..split]);
+                            execution.1.extend_from_slice(&steps[split..]);
+                            more.push(execution);
                         }
                     }
-                    ways = more;
+                    executions = more;
                 }
                 _ => {}
             }
         }
-        all.extend(ways.into_iter().map(|(mut compares, steps)| {
+        all.extend(executions.into_iter().map(|(mut compares, steps)| {
             compares.extend(steps);
             compares
         }));
     }
-    if all.len() > WAYS_MAX {
+    if all.len() > EXECUTIONS_MAX {
         // Drop the compares, so that executions with the same writes can be merged.
-        for way in &mut all {
-            way.retain(|step| !matches!(step, Step::Compare { .. }));
+        for execution in &mut all {
+            execution.retain(|step| !matches!(step, Step::Compare { .. }));
         }
         all.dedup_by(|a, b| format!("{a:?}") == format!("{b:?}"));
     }

@@ -13,21 +13,21 @@ impl Operation for Op {
     fn interval(&self) -> (u64, Option<u64>) {
         (self.began, self.ended)
     }
-    fn ways(&self) -> usize {
-        self.ways.len()
+    fn executions(&self) -> usize {
+        self.executions.len()
     }
-    fn run(&self, way: usize, state: &State) -> Option<State> {
-        run(&self.ways[way], state)
+    fn run(&self, execution: usize, state: &State) -> Option<State> {
+        run(&self.executions[execution], state)
     }
     fn describe(&self, _: &State) -> String {
-        format!("{:?}", self.ways)
+        format!("{:?}", self.executions)
     }
 }
 
-/// Returns the state after the steps in `way`, or `None` if they are impossible in `state`.
-fn run(way: &[Step], state: &State) -> Option<State> {
+/// Returns the state after the steps in `execution`, or `None` if they are impossible in `state`.
+fn run(execution: &[Step], state: &State) -> Option<State> {
     let mut state = state.clone();
-    for step in way {
+    for step in execution {
         match step {
             Step::Absent if state.version != 0 => return None,
             Step::Present if state.version == 0 => return None,

@@ -83,7 +83,9 @@ enum Do {
     End(u64, Answer),
 }
 
-fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::checkers::raft::Violation> {
+fn check_linearizable(
+    scenario: Vec<Do>,
+) -> Result<super::Verdict, crate::checkers::raft::Violation> {
     let mut record = Record::default();
     for step in scenario {
         match step {
@@ -91,7 +93,7 @@ fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::checkers::raft::Vio
             End(id, answer) => record.end(id, &answer),
         }
     }
-    record.judge()
+    record.check_linearizable()
 }
 
 pub fn self_check() {
@@ -143,7 +145,7 @@ pub fn self_check() {
         ),
     ];
     for (name, scenario) in good {
-        let verdict = judge(scenario);
+        let verdict = check_linearizable(scenario);
         assert!(verdict.as_ref().is_ok_and(|v| v.undecided == 0), "{name}: {verdict:?}");
     }
     let bad = vec![
@@ -213,6 +215,6 @@ pub fn self_check() {
         ),
     ];
     for (_, scenario) in bad {
-        assert_detected("black-box", || judge(scenario.clone()).map(drop));
+        assert_detected("black-box", || check_linearizable(scenario.clone()).map(drop));
     }
 }

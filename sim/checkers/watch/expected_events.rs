@@ -141,7 +141,8 @@ impl WatchChecker {
         ensure!(
             same(&expected),
             "watch-atomic",
-            "the watch on {:?} received the wrong events for revision {revision}\n  received {received:?}\n  expected {expected:?}",
+            "the watch on {:?} received the wrong events for revision {revision}\n  received \
+             {received:?}\n  expected {expected:?}",
             self.range
         );
         for (expected, received) in expected.iter().zip(&received) {

@@ -153,7 +153,7 @@ impl Watcher {
     pub fn notice_us(&mut self) -> u64 {
         if self.rng.chance(1, 4) { self.rng.between(10_000, 3_000_000) } else { 300 }
     }
-    pub fn move_on(&mut self, known: &[usize]) {
+    pub fn switch_member(&mut self, known: &[usize]) {
         let others: Vec<usize> = known.iter().copied().filter(|m| *m != self.member).collect();
         if !others.is_empty() {
             self.member = others[self.rng.below(others.len() as u64) as usize];
@@ -242,7 +242,7 @@ impl Watcher {
     }
 
     /// Generates an invalid create request, which the hub must reject.
-    fn nonsense(&mut self) -> WatchRequest {
+    fn invalid_request(&mut self) -> WatchRequest {
         let (request, why) = match self.rng.below(2) {
             0 => {
                 let range = KeyRange::new("b", "a");
@@ -293,7 +293,7 @@ impl Watcher {
                 self.slow = !self.slow;
                 Next::Nothing
             }
-            11 if self.plan.nonsense => Next::WatchRequest(self.nonsense()),
+            11 if self.plan.nonsense => Next::WatchRequest(self.invalid_request()),
             _ => Next::Nothing,
         }
     }

@@ -81,7 +81,7 @@ impl Operator {
 
     /// Starts the member with one wrong flag, and then with the correct flags if that start is
     /// refused.
-    pub(super) async fn start_carelessly(&self, host: usize) -> Checked {
+    pub(super) async fn start_with_one_wrong_flag(&self, host: usize) -> Checked {
         let right = self.world.with(host, |machine| machine.flags.clone());
         let mut wrong = right.clone();
         match self.client.draw(4) {
@@ -153,7 +153,7 @@ impl Operator {
         let host = self.client.any_host();
         self.backup.end_coverage();
         self.world.kill(host, self.chance(2));
-        self.start_carelessly(host).await?;
+        self.start_with_one_wrong_flag(host).await?;
         self.recover("a start with a wrong flag").await
     }
 

@@ -111,7 +111,7 @@ impl Keyspace {
 
     /// Checks that this keyspace had the state `observed` at some time during `window`. Returns a
     /// record of that state, for a cluster that is restored from it.
-    fn explain(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
+    fn match_state(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
         if !self.created.is_possible(window) || self.deleted.is_some_and(|it| it.is_certain(window))
         {
             return Err("the keyspace did not exist at that time".to_string());
@@ -171,7 +171,7 @@ impl History {
     /// Checks that this cluster had the state `observed` at some time during `window`. Returns
     /// records of its keyspaces, for a cluster that is restored from that state. A keyspace may be
     /// absent from `observed` only if `missing` names it.
-    pub fn explain(
+    pub fn match_state(
         &self,
         window: Window,
         observed: &[Observed],
@@ -186,11 +186,11 @@ impl History {
                 lost.name
             ));
         }
-        let explain = |observed: &Observed| {
+        let match_state = |observed: &Observed| {
             let namesakes = self.keyspaces.iter().filter(|it| it.name == observed.name);
             let mut objections = Vec::new();
             for keyspace in namesakes {
-                match keyspace.explain(window, observed) {
+                match keyspace.match_state(window, observed) {
                     Ok(initial) => return Ok(initial),
                     Err(objection) => objections.push(objection),
                 }
@@ -200,7 +200,7 @@ impl History {
                  {objections:?}"
             ))
         };
-        observed.iter().map(explain).collect()
+        observed.iter().map(match_state).collect()
     }
 }
 
@@ -216,7 +216,7 @@ pub fn check_state(
 ) -> Result<Vec<Keyspace>, Violation> {
     let mut objections = Vec::new();
     for history in histories.iter().filter(|history| history.overlaps(window)) {
-        match history.explain(window, observed, missing) {
+        match history.match_state(window, observed, missing) {
             Ok(keyspaces) => return Ok(keyspaces),
             Err(objection) => objections.push(objection),
         }

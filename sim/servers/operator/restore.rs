@@ -248,7 +248,7 @@ impl Operator {
         for &host in &hosts {
             match self.client.draw(4) {
                 _ if Some(host) == odd => drop(self.try_start(host).await?),
-                0 | 1 => self.start_carelessly(host).await?,
+                0 | 1 => self.start_with_one_wrong_flag(host).await?,
                 _ => self.start_and_maybe_lose_power(host).await?,
             }
         }

@@ -13,7 +13,7 @@ use quorate_raft::types::prng::Prng;
 impl World {
     fn notify_peer_down(&mut self, m: usize, peer: usize) {
         if self.slots[m].live.is_some() {
-            let delay = self.decisions.noise.between(1, 500);
+            let delay = self.decisions.latency_rng.between(1, 500);
             self.net.notices_break(m, peer, self.now_us + delay);
             self.deliver_after(delay, m, Action::PeerDown { peer: self.slots[peer].node });
         }

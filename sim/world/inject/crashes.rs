@@ -52,7 +52,7 @@ impl World {
     pub(super) fn crash_between(&mut self, m: usize, after: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let slot = &mut self.slots[m];
-        if slot.live.is_some() && slot.sabotaged.is_none() && !slot.wiped {
+        if slot.live.is_some() && slot.armed_disk_fault.is_none() && !slot.wiped {
             slot.crash_in_effects = after;
             slot.restart_at_us = restart_at_us;
             self.report.faults.fired(Fault::CrashBetween);
@@ -67,7 +67,7 @@ impl World {
         let Some(pair) = self.report.effects.rare_pair(draw) else { return };
         let nth = 1 + (draw >> 32) % 3;
         let slot = &mut self.slots[m];
-        if slot.live.is_none() || slot.sabotaged.is_some() || slot.wiped {
+        if slot.live.is_none() || slot.armed_disk_fault.is_some() || slot.wiped {
             return;
         }
         self.report.faults.fired(Fault::CrashRare);
@@ -78,7 +78,7 @@ impl World {
         slot.crash_at_pair = None;
         match pair.1.operation() {
             Some(second) => {
-                slot.sabotaged = Some(Fault::CrashRare);
+                slot.armed_disk_fault = Some(Fault::CrashRare);
                 slot.disk.set_crash_at(pair.0.operation(), second, nth);
             }
             None => slot.crash_at_pair = Some((pair, nth)),

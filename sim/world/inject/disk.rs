@@ -12,8 +12,8 @@ impl World {
     /// Arms a fault on the member's disk by calling `set`, unless one is already armed.
     fn arm_disk_fault(&mut self, m: usize, fault: Fault, down_us: u64, set: impl FnOnce(&MemDisk)) {
         let slot = &mut self.slots[m];
-        if slot.live.is_some() && slot.sabotaged.is_none() && !slot.wiped {
-            slot.sabotaged = Some(fault);
+        if slot.live.is_some() && slot.armed_disk_fault.is_none() && !slot.wiped {
+            slot.armed_disk_fault = Some(fault);
             slot.restart_at_us = self.now_us + down_us;
             set(&slot.disk);
             self.report.faults.fired(fault);
@@ -98,7 +98,7 @@ impl World {
     /// injected disk error, which can fail a write even though its space was reserved.
     pub fn stop_for_space(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         ensure!(
-            doing == "boot" || self.slots[m].sabotaged.is_some(),
+            doing == "boot" || self.slots[m].armed_disk_fault.is_some(),
             "storage-error",
             "member {m} stopped because its disk is full, during {doing}: {error}"
         );
@@ -106,7 +106,7 @@ impl World {
         self.note(|| format!("{m} stops during {doing}: {error}"));
         let until_us = self.slots[m].full_until_us;
         if self.chaos.details.chance(1, 2) {
-            self.slots[m].sabotaged = None;
+            self.slots[m].armed_disk_fault = None;
             self.slots[m].disk.clear_faults();
             self.slots[m].disk.kill_process();
         } else {
@@ -138,7 +138,7 @@ impl World {
         let slot = &mut self.slots[m];
         let doubtful = slot.disk.has_unsynced_changes();
         slot.disk.reseed(draw);
-        slot.sabotaged = None;
+        slot.armed_disk_fault = None;
         slot.disk.clear_faults();
         match (lost, torn) {
             (true, true) => slot.disk.crash(),

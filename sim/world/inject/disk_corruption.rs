@@ -47,7 +47,7 @@ impl World {
         // Damage each member only once, so that an error can be attributed to one fault. `lost`
         // holds only voters, so check the member's own flags to cover learners too.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
-        let quiet = slot.sabotaged.is_none() && whole;
+        let quiet = slot.armed_disk_fault.is_none() && whole;
         fresh && quiet && self.has_quorum_without(&lost)
     }
 
@@ -204,7 +204,7 @@ impl World {
 
     fn gone_damaged(&mut self, m: usize, fault: Fault) {
         self.report.faults.mattered(fault);
-        self.slots[m].sabotaged = None;
+        self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
         if self.slots[m].live.is_some() {
             self.stop_process(m);

@@ -1,4 +1,4 @@
-//! Tests two kinds of diverged replicas in a restored side cluster (`Lab`).
+//! Tests two kinds of diverged replicas in a restored side cluster (`SideCluster`).
 //!
 //! If a member's state machine applies an entry differently, an alarm must name that member within
 //! one election timeout. If a member's data directory is replaced by a copy that lacks entries it
@@ -7,7 +7,7 @@
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
-use crate::faults::side_cluster::{AGREED_VALUE, Lab};
+use crate::faults::side_cluster::{AGREED_VALUE, SideCluster};
 use crate::world::World;
 use crate::world::live_member::MemberSetup;
 use quorate::kv::types::command::AlarmKind;
@@ -20,62 +20,66 @@ const ROOT: GroupId = GroupId::ROOT;
 impl World {
     pub(super) fn check_diverged_replicas(
         &mut self,
-        lab: &mut Lab,
+        side_cluster: &mut SideCluster,
         setups: &[(MemberSetup, Incarnation)],
         disks: &[MemDisk],
     ) -> Checked {
-        let Some(leader) = lab.leader(ROOT) else { return Ok(()) };
+        let Some(leader) = side_cluster.leader(ROOT) else { return Ok(()) };
         // Two members cannot tell which of them has diverged, and cannot write if one of them
         // stops.
-        if lab.len() < 3 {
+        if side_cluster.len() < 3 {
             return Ok(());
         }
-        let m = (leader + 1) % lab.len();
+        let m = (leader + 1) % side_cluster.len();
         let (setup, _) = &setups[m];
-        let put = |lab: &mut Lab, value| lab.put(leader, ROOT, b"differ", value).map(drop);
+        let put = |side_cluster: &mut SideCluster, value| {
+            side_cluster.put(leader, ROOT, b"differ", value).map(drop)
+        };
         let failed = |error: &dyn std::fmt::Display| broken!("older-copy", error.to_string());
 
         let copy = disks[m].fork();
         let older = if is_corrupted("older-copy") { disks[m].clone() } else { copy };
-        if let Err(error) = put(lab, b"since the copy") {
+        if let Err(error) = put(side_cluster, b"since the copy") {
             return failed(&error);
         }
         // Run for one election timeout, so that the leader learns that all members have the new
         // entry.
-        let ended = |lab: &Lab| matches!(lab.stopped.get(&m), Some(StopReason::OlderCopy { .. }));
-        if let Err(error) = lab.run(1, |_| false) {
+        let ended = |side_cluster: &SideCluster| {
+            matches!(side_cluster.stopped.get(&m), Some(StopReason::OlderCopy { .. }))
+        };
+        if let Err(error) = side_cluster.run(1, |_| false) {
             return failed(&error);
         }
-        if lab.leader(ROOT) != Some(leader) {
+        if side_cluster.leader(ROOT) != Some(leader) {
             return Ok(());
         }
         let process = self.processes + 1;
         let disk = older.fork();
-        if let Err(error) = lab.restart(m, &self.plan, setup, &disk, process) {
+        if let Err(error) = side_cluster.restart(m, &self.plan, setup, &disk, process) {
             return failed(&error);
         }
-        let has_stopped = lab.run(3, ended);
+        let has_stopped = side_cluster.run(3, ended);
         ensure!(
             matches!(has_stopped, Ok(true)),
             "older-copy",
             "member {m} keeps running on an older copy of its disk: {has_stopped:?}, {:?}",
-            lab.stopped
+            side_cluster.stopped
         );
         // For the second test, restart the member on its up-to-date data directory.
-        if let Err(error) = lab.restart(m, &self.plan, setup, &disks[m].fork(), process) {
+        if let Err(error) = side_cluster.restart(m, &self.plan, setup, &disks[m].fork(), process) {
             return failed(&error);
         }
-        lab.stopped.clear();
-        lab.diverging_member = (!is_corrupted("differs-unnoticed")).then_some(m);
-        if let Err(error) = put(lab, AGREED_VALUE) {
+        side_cluster.stopped.clear();
+        side_cluster.diverging_member = (!is_corrupted("differs-unnoticed")).then_some(m);
+        if let Err(error) = put(side_cluster, AGREED_VALUE) {
             return broken!("differs-unnoticed", error);
         }
         let node = setup.node;
-        let named = |lab: &Lab| {
-            let (_, _, alarms) = lab.live(leader).numbers(ROOT);
+        let named = |side_cluster: &SideCluster| {
+            let (_, _, alarms) = side_cluster.live(leader).revisions_and_alarms(ROOT);
             alarms.contains(&(node, AlarmKind::Corrupt))
         };
-        let is_named = lab.run(1, named);
+        let is_named = side_cluster.run(1, named);
         ensure!(
             matches!(is_named, Ok(true)),
             "differs-unnoticed",

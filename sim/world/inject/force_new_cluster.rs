@@ -21,7 +21,7 @@ use std::sync::Arc;
 
 /// The fault is skipped if a run has had more members than this. A run can have only `SLOTS_MAX`
 /// members in total, and the survivor must be able to add new ones.
-const SLOTS: usize = 5;
+const MEMBERS_SO_FAR_MAX: usize = 5;
 /// Number of times that the operator tries to add a member.
 const ADD_ATTEMPTS: u64 = 24;
 
@@ -30,7 +30,7 @@ impl World {
     pub fn force_new_cluster(&mut self) -> Checked {
         let applies_here = self.plan.on(Fault::StandAlone)
             && !self.plan.on(Fault::CoreOnly)
-            && self.slots.len() <= SLOTS;
+            && self.slots.len() <= MEMBERS_SO_FAR_MAX;
         if !applies_here {
             return Ok(());
         }
@@ -123,11 +123,12 @@ impl World {
         if let Some(after_ops) = cut {
             slot.disk.set_crash_after(after_ops);
             // The conversion may have finished before the power failed.
-            let _ = force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::Kept);
+            let _ =
+                force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::HeldDuplicate);
             slot.disk.clear_crash_after();
             slot.disk.crash();
         }
-        let done = force_new_cluster::stand_alone(disk, config, Tail::Kept);
+        let done = force_new_cluster::stand_alone(disk, config, Tail::HeldDuplicate);
         self.report.effects.drain(m, &self.slots[m].disk);
         match done {
             Ok(()) => Ok(()),

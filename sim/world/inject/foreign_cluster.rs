@@ -7,11 +7,13 @@
 //! No term, vote, log, membership or data may change on either side. The final checks verify that
 //! the right member is accepted when it returns.
 
-use crate::checkers::handshake::{check_impostors, check_wrong_cluster_id, strangers};
+use crate::checkers::handshake::{
+    check_clusters_refuse_each_other, check_impostors, check_wrong_cluster_id,
+};
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
-use crate::faults::side_cluster::Lab;
+use crate::faults::side_cluster::SideCluster;
 use crate::world::World;
 use crate::world::live_member::{FOREIGN_CLUSTER, MemberSetup, Origin};
 use bytes::BytesMut;
@@ -25,7 +27,7 @@ use quorate_raft::types::prng::Prng;
 
 /// A running member of another cluster.
 pub struct Foreign {
-    pub lab: Lab,
+    pub side_cluster: SideCluster,
     pub disk: MemDisk,
     pub setup: MemberSetup,
     pub incarnation: Incarnation,
@@ -54,31 +56,31 @@ impl World {
         };
         let disk = MemDisk::new(draws.next_u64());
         let incarnation = Incarnation(draws.next_u64() | 1);
-        let mut lab = Lab::new(&self.plan);
+        let mut side_cluster = SideCluster::new(&self.plan);
         let process = self.processes + 1;
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
         if is_corrupted("foreign-lab") {
             disk.set_crash_after(1);
         }
-        if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
+        if let Err(error) = side_cluster.start(&self.plan, &setup, incarnation, &disk, process) {
             return broken!(
                 "foreign-lab",
                 format!("the single-member foreign cluster did not start: {error}")
             );
         }
-        let settled = lab.settle(&groups);
+        let settled = side_cluster.settle(&groups);
         ensure!(
             settled == Ok(true),
             "foreign-lab",
             "the single-member foreign cluster did not become ready: {settled:?}"
         );
-        if let Err(error) = lab.put(0, GroupId::ROOT, b"foreign", b"data") {
+        if let Err(error) = side_cluster.put(0, GroupId::ROOT, b"foreign", b"data") {
             return broken!(
                 "foreign-lab",
                 format!("a write to the single-member foreign cluster failed: {error}")
             );
         }
-        Ok(Some(Foreign { lab, disk, setup, incarnation, by }))
+        Ok(Some(Foreign { side_cluster, disk, setup, incarnation, by }))
     }
 
     /// Crashes a member, and lets a member of another cluster answer and dial from its address.
@@ -94,7 +96,7 @@ impl World {
     /// in flight. The right member returns after `for_us`.
     pub(super) fn switch_in_mid_stream(&mut self, m: usize, for_us: u64) -> Checked {
         let slot = &mut self.slots[m];
-        if slot.live.is_none() || slot.wiped || slot.sabotaged.is_some() {
+        if slot.live.is_none() || slot.wiped || slot.armed_disk_fault.is_some() {
             return Ok(());
         }
         self.report.faults.fired(Fault::MidStream);
@@ -109,21 +111,21 @@ impl World {
         let Some(foreign) = self.start_foreign(m, by)? else { return Ok(()) };
         self.chaos.foreign.insert(m, foreign);
         for other in self.up() {
-            self.meet_foreign(other, m)?;
+            self.check_foreign_handshake(other, m)?;
         }
         Ok(())
     }
 
     /// Lets `member` and the member of another cluster that has taken the address of member `at`
     /// dial each other. Checks that both refuse.
-    pub(super) fn meet_foreign(&mut self, member: usize, at: usize) -> Checked {
+    pub(super) fn check_foreign_handshake(&mut self, member: usize, at: usize) -> Checked {
         self.report.trace.word(1 + at as u64);
         // Use the member's own clock. After a freeze of minutes, a slow clock is seconds behind
         // true time.
         let now_ms = self.slots[member].now_ms(self.now_us);
         let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
         let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
-        if let Err(why) = strangers(live, foreign.lab.live(0)) {
+        if let Err(why) = check_clusters_refuse_each_other(live, foreign.side_cluster.live(0)) {
             return broken!(
                 "foreign-heard",
                 format!("member {member} and the foreign member at address {at}: {why}")
@@ -132,7 +134,7 @@ impl World {
         // Even if the handshake were bypassed, the core must refuse a frame with the wrong
         // incarnation (data directory ID).
         let (node, here) = (foreign.setup.node, live.identity().node);
-        if live.bound(node).is_some() {
+        if live.recorded_incarnation(node).is_some() {
             let message = Message {
                 group: GroupId::ROOT,
                 from: node,
@@ -210,7 +212,7 @@ impl World {
         let here = live.identity().node;
         let peers: Vec<_> = live.peers().collect();
         for from in peers {
-            let Some(incarnation) = live.bound(from) else { continue };
+            let Some(incarnation) = live.recorded_incarnation(from) else { continue };
             let own =
                 live.raft_state(GroupId::ROOT).map_or(Term::ZERO, |raft_state| raft_state.term);
             if own == Term::ZERO {

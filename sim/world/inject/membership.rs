@@ -5,7 +5,7 @@
 //! No change is started that would leave the cluster without a quorum of recoverable members. Any
 //! other change may be requested during any fault.
 
-use super::roster::Asked;
+use super::roster::RequestedChange;
 use crate::checkers::auto_compaction;
 use crate::checkers::raft::configurations::{changed, is_quorum};
 use crate::checkers::raft::{Checked, ensure};
@@ -119,7 +119,7 @@ impl World {
 
     /// Returns the requested change, if it may still commit. Even after the request has timed out,
     /// the change can stay in a log for as long as there is no quorum to commit it.
-    fn asked(&self) -> Option<&Asked> {
+    fn asked(&self) -> Option<&RequestedChange> {
         let asked = self.chaos.roster.asked.as_ref()?;
         (self.now_us < asked.until_us || self.change_is_in_a_log()).then_some(asked)
     }
@@ -198,7 +198,8 @@ impl World {
         self.chaos.roster.expected.extend(new);
         let (done, unsure) = (false, false);
         let change = conf;
-        self.chaos.roster.asked = Some(Asked { fault, tokens, change, done, unsure, until_us });
+        self.chaos.roster.asked =
+            Some(RequestedChange { fault, tokens, change, done, unsure, until_us });
     }
 
     /// Handles the response to one of the nemesis' membership requests.

@@ -67,16 +67,16 @@ impl World {
         let decides = |conf: &ConfState| is_quorum(conf, |id| !down.contains(&id));
         let groups = self.groups();
         let (root, non_root) = groups.split_first().expect("the root group always exists");
-        let mut silent: BTreeSet<GroupId> = BTreeSet::from([*root]);
+        let mut groups_without_quorum: BTreeSet<GroupId> = BTreeSet::from([*root]);
         let wanted = self.chaos.roster.wanted();
-        silent.extend(non_root.iter().filter(|group| {
+        groups_without_quorum.extend(non_root.iter().filter(|group| {
             !decides(&wanted) && !self.checkers.safety.confs.active(**group).iter().any(decides)
         }));
         self.note(|| {
             format!("{down:?} go down while the root group is in a joint configuration: {conf:?}")
         });
         self.begin_phase(Phase::Loss, &down, down_us);
-        self.checkers.history.quorum_lost_in(self.now_us, silent);
+        self.checkers.history.quorum_lost_in(self.now_us, groups_without_quorum);
     }
 
     /// Returns whether every voter has applied `conf` and no other change is pending.

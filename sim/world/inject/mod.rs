@@ -27,7 +27,7 @@ mod wrong_data_dirs;
 pub use foreign_cluster::Foreign;
 pub use roster::Roster;
 
-use super::{Event, Kept, World};
+use super::{Event, HeldDuplicate, World};
 use crate::checkers::call::CallId;
 use crate::checkers::raft::Checked;
 use crate::faults::nemesis::Nemesis;
@@ -67,7 +67,7 @@ pub struct Chaos {
     /// The group and target member of the latest leadership transfer request.
     pub transfer: Option<(GroupId, usize)>,
     /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
-    pub kept: BTreeMap<usize, Vec<Kept>>,
+    pub kept: BTreeMap<usize, Vec<HeldDuplicate>>,
     /// Time for which all members were paused (`freeze-all`), and which has not yet been added to
     /// the length of the fault phase.
     pub frozen_us: u64,
@@ -100,7 +100,7 @@ impl Chaos {
 
 /// The current liveness requirement, and the calls that count toward it.
 #[derive(Default)]
-pub struct Service {
+pub struct LivenessCheck {
     pub phase: Option<Phase>,
     /// Calls that reached a member that knew their keyspace to be suspended.
     pub closed: BTreeSet<CallId>,
@@ -225,7 +225,7 @@ impl World {
             Act::OtherClusterDir { member } => return self.other_clusters_directory(member),
             Act::OtherMemberDir { member, of } => return self.other_members_directory(member, of),
             Act::OlderStore { member } => return self.older_store(member),
-            Act::Restored { survivor, draw } => return self.restore_in_lab(survivor, draw),
+            Act::Restored { survivor, draw } => return self.restore_side_cluster(survivor, draw),
             Act::Waves { first, down_us } => self.quorum_waves(first, down_us),
             Act::JointLoss { draw, tries, down_us } => {
                 self.quorum_loss_in_joint(draw, tries, down_us)

@@ -176,8 +176,8 @@ impl World {
             slot.crash_in_effects = 0;
             slot.crash_at_pair = None;
             slot.rare_again = None;
-            if slot.sabotaged.is_some() && !slot.disk.is_off() {
-                slot.sabotaged = None;
+            if slot.armed_disk_fault.is_some() && !slot.disk.is_off() {
+                slot.armed_disk_fault = None;
                 slot.disk.clear_faults();
                 slot.disk.clear_crash_after();
             }

@@ -1,17 +1,17 @@
 //! Restores a new cluster from one survivor, as after the permanent loss of a majority of disks.
 //! The new cluster has a new ID and the old addresses, while members of the old cluster still run.
-//! It runs in a `Lab`, from copies of the survivor's disk.
+//! It runs in a `SideCluster`, from copies of the survivor's disk.
 //!
 //! The new cluster must elect leaders within ten election timeouts, hold exactly what was committed
 //! up to its last revision, and accept writes. Old and new members must refuse each other in both
 //! directions, naming both IDs and changing no state. New members must refuse the old cluster's
 //! data directories.
 
-use crate::checkers::handshake::strangers;
+use crate::checkers::handshake::check_clusters_refuse_each_other;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
 use crate::faults::Fault;
-use crate::faults::side_cluster::Lab;
+use crate::faults::side_cluster::SideCluster;
 use crate::plan::{Plan, everything};
 use crate::world::World;
 use crate::world::live_member::{MemberSetup, Origin, STORE};
@@ -50,7 +50,7 @@ enum From {
 }
 
 impl World {
-    pub(super) fn restore_in_lab(&mut self, survivor: usize, draw: u64) -> Checked {
+    pub(super) fn restore_side_cluster(&mut self, survivor: usize, draw: u64) -> Checked {
         let slot = &self.slots[survivor];
         let unfit = slot.wiped || slot.damaged.is_some() || slot.disk.is_off();
         if unfit || slot.process == 0 {
@@ -76,7 +76,7 @@ impl World {
         let members: Vec<(NodeId, Vec<String>)> =
             urls.iter().map(|urls| (member_id(urls, "restored", None), urls.clone())).collect();
         let cluster = cluster_id(members.iter().map(|member| member.0));
-        let mut lab = Lab::new(&self.plan);
+        let mut side_cluster = SideCluster::new(&self.plan);
         let mut setups = Vec::new();
         let mut disks = Vec::new();
         let mut ends: Vec<(GroupId, i64)> = Vec::new();
@@ -102,20 +102,21 @@ impl World {
                 Err(error) => return broken!("restore", format!("{from:?}: {error}")),
             }
             let process = self.processes + 1;
-            if let Err(error) = lab.start(&self.plan, &setup, incarnation, &disk, process) {
+            if let Err(error) = side_cluster.start(&self.plan, &setup, incarnation, &disk, process)
+            {
                 return broken!("restore", format!("a restored member did not start: {error}"));
             }
             setups.push((setup, incarnation));
             disks.push(disk);
         }
         let groups: Vec<GroupId> = (1..=self.plan.groups).map(GroupId).collect();
-        self.check_restored_content(&lab, &groups, &ends, from)?;
+        self.check_restored_content(&side_cluster, &groups, &ends, from)?;
         let mut awaited = groups.clone();
         if is_corrupted("restore-no-service") {
             // For the self-test, wait for a group that does not exist and so never gets a leader.
             awaited.push(GroupId(u64::MAX));
         }
-        match lab.settle(&awaited) {
+        match side_cluster.settle(&awaited) {
             Ok(true) => {}
             Ok(false) => {
                 return broken!("restore-no-service", "the restored cluster elected no leader");
@@ -124,11 +125,12 @@ impl World {
         }
         for &group in &groups {
             // A suspended keyspace is still suspended after the restore.
-            let phase = lab.live(0).root().catalogue.phase(group);
+            let phase = side_cluster.live(0).root().catalogue.phase(group);
             // As in etcd, a restore keeps a NOSPACE alarm until it is disarmed.
-            let alarms = lab.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
+            let alarms =
+                side_cluster.live(0).view(group).map(|view| view.alarms(Some(AlarmKind::NoSpace)));
             let has_alarm = alarms.is_some_and(|alarms| !alarms.is_empty());
-            let answer = lab.put(0, group, b"restored", b"and alive");
+            let answer = side_cluster.put(0, group, b"restored", b"and alive");
             ensure!(
                 answer.is_ok() == (phase == Phase::Serving && !has_alarm),
                 "restore-no-service",
@@ -136,9 +138,9 @@ impl World {
                  {answer:?}"
             );
         }
-        self.report.trace.word(lab.live(0).fingerprint());
-        self.check_clusters_refuse(&lab)?;
-        self.check_diverged_replicas(&mut lab, &setups, &disks)?;
+        self.report.trace.word(side_cluster.live(0).fingerprint());
+        self.check_clusters_refuse(&side_cluster)?;
+        self.check_diverged_replicas(&mut side_cluster, &setups, &disks)?;
         for (setup, incarnation) in &setups {
             let process = self.processes + 1;
             let booted = crate::world::live_member::Live::boot(
@@ -207,16 +209,16 @@ impl World {
     /// revision.
     fn check_restored_content(
         &self,
-        lab: &Lab,
+        side_cluster: &SideCluster,
         groups: &[GroupId],
         ends: &[(GroupId, i64)],
         from: From,
     ) -> Checked {
         let everything = everything();
-        for m in 0..lab.len() {
+        for m in 0..side_cluster.len() {
             for &group in groups {
                 let model = self.checkers.history.model(group);
-                let found = match lab.live(m).contents(group, &everything) {
+                let found = match side_cluster.live(m).contents(group, &everything) {
                     Ok(found) => found,
                     Err(error) => {
                         return broken!(
@@ -254,8 +256,8 @@ impl World {
                     );
                 }
                 ensure!(
-                    lab.live(m).hash_kv(group) == lab.live(0).hash_kv(group)
-                        && lab.live(m).leases(group) == lab.live(0).leases(group),
+                    side_cluster.live(m).hash_kv(group) == side_cluster.live(0).hash_kv(group)
+                        && side_cluster.live(m).leases(group) == side_cluster.live(0).leases(group),
                     "restored-content",
                     "restore from {from:?}: members 0 and {m} of the restored cluster differ in \
                      group {group}"
@@ -266,11 +268,11 @@ impl World {
     }
 
     /// Checks that the old members and the restored members refuse each other.
-    fn check_clusters_refuse(&mut self, lab: &Lab) -> Checked {
+    fn check_clusters_refuse(&mut self, side_cluster: &SideCluster) -> Checked {
         for m in 0..self.slots.len() {
             let Some(old) = self.slots[m].live.as_ref() else { continue };
-            for n in 0..lab.len() {
-                if let Err(why) = strangers(old, lab.live(n)) {
+            for n in 0..side_cluster.len() {
+                if let Err(why) = check_clusters_refuse_each_other(old, side_cluster.live(n)) {
                     return broken!(
                         "foreign-heard",
                         format!(

@@ -2,7 +2,7 @@
 //! continues under all invariants, with inherited keys, versions, users, unexpired leases and
 //! unfinished compactions.
 //!
-//! The other cluster is a single member in a `Lab`. Its applied entries are fed to the reference
+//! The other cluster is a single member in a `SideCluster`. Its applied entries are fed to the reference
 //! model, and the history continues from that state.
 
 use super::restored_cluster::{
@@ -13,7 +13,7 @@ use crate::checkers::call::Answer;
 use crate::checkers::model::Model;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
-use crate::faults::side_cluster::Lab;
+use crate::faults::side_cluster::SideCluster;
 use crate::plan::Plan;
 use crate::workload::Client;
 use crate::world::World;
@@ -75,7 +75,7 @@ impl World {
                 self.report.faults.mattered(Fault::Inherited);
             }
             model.rebase(skipped);
-            self.checkers.ages.committed(0, group, model.revision());
+            self.checkers.revision_times.committed(0, group, model.revision());
             self.checkers.history.inherit(group, model);
         }
         Ok(())
@@ -83,7 +83,7 @@ impl World {
 
     fn restore_all(
         &mut self,
-        past: &Past,
+        past: &OldClusterBackup,
         from: From,
         skipped: i64,
         draws: &mut Prng,
@@ -115,14 +115,14 @@ impl World {
 }
 
 /// The old cluster's backup, with a reference model of each of its groups.
-struct Past {
+struct OldClusterBackup {
     /// A disk with a snapshot or a store file.
     base: MemDisk,
     after: Changes,
     models: BTreeMap<GroupId, Model>,
 }
 
-fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String> {
+fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClusterBackup, String> {
     let mut plan = plan.clone();
     // Disable the quota, because its alarms would name a member that the new cluster does not know.
     plan.quota_bytes = 0;
@@ -136,14 +136,14 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
         origin,
         binary: Default::default(),
     };
-    let mut lab = Lab::new(&plan);
+    let mut side_cluster = SideCluster::new(&plan);
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
-    lab.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
-    if !lab.settle(&groups)? {
+    side_cluster.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
+    if !side_cluster.settle(&groups)? {
         return Err("the only member did not become leader".to_owned());
     }
-    let mut past = Past {
+    let mut past = OldClusterBackup {
         base: MemDisk::new(0),
         after: Changes::default(),
         models: groups.iter().map(|group| (*group, Model::default())).collect(),
@@ -153,7 +153,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     let mut saved_at = 0;
     for n in 0..=WRITES {
         if n == early {
-            past.base = save(lab.live(0).applier()).map_err(|error| error.to_string())?;
+            past.base = save(side_cluster.live(0).applier()).map_err(|error| error.to_string())?;
             saved_at = past.models[&GroupId::ROOT].revision();
         }
         if n == WRITES {
@@ -161,8 +161,8 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
         }
         let group = groups[draws.below(groups.len() as u64) as usize];
         // The write may be refused, but it must get a response.
-        let _ = lab.write(0, group, writer.any_write(&plan, group, n >= early))?;
-        past.hear(&mut lab, &mut writer);
+        let _ = side_cluster.write(0, group, writer.any_write(&plan, group, n >= early))?;
+        past.apply_to_models(&mut side_cluster, &mut writer);
     }
     if from == From::Series {
         past.after = changes(&past.models[&GroupId::ROOT], saved_at);
@@ -176,10 +176,10 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     Ok(past)
 }
 
-impl Past {
+impl OldClusterBackup {
     /// Applies the old cluster's newly applied entries to the models.
-    fn hear(&mut self, lab: &mut Lab, writer: &mut Client) {
-        for (group, entry) in std::mem::take(&mut lab.applied) {
+    fn apply_to_models(&mut self, side_cluster: &mut SideCluster, writer: &mut Client) {
+        for (group, entry) in std::mem::take(&mut side_cluster.applied) {
             if entry.kind != EntryKind::Command {
                 continue;
             }

@@ -23,7 +23,7 @@ pub(super) const TOKENS: u64 = 1 << 40;
 
 /// A membership change that the nemesis has requested.
 #[derive(Debug)]
-pub(super) struct Asked {
+pub(super) struct RequestedChange {
     pub(super) fault: Fault,
     pub(super) tokens: Vec<Token>,
     /// The change's effect on a Raft configuration.
@@ -43,7 +43,7 @@ pub struct Roster {
     pub index: LogIndex,
     /// The root group's state after each log index, with the first member that reported it.
     reported: BTreeMap<LogIndex, (Arc<ClusterState>, NodeId)>,
-    pub(super) asked: Option<Asked>,
+    pub(super) asked: Option<RequestedChange>,
     /// New members whose addition was requested. Each counts toward `SLOTS_MAX`, because its
     /// addition may still commit minutes after the request timed out.
     pub(super) expected: BTreeSet<NodeId>,
@@ -177,7 +177,7 @@ impl World {
                 continue;
             }
             self.checkers.safety.found(group, born.iter().copied().collect());
-            self.checkers.history.found(group, self.plan.drift_ppm());
+            self.checkers.history.add_group(group, self.plan.drift_ppm());
             self.report.faults.mattered(Fault::GroupCreate);
         }
         for (id, member) in &root.members {

@@ -23,11 +23,11 @@ impl World {
         };
         let node = self.slots[m].node;
         let confs = self.active_confs();
-        let borne = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
+        let is_tolerated = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
             // Do not wipe a member that is not in the membership yet, or is being removed.
             && self.chaos.roster.root.members.contains_key(&node)
             && !self.chaos.roster.root.departing().contains(&node);
-        if !borne || self.slots[m].live.is_none() {
+        if !is_tolerated || self.slots[m].live.is_none() {
             return Ok(());
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
@@ -40,7 +40,8 @@ impl World {
             slot.wiped
                 || slot.is_gone()
                 || slot.live.as_ref().is_some_and(|l| {
-                    l.bound(node) == Some(incarnation) && l.is_checkpointed(GroupId::ROOT, bound_at)
+                    l.recorded_incarnation(node) == Some(incarnation)
+                        && l.is_checkpointed(GroupId::ROOT, bound_at)
                 })
         });
         if !known {
@@ -54,7 +55,7 @@ impl World {
         slot.disk = MemDisk::new(seed);
         slot.incarnation = Incarnation(seed | 1);
         slot.wiped = true;
-        slot.sabotaged = None;
+        slot.armed_disk_fault = None;
         self.checkers.safety.on_wiped(node);
         self.schedule_restart(m, self.now_us + 50 * MS);
         Ok(())
@@ -70,7 +71,7 @@ impl World {
             let reached = self.net.open(m, other) && self.net.open(other, m);
             if other != m && reached && !self.slots[other].wiped {
                 let root = self.live(other).root();
-                self.live(m).heard_of(&root);
+                self.live(m).add_reported_peers(&root);
             }
         }
     }
@@ -95,7 +96,7 @@ impl World {
             return Ok(false);
         }
         if self.chaos.foreign.contains_key(&to) {
-            self.meet_foreign(from, to)?;
+            self.check_foreign_handshake(from, to)?;
             return Ok(false);
         }
         if self.slots[to].live.is_none() || self.slots[to].paused_until_us > self.now_us {
