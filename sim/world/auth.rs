@@ -12,6 +12,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::checkers::model::{Access, Verdict};
 use crate::checkers::raft::{Checked, Violation};
 use crate::plan::auth::Credential;
+use quorate::api::routing::rpc_table::{self, Access as RpcAccess};
 use quorate::kv::auth::Need;
 use quorate::kv::mvcc::ReadError;
 use quorate::kv::types::auth::{AuthCommand, Caller};
@@ -34,23 +35,64 @@ enum AuthOutcome {
 
 /// Returns the permission that a call needs before it reaches the core. Reads are checked when they
 /// are served.
+///
+/// The access level of an RPC comes from the server's `rpc_table`. The first arms stand in for the
+/// checks that the services make themselves, which depend on the request.
 fn required_permission(call: CallId, what: &Call) -> RequiredPermission {
     match what {
-        Call::Write(command) => match command {
-            Command::Auth(AuthCommand::Authenticate { .. }) => RequiredPermission::Nothing,
-            Command::Auth(_) | Command::Compact(_) => RequiredPermission::Root,
-            Command::LeaseGrant { .. } | Command::LeaseRevoke { .. } => RequiredPermission::Known,
-            Command::Alarm(alarm) if alarm.action == AlarmAction::Get => RequiredPermission::Known,
-            Command::Alarm(_) => RequiredPermission::Root,
-            _ => RequiredPermission::Nothing,
+        Call::Write(Command::Alarm(alarm)) => match alarm.action {
+            AlarmAction::Get => RequiredPermission::Known,
+            _ => RequiredPermission::Root,
         },
         Call::KeepAlive(id) => RequiredPermission::Lease(*id, Access::Write),
         Call::LeaseTtl(id) if call.is_multiple_of(KEYS_ONE_IN) => {
             RequiredPermission::Lease(*id, Access::Read)
         }
-        Call::LeaseTtl(_) => RequiredPermission::Known,
+        Call::LeaseTtl(_) => permission_of_rpc("/etcdserverpb.Lease/LeaseTimeToLive"),
+        Call::Write(command) => {
+            rpc_of(command).map_or(RequiredPermission::Nothing, permission_of_rpc)
+        }
         Call::Range(_) | Call::ReadTxn(_) | Call::Leases => RequiredPermission::Nothing,
     }
+}
+
+/// Returns the permission that the server requires before it passes an RPC to its service.
+fn permission_of_rpc(path: &str) -> RequiredPermission {
+    let index = rpc_table::find(path).expect("the server has this RPC");
+    match rpc_table::RPCS[index].access {
+        RpcAccess::Open | RpcAccess::ByRequest => RequiredPermission::Nothing,
+        RpcAccess::Known => RequiredPermission::Known,
+        RpcAccess::Admin | RpcAccess::AdminNow => RequiredPermission::Root,
+    }
+}
+
+/// Returns the path of the RPC that proposes `command`, or `None` if the simulated clients never
+/// send that command.
+fn rpc_of(command: &Command) -> Option<&'static str> {
+    Some(match command {
+        Command::Put(_) => "/etcdserverpb.KV/Put",
+        Command::DeleteRange(_) => "/etcdserverpb.KV/DeleteRange",
+        Command::Txn(_) => "/etcdserverpb.KV/Txn",
+        Command::Compact(_) => "/etcdserverpb.KV/Compact",
+        Command::LeaseGrant { .. } => "/etcdserverpb.Lease/LeaseGrant",
+        Command::LeaseRevoke { .. } => "/etcdserverpb.Lease/LeaseRevoke",
+        Command::Alarm(_) => "/etcdserverpb.Maintenance/Alarm",
+        Command::Auth(command) => match command {
+            AuthCommand::Enable => "/etcdserverpb.Auth/AuthEnable",
+            AuthCommand::Disable => "/etcdserverpb.Auth/AuthDisable",
+            AuthCommand::Authenticate { .. } => "/etcdserverpb.Auth/Authenticate",
+            AuthCommand::UserAdd { .. } => "/etcdserverpb.Auth/UserAdd",
+            AuthCommand::UserDelete { .. } => "/etcdserverpb.Auth/UserDelete",
+            AuthCommand::UserChangePassword { .. } => "/etcdserverpb.Auth/UserChangePassword",
+            AuthCommand::UserGrantRole { .. } => "/etcdserverpb.Auth/UserGrantRole",
+            AuthCommand::UserRevokeRole { .. } => "/etcdserverpb.Auth/UserRevokeRole",
+            AuthCommand::RoleAdd { .. } => "/etcdserverpb.Auth/RoleAdd",
+            AuthCommand::RoleDelete { .. } => "/etcdserverpb.Auth/RoleDelete",
+            AuthCommand::RoleGrantPermission { .. } => "/etcdserverpb.Auth/RoleGrantPermission",
+            AuthCommand::RoleRevokePermission { .. } => "/etcdserverpb.Auth/RoleRevokePermission",
+        },
+        Command::LeaseCheckpoint { .. } | Command::Load(_) => return None,
+    })
 }
 
 /// Returns the permission that a read needs.
