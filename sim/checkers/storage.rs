@@ -13,7 +13,6 @@ use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
 use quorate::kv::types::{GroupId, LogIndex};
 use quorate_engine::apply::meta::GroupMeta;
-use quorate_engine::io::Disk;
 use quorate_storage::btree::StoreOptions;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
 use quorate_storage::wal::Record;

@@ -5,6 +5,7 @@
 //! every process exit was expected.
 
 use super::early_clients;
+use super::net::address;
 use super::process::{Costs, SimProcess};
 use super::process_io::io;
 use super::rpc::Tunnel;
@@ -29,7 +30,6 @@ use quorate_engine::runtime::shared::ExitReason;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Weak};
-use tokio_stream::StreamExt as _;
 
 impl World {
     /// Starts a process on `host`, which must not have one.

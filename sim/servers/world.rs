@@ -6,7 +6,6 @@ use super::net::Fabric;
 use super::process::SimProcess;
 use super::run_state::Recorder;
 use crate::checkers::invariants;
-use crate::checkers::raft::rule;
 use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::Plan;
@@ -17,7 +16,6 @@ use quorate_engine::io::MemDisk;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
-use tokio_stream::StreamExt as _;
 
 /// The kind of process that runs on a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

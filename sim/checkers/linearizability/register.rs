@@ -13,7 +13,7 @@ impl Operation for Op {
     fn interval(&self) -> (u64, Option<u64>) {
         (self.began, self.ended)
     }
-    fn executions(&self) -> usize {
+    fn ways(&self) -> usize {
         self.executions.len()
     }
     fn run(&self, execution: usize, state: &State) -> Option<State> {

@@ -6,6 +6,7 @@ use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
+use crate::servers::net::address;
 use crate::servers::rpc::Channel;
 use crate::servers::world::Role;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;

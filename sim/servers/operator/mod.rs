@@ -6,7 +6,7 @@
 //! first cluster has ended.
 //!
 //! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`,
-//! `files`, `continuous` and `restore` have the steps.
+//! `files`, `continuous` and `restore` have the steps. `refusals` checks the steps that fail.
 
 mod client;
 mod continuous;

@@ -9,6 +9,7 @@ use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
+use crate::servers::net::address;
 use quorate::backup;
 use quorate::backup::RestoreOptions;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;

@@ -123,12 +123,11 @@ impl World {
         if let Some(after_ops) = cut {
             slot.disk.set_crash_after(after_ops);
             // The conversion may have finished before the power failed.
-            let _ =
-                force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::HeldDuplicate);
+            let _ = force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::Kept);
             slot.disk.clear_crash_after();
             slot.disk.crash();
         }
-        let done = force_new_cluster::stand_alone(disk, config, Tail::HeldDuplicate);
+        let done = force_new_cluster::stand_alone(disk, config, Tail::Kept);
         self.report.effects.drain(m, &self.slots[m].disk);
         match done {
             Ok(()) => Ok(()),

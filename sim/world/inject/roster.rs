@@ -19,7 +19,7 @@ use std::sync::Arc;
 
 /// First request ID (`Token`) of the requests that fault injection sends. Clients use far smaller
 /// IDs.
-pub(super) const TOKENS: u64 = 1 << 40;
+const TOKENS: u64 = 1 << 40;
 
 /// A membership change that the nemesis has requested.
 #[derive(Debug)]
