@@ -1,7 +1,7 @@
 //! One-line descriptions of etcd's requests and responses. Anything without a specific format
 //! falls back to its `Debug` text, so that new variants still appear.
 
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use bytes::Bytes;
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::lease_messages::LeaseMessage;
@@ -176,7 +176,7 @@ fn kv(kv: &KeyValue) -> String {
 
 fn kvs(kvs: &[KeyValue]) -> String {
     let some: Vec<String> = kvs.iter().take(6).map(kv).collect();
-    let more = if kvs.len() > 6 { format!(" … {} in all", kvs.len()) } else { String::new() };
+    let more = if kvs.len() > 6 { format!(" … {} in total", kvs.len()) } else { String::new() };
     format!("[{}{more}]", some.join(" "))
 }
 

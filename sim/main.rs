@@ -10,8 +10,11 @@
 compile_error!("the simulator needs `--cfg madsim`: unset RUSTFLAGS, run from the repository root");
 
 mod checkers;
+mod coverage;
 mod describe;
 mod faults;
+mod isolation;
+mod job;
 mod plan;
 mod runner;
 mod servers;
@@ -21,7 +24,9 @@ mod world;
 use std::process::ExitCode;
 
 fn repository() -> &'static std::path::Path {
-    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("sim/ lies in the repository")
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
+        .parent()
+        .expect("sim/ is inside the repository")
 }
 
 #[global_allocator]
@@ -29,6 +34,6 @@ static ALLOCATOR: quorate_cli::allocator::Mimalloc = quorate_cli::allocator::Mim
 
 fn main() -> ExitCode {
     // Cargo starts in sim/, but users give tape and trace paths relative to the repository root.
-    std::env::set_current_dir(repository()).expect("the repository is there");
+    std::env::set_current_dir(repository()).expect("the repository directory exists");
     runner::main()
 }

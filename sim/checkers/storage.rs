@@ -7,23 +7,21 @@
 //! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,
 //! the member must be able to recover all data from the older checkpoint.
 
+use super::older_checkpoint::without_newest_meta;
 use super::raft::{Checked, ensure};
 use crate::world::World;
 use crate::world::live_member::{STORE, WAL_DIR};
-use quorate::kv::types::{GroupId, LogIndex, StorageError};
+use quorate::kv::types::{GroupId, LogIndex};
 use quorate_engine::apply::meta::GroupMeta;
-use quorate_engine::io::{Disk, MemDisk};
-use quorate_storage::btree::{Store, StoreOptions};
+use quorate_storage::btree::StoreOptions;
 use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
-use quorate_storage::wal::{GroupLog, Record};
+use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 use std::path::Path;
-use std::sync::Arc;
 
-const PAGE: u64 = 4096;
 /// A WAL of up to this many segments always passes the size check. A larger one may be at most
 /// `SLACK` times the size of the data that it must keep.
-const SEGMENTS_FREE: usize = 4;
+const SEGMENTS_ALWAYS_ALLOWED: usize = 4;
 const SLACK: u64 = 3;
 /// Maximum number of files in the WAL directory besides the segments in use: two preallocated spare
 /// segments, one spare being prepared, and one segment that was just released.
@@ -43,10 +41,10 @@ impl World {
         let Some(live) = &slot.live else { return Ok(()) };
         let sizes = live.member.log.wal.sizes();
         ensure!(
-            sizes.segments <= SEGMENTS_FREE
+            sizes.segments <= SEGMENTS_ALWAYS_ALLOWED
                 || sizes.taken_bytes <= sizes.needed_bytes.saturating_mul(SLACK),
             "unbounded",
-            "member {m}: the log takes {} segments, {} bytes, where {} are needed",
+            "member {m}: the WAL occupies {} segments and {} bytes, but only {} bytes are needed",
             sizes.segments,
             sizes.taken_bytes,
             sizes.needed_bytes
@@ -55,14 +53,14 @@ impl World {
         ensure!(
             files <= sizes.segments + SPARES_MAX,
             "unbounded",
-            "member {m}: {files} files of a log of {} segments",
+            "member {m}: the WAL directory has {files} files for {} segments",
             sizes.segments
         );
         let open = slot.disk.open_handles();
         ensure!(
             open as usize <= files + EXTRA_HANDLES,
             "unbounded",
-            "member {m} has {open} files open, and {files} in its log"
+            "member {m} has {open} open files, but only {files} WAL files"
         );
         Ok(())
     }
@@ -76,7 +74,7 @@ impl World {
             dirty <= most * 2 + DIRTY_SLACK_BYTES
                 && sizes.cache_bytes as usize <= most.max(dirty) + DIRTY_SLACK_BYTES,
             "unbounded",
-            "member {m}: {sizes:?} with a cache of {most}"
+            "member {m} exceeds its memory limit: {sizes:?}, with a cache limit of {most} bytes"
         );
         Ok(())
     }
@@ -105,7 +103,8 @@ impl World {
                     ensure!(
                         held.unwrap_or_default() == LogIndex::ZERO,
                         "log-before-store",
-                        "member {m} drops the log of group {group}, and a checkpoint has {held:?}"
+                        "member {m} drops the Raft log of group {group}, but a checkpoint still \
+                         has the group at {held:?}"
                     );
                     continue;
                 }
@@ -117,8 +116,8 @@ impl World {
                 ensure!(
                     held >= index,
                     "log-before-store",
-                    "member {m} group {group}: the log is to begin after {index}, and the {which} \
-                     checkpoint has {held}"
+                    "member {m} group {group}: the Raft log is trimmed up to {index}, but the \
+                     {which} checkpoint has applied only {held}"
                 );
             }
         }
@@ -131,12 +130,16 @@ impl World {
         // The check reads the whole file, so it runs less often as the file grows.
         let one_in = OLDER_ONE_IN * (1 + (slot.disk.used_below(STORE).1 >> 20));
         let skipped = !self.report.trace.events().is_multiple_of(one_in);
-        if skipped || slot.damaged.is_some() || slot.sabotaged.is_some() || slot.disk.is_off() {
+        if skipped
+            || slot.damaged.is_some()
+            || slot.armed_disk_fault.is_some()
+            || slot.disk.is_off()
+        {
             return Ok(());
         }
         let there = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let options = StoreOptions { cache_bytes: self.plan.cache_bytes };
-        let found = without_newest_meta(&there, options, None);
+        let found = without_newest_meta(&there, Path::new(STORE), options, None);
         ensure!(found.is_ok(), "older-checkpoint", "member {m}: {}", found.unwrap_err());
         Ok(())
     }
@@ -145,56 +148,4 @@ impl World {
 fn applied(metas: &BTreeMap<GroupId, bytes::Bytes>, group: GroupId) -> Option<LogIndex> {
     let meta = GroupMeta::decode(metas.get(&group)?, Path::new(STORE)).ok()?;
     Some(meta.applied)
-}
-
-/// Erases the newest meta page, and verifies the previous checkpoint and that `logs` continue from
-/// it. This modifies `disk`, which must be a copy.
-pub fn without_newest_meta(
-    disk: &MemDisk,
-    options: StoreOptions,
-    logs: Option<&BTreeMap<GroupId, GroupLog>>,
-) -> Result<(), String> {
-    let path = Path::new(STORE);
-    let arc: Arc<dyn Disk> = Arc::new(disk.clone());
-    let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;
-    let (checkpoint, metas) = (newest.checkpoint(), newest.group_metas());
-    drop(newest);
-    disk.overwrite(path, checkpoint % 2 * PAGE, &[0; PAGE as usize]);
-    let older = match Store::open(arc, path, options) {
-        Ok(older) => older,
-        // The remaining meta page is invalid, after a torn write. There is no older checkpoint to
-        // verify.
-        Err(StorageError::Corrupt { expected, .. }) if expected.contains("valid meta page") => {
-            return Ok(());
-        }
-        Err(error) => return Err(format!("without checkpoint {checkpoint}: {error}")),
-    };
-    if older.checkpoint() + 1 != checkpoint {
-        return Ok(());
-    }
-    let report = older.verify().map_err(|error| error.to_string())?;
-    if !report.problems.is_empty() {
-        return Err(format!(
-            "checkpoint {}, while {checkpoint} is the newest: {:?}",
-            older.checkpoint(),
-            report.problems
-        ));
-    }
-    let held = older.group_metas();
-    for (group, log) in logs.into_iter().flatten() {
-        let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
-        let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
-        let (old, new) = (decode(old)?, decode(new)?);
-        // A gap between the older checkpoint and the log is allowed only if a Raft snapshot was
-        // installed since that checkpoint.
-        if log.start.0 > old.applied && new.installed.0 <= old.applied {
-            return Err(format!(
-                "group {group}: the log begins after {}, checkpoint {} has {}",
-                log.start.0,
-                older.checkpoint(),
-                old.applied
-            ));
-        }
-    }
-    Ok(())
 }

@@ -1,117 +1,115 @@
-//! The list of faults, their counters, and the nemesis, which decides which fault to inject next.
+//! The list of faults, their counters, and the actions that inject them. `nemesis` chooses the next
+//! action, and `world::inject` carries it out.
 //!
 //! A fault has *fired* when it was injected, and has *mattered* when it had an observable effect,
 //! such as a lost message, a lost write or a refused connection. A fault that fires often and never
 //! matters tests nothing.
 
 pub mod crash_points;
-pub mod inject;
+pub mod nemesis;
 pub mod side_cluster;
 
-use crate::plan::{MS, Plan, SECOND};
 use quorate_dst::kit::debug_parser::{Field, field, parts};
-use quorate_dst::kit::seed;
-use quorate_raft::types::prng::Prng;
 
 quorate_dst::faults! {
     // Links.
-    Partition "partition": "every link between two sides is cut, both ways",
+    Partition "partition": "the members are split into two sides, and all links between the sides are cut in both directions",
     OneWay "one-way": "one link is cut in one direction",
-    IsolateLeader "isolate-leader": "the leader of one group is cut off",
-    SlowLink "slow-link": "one directed link takes 20 times as long and 50 ms more",
-    Minority "minority": "a minority, half of the time with a leader in it, is cut off",
-    Bridge "bridge": "two halves that only one member reaches",
-    Ring "ring": "everybody reaches its neighbours only",
-    GroupPartition "group-partition": "one group's messages do not pass between two sides, those of the others do",
-    Flapping "flapping": "a member's links go down and up with a period around half the election timeout",
-    Swizzle "swizzle": "members' links stop one after the other and are released in another order; what was sent waits",
-    Reset "reset": "both connections of a pair are reset, and what was on its way is lost",
-    OneSideClosed "one-side-closed": "the stream one way is closed, the one back stands",
-    HalfOpen "half-open": "a machine goes dark without a word: its peers write into dead streams until they miss its pongs",
-    DeafPeer "deaf-peer": "a process speaks on and reads nothing, so that its peers' outboxes fill to their bounds",
-    HeavyTail "heavy-tail": "a message in two is on time, one in four takes twice as long, up to 512 times",
-    DropClass "drop-class": "messages of one class (appends, heartbeats, votes, ...) are lost: all, or one in so many",
-    Drop "drop": "single messages are lost",
-    Duplicate "duplicate": "single messages arrive twice; proposals never do, as no stream does that",
-    Reorder "reorder": "messages overtake each other",
-    LateReplay "late-replay": "a copy arrives up to 8 s later, at whatever process is there then",
-    TurnReplay "turn-replay": "copies of votes and acknowledgements arrive when their receiver next leads",
+    IsolateLeader "isolate-leader": "the leader of one group is cut off from all other members",
+    SlowLink "slow-link": "the latency of one link in one direction is multiplied by 20, plus 50 ms",
+    Minority "minority": "a minority of the members is cut off; half of the time it includes a leader",
+    Bridge "bridge": "the cluster is split into two halves, and only one member can reach both",
+    Ring "ring": "each member can reach only its two neighbours in a ring",
+    GroupPartition "group-partition": "one group's messages are dropped between two sides, while other groups' messages pass",
+    Flapping "flapping": "a member's links go down and up repeatedly, with a period near the election timeout",
+    Swizzle "swizzle": "the links of several members are blocked one by one and released in a different order; messages are delayed, not lost",
+    Reset "reset": "both connections between two members are reset, and messages in flight are lost",
+    OneSideClosed "one-side-closed": "the connection between two members is closed in one direction and stays open in the other",
+    HalfOpen "half-open": "a machine goes down without closing its connections; peers keep writing to them until their pings time out",
+    DeafPeer "deaf-peer": "a process keeps sending but stops reading, so that its peers' send queues fill up",
+    HeavyTail "heavy-tail": "message latency has a heavy tail: half of the messages are on time, a quarter take twice as long, and so on up to 512 times",
+    DropClass "drop-class": "all or a fraction of the messages of one type (appends, heartbeats, votes, ...) are dropped",
+    Drop "drop": "individual messages are dropped",
+    Duplicate "duplicate": "individual messages are delivered twice, except proposals, which a real connection never duplicates",
+    Reorder "reorder": "messages are delivered out of order",
+    LateReplay "late-replay": "a duplicate of a message arrives up to 8 s later, even if the receiver has restarted since",
+    TurnReplay "turn-replay": "duplicates of votes and acknowledgements arrive when their receiver next becomes leader",
     // Processes.
-    Crash "crash": "a process dies between two events and comes back",
-    CrashInWrite "crash-in-write": "the power fails inside the n-th operation on a disk",
-    CrashBetween "crash-between": "a process dies before its n-th effect from now",
-    CrashRare "crash-rare": "the power fails between two effects where this run has crashed least",
-    Pause "pause": "a process stands still; what is sent to it waits",
-    LongPause "long-pause": "the same for 10 ms to 60 s: its peers may give the streams up",
-    FreezeAll "freeze-all": "every process stands still at once, for 10 ms to 10 min",
-    TickStarvation "tick-starvation": "no tick reaches a core, everything else does",
-    ClockOffset "clock-offset": "each member's clock starts anywhere within ten days",
-    ClockStop "clock-stop": "while a process stands still its clock does too, as on a machine that is suspended",
-    ClockDrift "clock-drift": "each member's clock is up to 1 % faster or slower than true time; the lease rules allow for it",
-    ClockDriftWide "clock-drift-wide": "the same with 5 %",
-    CoreOnly "core-only": "a random quorum heals and all others stay broken for ever: the quorum must serve",
-    QuorumEdge "quorum-edge": "(N-1)/2 members are down and nothing else is wrong: every group must serve",
-    QuorumLoss "quorum-loss": "one more is down: nothing is answered but serializable reads; afterwards service resumes",
-    Waves "quorum-waves": "every member goes down, one after the other",
-    Transfer "transfer": "leadership is asked to move, also to members that are down",
-    Defragment "defragment": "a member is asked to give its file's free space back, whatever else goes on",
+    Crash "crash": "a process crashes between two events and is restarted later",
+    CrashInWrite "crash-in-write": "the power fails during a randomly chosen disk operation",
+    CrashBetween "crash-between": "a process crashes just before a randomly chosen effect, such as a send or a response",
+    CrashRare "crash-rare": "the power fails between a pair of effects at which this run has crashed least often",
+    Pause "pause": "a process is paused, and messages to it are queued",
+    LongPause "long-pause": "a process is paused for 10 ms to 60 s, so that its peers may close their connections to it",
+    FreezeAll "freeze-all": "all processes are paused at the same time, for 10 ms to 10 min",
+    TickStarvation "tick-starvation": "a member's core receives no ticks, but still receives all other input",
+    ClockOffset "clock-offset": "each member's clock starts at a random offset of up to ten days",
+    ClockStop "clock-stop": "a paused process's clock stops too, as on a suspended machine",
+    ClockDrift "clock-drift": "each member's clock runs up to 1 % faster or slower than true time; the lease invariants allow for this",
+    ClockDriftWide "clock-drift-wide": "each member's clock runs up to 5 % faster or slower than true time",
+    CoreOnly "core-only": "a random quorum is healed while all other members stay faulty permanently; the quorum must serve requests",
+    QuorumEdge "quorum-edge": "(N-1)/2 members are down and there is no other fault; every group must serve requests",
+    QuorumLoss "quorum-loss": "a quorum is lost; only serializable reads may be answered, and service must resume afterward",
+    Waves "quorum-waves": "all members crash, one after another",
+    Transfer "transfer": "a leadership transfer is requested, possibly to a member that is down",
+    Defragment "defragment": "a member is asked to defragment its store file, possibly during other faults",
     // Disks.
-    LostWrites "lost-writes": "what was not synced when the power failed is kept, dropped or out of order",
-    TornWrites "torn-writes": "a write that was not synced is there by halves",
-    SlowDisk "slow-disk": "every operation takes 30 times as long and 20 ms more",
-    LeaderStall "leader-stall": "the log of a leader hangs in a sync for 1 to 60 s: others must take over",
-    LogStall "log-stall": "single syncs of anybody's log take 50 ms to 10 s, and only what has to waits for them",
-    ApplyStall "apply-stall": "anybody applies nothing for 50 ms to 10 s, while its core goes on",
-    IoError "io-error": "one operation of any kind fails: the member stops, and nothing rests on what has failed",
-    NoSpace "no-space": "a disk fills up and is emptied later: the member holds back its writes and does not stop",
-    BitRot "bit-rot": "bits of what was synced are flipped: never served, never cut off; the member says where and stops",
-    LatentSector "latent-sector": "a sector of what was synced cannot be read any more; as bit-rot",
-    ZeroedPage "zeroed-page": "a page of what was synced is all zeros; as bit-rot",
-    StalePage "stale-page": "a page of what was synced is an older version of itself; as bit-rot",
-    Misdirected "misdirected-write": "a page lies where another one belongs; as bit-rot",
-    DiskError "disk-error": "one write or sync fails: the member must stop, and nothing may be acknowledged on its strength",
-    Wipe "wipe": "a member's disk is replaced by an empty one: it must be refused, and stop",
+    LostWrites "lost-writes": "at a power failure, unsynced writes are kept, dropped or reordered",
+    TornWrites "torn-writes": "at a power failure, an unsynced write is only partly persisted",
+    SlowDisk "slow-disk": "the latency of every disk operation is multiplied by 30, plus 20 ms",
+    LeaderStall "leader-stall": "a leader's WAL sync hangs for 1 to 60 s; another member must take over",
+    LogStall "log-stall": "individual WAL syncs on any member take 50 ms to 10 s, and only work that depends on them waits",
+    ApplyStall "apply-stall": "a member's apply worker stalls for 50 ms to 10 s while its core keeps running",
+    IoError "io-error": "one disk operation of any kind fails; the member must stop, and nothing may depend on the failed operation",
+    NoSpace "no-space": "a disk fills up and is freed later; the member must delay its writes and keep running",
+    BitRot "bit-rot": "bits of synced data are flipped; the member must never serve or silently truncate the data, and must report the location and stop",
+    LatentSector "latent-sector": "a sector of synced data becomes unreadable; the member must react as for bit-rot",
+    ZeroedPage "zeroed-page": "a page of synced data is replaced by zeros; the member must react as for bit-rot",
+    StalePage "stale-page": "a page of synced data reverts to an older version; the member must react as for bit-rot",
+    Misdirected "misdirected-write": "a page is written to the location of another page; the member must react as for bit-rot",
+    DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
+    Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.
-    ForeignPeer "foreign-peer": "another cluster's member answers at a member's address, under its id: both sides refuse and say both ids",
-    MidStream "mid-stream": "the same, from one moment to the next, with messages on their way",
-    OldId "old-id": "a known peer with another cluster's id; a member's name without a proof",
-    OtherClusterDir "other-cluster-dir": "a member starts on another cluster's directory: refused with both ids, nothing is changed",
-    OtherMemberDir "other-member-dir": "a member starts on another member's directory: refused, nothing is changed",
-    OlderStore "older-store": "the store is put back from an older copy, the log is not: the same state, or a refusal",
-    Restored "restored-cluster": "on copies: all disks but one are lost, and a new cluster is restored from what is left",
-    Inherited "inherited-state": "the seed begins with a cluster that was restored from another one's backup",
-    StandAlone "stand-alone": "all members but one are lost for good, and that one is forced to go on alone",
+    ForeignPeer "foreign-peer": "a member of another cluster takes over a member's address and ID; both sides must refuse the connection and report both cluster IDs",
+    MidStream "mid-stream": "a member of another cluster takes over a member's address while messages to that address are in flight",
+    OldId "old-id": "a known peer presents another cluster's ID, or a caller claims a member's ID without proof",
+    OtherClusterDir "other-cluster-dir": "a member is started on another cluster's data directory; it must refuse, report both cluster IDs and change nothing",
+    OtherMemberDir "other-member-dir": "a member is started on another member's data directory; it must refuse and change nothing",
+    OlderStore "older-store": "the store file, but not the WAL, is replaced by an older copy; the member must recover the same state or refuse to start",
+    Restored "restored-cluster": "a separate new cluster is restored from a copy of one member's data, as if all other disks were lost",
+    Inherited "inherited-state": "the run begins with a cluster that was restored from another cluster's backup",
+    StandAlone "stand-alone": "all members but one are lost permanently, and the survivor is forced to form a new cluster",
     // Members and groups.
-    AddVoter "add-voter": "a voter is added under load, on an empty disk",
-    AddLearner "add-learner": "a learner is added under load, on an empty disk",
-    Promote "promote": "a learner becomes a voter, caught up or not",
-    Remove "remove": "any member is removed, the leader and dead ones among them",
-    Replace "replace": "members are replaced at once, by way of a joint configuration",
-    JointChange "joint-change": "a joint configuration that stays until it is left",
-    AskedTwice "asked-twice": "the same change of the membership is asked of two members",
-    LostInChange "leader-lost-in-change": "a leader goes that has just put a change of the configuration into its log",
-    JointLoss "quorum-loss-in-joint": "one half of a joint configuration loses its quorum, the other does not: nothing is answered",
-    Remedy "lost-member-replaced": "a member whose disk is gone is removed, and another one added: the operator's remedy",
-    MoveUrl "move-url": "a member gets other peer URLs",
-    RemovedReturns "removed-returns": "a removed member is started again: it is refused, and stops",
-    RollingRestart "rolling-restart": "every member is stopped in order, one after the other, and started again",
-    Upgrade "upgrade": "the cluster begins on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
-    GroupCreate "group-create": "a keyspace begins while clients use the others",
-    GroupDestroy "group-destroy": "a keyspace ends while clients use it, or while its state is being fetched",
-    GroupHistory "group-history": "a keyspace is told to keep more or less history than the others",
-    GroupSuspend "group-suspend": "a keyspace refuses its clients for a while, and none of its leases ends",
-    GroupMove "group-move": "keyspaces on some members only are pinned, drained and spread, and leave who is away",
+    AddVoter "add-voter": "a voter with an empty disk is added under load",
+    AddLearner "add-learner": "a learner with an empty disk is added under load",
+    Promote "promote": "a learner is promoted to voter, whether or not it has caught up",
+    Remove "remove": "a random member is removed, which may be the leader or a member that is down",
+    Replace "replace": "members are added and removed in one change, through a joint configuration",
+    JointChange "joint-change": "the cluster enters a joint configuration and stays in it until it is explicitly asked to leave",
+    AskedTwice "asked-twice": "the same membership change is requested from two members",
+    LostInChange "leader-lost-in-change": "a leader is lost just after it has appended a configuration change",
+    JointLoss "quorum-loss-in-joint": "one half of a joint configuration loses its quorum while the other keeps it; no call that needs a quorum may be answered",
+    Remedy "lost-member-replaced": "a member that has lost its disk is removed, and a new member is added in its place",
+    MoveUrl "move-url": "a member's peer URLs are changed",
+    RemovedReturns "removed-returns": "a removed member is restarted; its peers must refuse it, and it must stop",
+    RollingRestart "rolling-restart": "the members are stopped gracefully and restarted, one at a time",
+    Upgrade "upgrade": "the cluster starts on the previous release; members are upgraded and rolled back, and the upgrade is finalized",
+    GroupCreate "group-create": "a keyspace is created while clients use the other keyspaces",
+    GroupDestroy "group-destroy": "a keyspace is deleted while clients use it, or while its Raft snapshot is being transferred",
+    GroupHistory "group-history": "a keyspace's history retention is set to differ from that of the other keyspaces",
+    GroupSuspend "group-suspend": "a keyspace is suspended for a while; it must reject its clients, and none of its leases may expire",
+    GroupMove "group-move": "keyspaces with replicas on only some members are pinned, drained, rebalanced, and moved off unreachable members",
     // Only in the `servers` tier.
-    Stop "stop": "a server is asked to stop as by SIGTERM, and does in time",
-    LostAnswer "lost-answer": "a member has answered and the client never hears of it",
-    Garbled "garbled": "a bit changes between two members: the stream ends, and nothing else comes of it",
-    Stranger "stranger": "somebody who is no member calls at a peer address with rubbish, silence or another version",
-    WallJump "wall-jump": "the wall clock jumps by hours: nothing that is promised may depend on it",
-    Operator "operator": "an operator backs up, loses and restores a cluster under writes; it matters with each restore",
-    WrongFlags "wrong-flags": "the operator starts a member with a wrong flag; it matters when the start is refused",
-    MixedRestore "mixed-restore": "the operator restores one member from another backup than its peers, or not at all",
-    Takeover "takeover": "the operator restores a member with etcd's tool, and the member converts the directory",
-    BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is down",
+    Stop "stop": "a server is asked to stop, as by SIGTERM, and must exit in time",
+    LostAnswer "lost-answer": "a member's response is lost before it reaches the client",
+    Garbled "garbled": "a bit is flipped on a peer connection; the connection must close, with no other effect",
+    Stranger "stranger": "a non-member connects to a peer address and sends garbage, nothing, or another protocol version",
+    WallJump "wall-jump": "the wall clock jumps by hours; no guarantee may depend on it",
+    Operator "operator": "an operator backs up, loses and restores a cluster during writes; each restore counts as an effect",
+    WrongFlags "wrong-flags": "the operator starts a member with a wrong flag; a refused start counts as an effect",
+    MixedRestore "mixed-restore": "the operator restores one member from a different backup than its peers, or does not restore it",
+    Takeover "takeover": "the operator restores a member with etcd's tool, and the member converts the data directory",
+    BackupOutage "backup-outage": "the operator's continuous backup is killed or stopped, or its object store is unavailable",
 }
 
 impl Fault {
@@ -413,142 +411,4 @@ pub enum Act {
         draw: u64,
     },
 }
-}
-
-/// Maps `draw` to a duration between `low` and `high`, where every doubling is equally likely.
-pub fn log_uniform(draw: u64, low: u64, high: u64) -> u64 {
-    let doublings = u64::from((high / low).ilog2()) + 1;
-    let base = low << (draw % doublings);
-    (base + (draw >> 8) % base).min(high)
-}
-
-/// Chooses random fault actions (`Act`) from the enabled faults, one per round. Each round has its
-/// own random generator.
-pub struct Nemesis {
-    key: u64,
-    turns: u64,
-    rng: Prng,
-    choices: Vec<Fault>,
-}
-
-impl Nemesis {
-    pub fn new(plan: &Plan) -> Nemesis {
-        let choices = Fault::ALL.iter().copied().filter(|f| f.is_act() && plan.on(*f)).collect();
-        Nemesis { key: plan.name.key("nemesis"), turns: 0, rng: plan.stream("nemesis"), choices }
-    }
-
-    /// Reseeds the nemesis for its next fault action. Returns the seed, which also determines that
-    /// action's random details.
-    pub fn turn(&mut self) -> u64 {
-        self.turns += 1;
-        let word = seed::at(self.key, self.turns);
-        self.rng = Prng::new(word);
-        word
-    }
-
-    /// Draws the time until the next fault action.
-    pub fn gap_us(&mut self, plan: &Plan) -> u64 {
-        self.rng.between(plan.fault_gap_us / 4, plan.fault_gap_us * 2)
-    }
-
-    /// Draws the next fault action for a cluster of `members` members.
-    pub fn next(&mut self, plan: &Plan, members: usize) -> Option<Act> {
-        // Draw all random numbers first, so that they do not depend on which fault action is
-        // chosen.
-        let rng = &mut self.rng;
-        let (what, heal) = (rng.next_u64(), rng.chance(1, 3));
-        let (a, b) = (rng.next_u64(), rng.next_u64());
-        let tick = plan.tick_us;
-        let time = rng.between(tick, plan.election_us() * 4);
-        let n = members as u64;
-        let c = rng.next_u64();
-        let member = (a % n) as usize;
-        // In a one-member cluster `other` equals `member`, and link faults have no effect.
-        let other = ((a % n + 1 + b % (n - 1).max(1)) % n) as usize;
-        if heal {
-            return Some(Act::Heal);
-        }
-        if self.choices.is_empty() {
-            return None;
-        }
-        Some(match self.choices[(what % self.choices.len() as u64) as usize] {
-            Fault::Partition => Act::Partition { side: 1 + b % ((1u64 << n) - 2).max(1).max(1) },
-            Fault::OneWay => Act::OneWay { from: member, to: other },
-            Fault::IsolateLeader => Act::IsolateLeader,
-            Fault::SlowLink => Act::SlowLink { from: member, to: other },
-            Fault::Minority => Act::Minority { draw: c },
-            Fault::Bridge => Act::Bridge { middle: member, side: b },
-            Fault::Ring => Act::Ring,
-            Fault::GroupPartition => {
-                Act::GroupPartition { draw: c, side: 1 + b % ((1u64 << n) - 2).max(1) }
-            }
-            Fault::Flapping => Act::Flap {
-                member,
-                other: c.is_multiple_of(2).then_some(other),
-                // The period is 0.25 to 1.25 election timeouts, so that the link toggles at about
-                // the time when a follower gives up on its leader.
-                period_us: plan.election_us() * (2 + c / 2 % 9) / 8,
-                turns: 4 + c % 12,
-            },
-            Fault::Swizzle => Act::Swizzle { draw: c },
-            Fault::Reset => Act::Reset { a: member, b: other },
-            Fault::OneSideClosed => Act::OneSideClosed { from: member, to: other },
-            Fault::HalfOpen => Act::HalfOpen { member, down_us: time },
-            Fault::DeafPeer => {
-                Act::DeafPeer { member, for_us: log_uniform(c, SECOND, 120 * SECOND) }
-            }
-            Fault::LongPause => {
-                Act::LongPause { member, for_us: log_uniform(c, 10 * MS, 60 * SECOND) }
-            }
-            Fault::FreezeAll => Act::FreezeAll { for_us: log_uniform(c, 10 * MS, 600 * SECOND) },
-            Fault::IoError => Act::IoError { member, draw: c, down_us: time },
-            Fault::NoSpace => Act::NoSpace { member, slack: c % (64 << 10), for_us: time * 2 },
-            fault @ (Fault::BitRot
-            | Fault::LatentSector
-            | Fault::ZeroedPage
-            | Fault::StalePage
-            | Fault::Misdirected) => Act::LookAtDisk { member, fault, draw: c, wait_us: time },
-            Fault::TickStarvation => Act::StarveTicks { member, for_us: time },
-            Fault::LeaderStall => Act::LeaderStall { for_us: log_uniform(c, SECOND, 60 * SECOND) },
-            Fault::Crash => Act::Crash { member, down_us: time },
-            Fault::CrashInWrite => {
-                Act::CrashInWrite { member, after_ops: 1 + b % 40, down_us: time }
-            }
-            Fault::CrashBetween => Act::CrashBetween { member, after: 1 + b % 60, down_us: time },
-            Fault::CrashRare => Act::CrashRare { member, draw: c, down_us: time },
-            Fault::Pause => Act::Pause { member, for_us: time },
-            Fault::QuorumEdge => Act::QuorumEdge { down_us: time * 2 },
-            Fault::QuorumLoss => Act::QuorumLoss { down_us: time * 2 },
-            Fault::Transfer => Act::Transfer { to: member },
-            Fault::Defragment => Act::Defragment { member },
-            Fault::SlowDisk => Act::SlowDisk { member, for_us: time },
-            Fault::DiskError => Act::DiskError { member, down_us: time },
-            Fault::Wipe => Act::Wipe { member },
-            Fault::ForeignPeer => Act::ForeignPeer { member, for_us: time },
-            Fault::MidStream => Act::MidStream { member, for_us: tick + time / 8 },
-            Fault::OldId => Act::OldId { member },
-            Fault::OtherClusterDir => Act::OtherClusterDir { member },
-            Fault::OtherMemberDir => Act::OtherMemberDir { member, of: other },
-            Fault::OlderStore => Act::OlderStore { member },
-            Fault::Restored => Act::Restored { survivor: member, draw: c },
-            Fault::Waves => Act::Waves { first: member, down_us: time },
-            Fault::JointLoss => Act::JointLoss { draw: c, tries: 12, down_us: time * 2 },
-            Fault::Remedy => Act::Remedy { draw: c, tries: 12 },
-            about @ (Fault::AddVoter
-            | Fault::AddLearner
-            | Fault::Promote
-            | Fault::Remove
-            | Fault::Replace
-            | Fault::JointChange
-            | Fault::MoveUrl
-            | Fault::RemovedReturns
-            | Fault::RollingRestart
-            | Fault::GroupCreate
-            | Fault::GroupDestroy
-            | Fault::GroupMove
-            | Fault::GroupHistory
-            | Fault::GroupSuspend) => Act::Members { fault: about, draw: c },
-            property => unreachable!("{} is not an act (is_act)", property.name()),
-        })
-    }
 }

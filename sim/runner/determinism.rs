@@ -3,11 +3,13 @@
 //! Another process has different addresses, hasher keys and environment variables. If any of them
 //! leaks into a run, the trace hash changes.
 
+use super::Tier;
 use super::args::{Args, Seeds};
 use super::failure::replay_command;
 use super::run_seed::run_isolated;
-use super::scheduler::{Board, check_same_trace};
-use super::{Job, Outcome, Tier, lock};
+use super::scheduler::{Scheduler, check_same_trace};
+use crate::isolation::lock;
+use crate::job::{Job, Outcome};
 use crate::plan::Seed;
 use std::collections::BTreeMap;
 use std::process::{Command, ExitCode, Stdio};
@@ -20,7 +22,8 @@ const PROCESS_SEEDS_MAX: usize = 64;
 
 /// Runs seeds in a child process of this executable, and returns their results in output order.
 fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, String> {
-    let exe = std::env::current_exe().map_err(|e| format!("no path to this program: {e}"))?;
+    let exe = std::env::current_exe()
+        .map_err(|e| format!("cannot find the path of this executable: {e}"))?;
     let list: Vec<String> = seeds.iter().map(|s| s.to_string()).collect();
     let mut command = Command::new(exe);
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("QUORATE_")) {
@@ -35,7 +38,7 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
         .env("QUORATE_NOISE", "x".repeat(4_000))
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|e| format!("another process does not start: {e}"))?;
+        .map_err(|e| format!("cannot start a child process: {e}"))?;
     let mut found = Vec::new();
     for line in String::from_utf8_lossy(&out.stdout).lines() {
         let words: Vec<&str> = line.split(' ').collect();
@@ -51,14 +54,14 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
 
 /// Takes a sample of the seeds that already ran twice, reruns it in a child process, and reports
 /// any trace that differs.
-pub fn compare_processes(board: &Board) {
-    let twice = lock(&board.totals).twice.clone();
-    if twice.is_empty() || board.replays_tape() {
+pub fn compare_processes(scheduler: &Scheduler) {
+    let twice = lock(&scheduler.totals).twice.clone();
+    if twice.is_empty() || scheduler.replays_tape() {
         return;
     }
     let step = twice.len().div_ceil(PROCESS_SEEDS_MAX);
     let seeds: Vec<&Seed> = twice.keys().step_by(step).collect();
-    let there: BTreeMap<Seed, History> = match run_in_child(board.tier, &seeds) {
+    let there: BTreeMap<Seed, History> = match run_in_child(scheduler.tier, &seeds) {
         Ok(found) => found.into_iter().collect(),
         Err(text) => {
             println!("{text}");
@@ -75,11 +78,11 @@ pub fn compare_processes(board: &Board) {
         }
         let outcome = Outcome { trace: here.0, events: here.1, ..Outcome::default() };
         let Err(violation) = check_same_trace(&outcome, other.0, other.1) else { continue };
-        println!("in another process: {}", violation.detail);
+        println!("in a child process: {}", violation.detail);
         let outcome = Outcome { violation: Some(violation), ..outcome };
-        board.report(&Job::new(seed.clone()), outcome, false);
+        scheduler.report(&Job::new(seed.clone()), outcome, false);
     }
-    println!("{equal} seeds gave the same trace in another process");
+    println!("{equal} seeds produced the same trace in a child process");
 }
 
 /// Runs one seed `times` times, half of them in child processes, and reports whether all traces
@@ -116,15 +119,18 @@ pub fn compare_many(args: &Args, times: u64) -> ExitCode {
                 })
             })
             .collect();
-        threads.into_iter().flat_map(|t| t.join().expect("panics are caught inside")).collect()
+        threads
+            .into_iter()
+            .flat_map(|t| t.join().expect("each run catches its own panics"))
+            .collect()
     });
     done.into_iter().for_each(|hash| *hashes.entry(hash).or_default() += 1);
     let runs: u64 = hashes.values().sum();
     for ((trace, events), count) in &hashes {
-        println!("seed {seed} trace {trace:016x} events {events}: {count} times of {runs}");
+        println!("seed {seed} trace {trace:016x} events {events}: {count} of {runs} runs");
     }
     println!(
-        "{here} on threads of this process, {} in {processes} other processes",
+        "{here} runs on threads of this process, and {} runs in {processes} child processes",
         processes * per_process
     );
     let same = hashes.len() == 1 && runs == times;

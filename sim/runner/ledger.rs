@@ -5,7 +5,7 @@
 //! failed seeds. The file is checked in, so that the results of nightly runs can be looked up.
 
 use super::failure::commit;
-use super::scheduler::Totals;
+use super::totals::Totals;
 use std::time::{Duration, Instant};
 
 /// Interval at which a run in progress saves its results to `ledger.txt`.
@@ -79,7 +79,8 @@ fn line(tier: &str, totals: &Totals) -> String {
     let failed: Vec<String> =
         totals.failures.iter().map(|(seed, class)| format!("{seed}:{}", class.rule)).collect();
     format!(
-        "{} {tier} clean {} ({} seeds and {} drawn from such, {:.0} virtual s, {} events) failed {}",
+        "{} {tier} clean {} ({} seeds and {} drawn from such, {:.0} virtual s, {} events) failed \
+         {}",
         commit(),
         ranges(&totals.clean),
         totals.clean.len(),

@@ -9,12 +9,12 @@
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
-    reason = "the part of the simulator that lives outside of it: real threads, time, files, processes"
+    reason = "the runner is outside the simulation, and uses real threads, time, \
+                             files and processes"
 )]
 
 mod args;
 mod corpus;
-pub mod coverage;
 mod crash_points;
 mod determinism;
 mod failure;
@@ -23,53 +23,25 @@ mod run_seed;
 mod scheduler;
 mod self_tests;
 mod shrink;
+mod totals;
 mod trace_output;
 
-pub use run_seed::{simulated, take_panic};
-
 use crate::checkers::invariants;
-use crate::checkers::raft::Violation;
-use crate::checkers::watch::WatchCounts;
-use crate::faults::crash_points::{Pair, PairCount, Place};
-use crate::faults::{Counters, Fault};
+use crate::faults::Fault;
+use crate::isolation::{install_panic_hook, simulated};
+use crate::job::{Job, Outcome};
 use crate::plan::{Plan, Seed};
-use crate::servers;
-use crate::world::{self, Sampled};
+use crate::{servers, world};
 use args::{Args, Mode};
-use quorate_dst::kit::tape::Tape;
-use quorate_dst::kit::trace::Renderings;
-use quorate_storage::types::map::Set;
-use scheduler::Board;
-use std::collections::BTreeMap;
+use scheduler::Scheduler;
 use std::process::ExitCode;
-use std::sync::Arc;
 use std::time::Duration;
-
-/// One run of a seed, and what to record about it.
-#[derive(Clone, Debug, Default)]
-pub struct Job {
-    pub seed: Seed,
-    /// Whether to record the event log.
-    pub verbose: bool,
-    /// Whether to record every random decision in `Outcome::tape`.
-    pub record: bool,
-    /// Whether to list every possible crash point in `Outcome::places`.
-    pub places: bool,
-    /// Recorded decisions to replay instead of the random ones.
-    pub tape: Option<Arc<Tape>>,
-}
-
-impl Job {
-    pub fn new(seed: Seed) -> Job {
-        Job { seed, ..Job::default() }
-    }
-}
 
 /// A simulator tier, which is one way to run seeds.
 pub struct Tier {
     pub name: &'static str,
     /// Runs one seed to its end. It is called on a dedicated thread, and may panic.
-    pub play: fn(&Job) -> Outcome,
+    pub run: fn(&Job) -> Outcome,
     /// Returns the summary of a seed's plan, which a failure report prints and hashes.
     pub plan: fn(&Seed) -> String,
     /// The seeds of the default run, in addition to the regression seeds.
@@ -83,15 +55,17 @@ pub const TIERS: &[Tier] = &[MEMBERS, SERVERS];
 
 const MEMBERS: Tier = Tier {
     name: "members",
-    play: |job| {
+    run: |job| {
         // This tier does not use madsim's executor for scheduling. It runs inside madsim so that an
         // accidental use of the clock or of randomness still depends only on the seed.
         simulated(job.seed.number, async {
             let plan = match &job.tape {
-                Some(tape) => Plan::of_tape(tape).expect("a tape that was read has a plan"),
+                Some(tape) => {
+                    Plan::of_tape(tape).expect("the tape's plan was validated when it was read")
+                }
                 None => Plan::of(&job.seed),
             };
-            world::play(plan, job)
+            world::run_seed(plan, job)
         })
     },
     plan: |seed| Plan::of(seed).summary(),
@@ -101,42 +75,14 @@ const MEMBERS: Tier = Tier {
 
 const SERVERS: Tier = Tier {
     name: "servers",
-    play: |job| simulated(job.seed.number, servers::play(job.clone())),
+    run: |job| simulated(job.seed.number, servers::run_seed(job.clone())),
     plan: |seed| servers::plan(seed).summary(),
     seeds: 1..101,
     budget: Duration::from_secs(30),
 };
 
-/// The result of running one seed.
-#[derive(Debug, Default)]
-pub struct Outcome {
-    pub trace: u64,
-    pub events: u64,
-    pub virtual_us: u64,
-    pub acked: u64,
-    pub elections: u64,
-    pub restarts: u64,
-    pub snapshots: u64,
-    pub watched: WatchCounts,
-    pub checked: Sampled,
-    pub faults: Counters,
-    pub violation: Option<Violation>,
-    /// The event log as text, if it was recorded.
-    pub lines: Vec<String>,
-    /// The most important events and the timeline data, if the event log was recorded.
-    pub renderings: Renderings,
-    pub tape: Option<Tape>,
-    pub pairs: BTreeMap<Pair, PairCount>,
-    pub places: Vec<Place>,
-    /// Whether the run reached the requested crash point and crashed there.
-    pub point_reached: bool,
-    /// The protocol states that the run reached, in the abstract form that `coverage` defines.
-    pub states: Set<u64>,
-    pub probes: BTreeMap<&'static str, u64>,
-}
-
 /// Maximum time spent on extra runs that crash members at kinds of crash points that no seed has
-/// hit (see `crash_points::fill`).
+/// hit (see `crash_points::fill_coverage_gaps`).
 const FILL_MAX: Duration = Duration::from_secs(600);
 
 pub fn main() -> ExitCode {
@@ -151,7 +97,7 @@ pub fn main() -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    run_seed::install_panic_hook();
+    install_panic_hook();
     // Cache the commit now, because the working tree may change during a long run.
     failure::commit();
     match args.mode {
@@ -181,10 +127,10 @@ pub fn main() -> ExitCode {
 fn print_tables() {
     println!("Faults\n");
     for fault in Fault::ALL {
-        let tier = if fault.is_servers_only() { " (only in tier servers)" } else { "" };
+        let tier = if fault.is_servers_only() { " (servers tier only)" } else { "" };
         println!("{:<24}{}{tier}", fault.name(), fault.about());
     }
-    println!("\nRules\n");
+    println!("\nInvariants\n");
     for rule in invariants::ALL {
         println!("{:<24}{}", rule.id, rule.meaning);
     }
@@ -195,23 +141,22 @@ fn run_tiers(args: &Args) -> ExitCode {
     let mut failed = if args.child { 0 } else { self_tests::run(args.is_full_run()) };
     let mut passed = 0;
     for tier in &args.tiers {
-        let board = Board::new(tier, args);
-        board.play();
+        let scheduler = Scheduler::new(tier, args);
+        scheduler.run();
         if !args.child {
-            determinism::compare_processes(&board);
+            determinism::compare_processes(&scheduler);
         }
-        if board.is_bulk_run() {
-            crash_points::fill(&board, (args.budget_of(tier).min(FILL_MAX * 10)) / 10);
+        if scheduler.is_bulk_run() {
+            crash_points::fill_coverage_gaps(
+                &scheduler,
+                (args.budget_of(tier).min(FILL_MAX * 10)) / 10,
+            );
         }
-        board.summary();
-        board.update_ledger();
-        passed += board.passed();
-        failed += board.failed();
+        scheduler.summary();
+        scheduler.update_ledger();
+        passed += scheduler.passed();
+        failed += scheduler.failed();
     }
     println!("{passed} passed, {failed} failed");
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
-}
-
-pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
 }

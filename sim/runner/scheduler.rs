@@ -2,21 +2,19 @@
 
 use super::args::{Args, Mode, Seeds, regressions};
 use super::corpus::Corpus;
-use super::coverage;
-use super::failure::{self, Class};
-use super::ledger::{self, LedgerLine};
+use super::failure::Class;
+use super::ledger::LedgerLine;
 use super::run_seed::run_isolated;
-use super::{Job, Outcome, Tier, lock, trace_output};
+use super::totals::Totals;
+use super::{Tier, failure, ledger, trace_output};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure, rule};
-use crate::checkers::watch::WatchCounts;
-use crate::faults::Counters;
+use crate::coverage;
 use crate::faults::crash_points;
-use crate::faults::crash_points::{Pair, PairCount};
+use crate::isolation::lock;
+use crate::job::{Job, Outcome};
 use crate::plan::Seed;
-use crate::world::Sampled;
 use quorate_dst::kit::tape::Tape;
-use quorate_storage::types::map::Map;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -29,10 +27,8 @@ const SEED_WALL_MAX: Duration = Duration::from_secs(900);
 /// One in this many seeds is rerun to check determinism, in addition to the first `TWICE_FIRST`.
 const TWICE_ONE_IN: u64 = 20;
 const TWICE_FIRST: u64 = 5;
-/// Maximum number of seeds in each list of `Totals::pair_seeds`.
-const PAIR_SEEDS_MAX: usize = 4;
 
-pub struct Board {
+pub struct Scheduler {
     pub tier: &'static Tier,
     pub verbose: bool,
     /// Output file for the event log.
@@ -60,47 +56,8 @@ struct Source {
     exhausted: bool,
 }
 
-#[derive(Default)]
-pub struct Totals {
-    pub seeds: u64,
-    pub took: Duration,
-    /// CPU time of all threads, in seconds.
-    pub cpu_s: f64,
-    pub events: u64,
-    pub virtual_us: u64,
-    /// Number of events simulated, including the reruns that check determinism, so that it can be
-    /// compared with the CPU time. `run_us` is the virtual time, also including reruns.
-    pub run_events: u64,
-    pub run_us: u64,
-    pub acked: u64,
-    pub elections: u64,
-    pub restarts: u64,
-    pub snapshots: u64,
-    pub watched: WatchCounts,
-    pub checked: Sampled,
-    /// Trace hash and event count of the seeds that ran twice, for comparison with a child process.
-    pub twice: BTreeMap<Seed, (u64, u64)>,
-    pub faults: Counters,
-    pub pairs: BTreeMap<Pair, PairCount>,
-    /// For each pair of consecutive effects, a few passing seeds in which it occurs.
-    /// `crash_points::fill` reruns them with a crash between the two effects.
-    pub pair_seeds: BTreeMap<Pair, Vec<Seed>>,
-    /// Number of seeds that reached each protocol state (see `coverage`).
-    pub states: Map<u64, u32>,
-    pub probes: BTreeMap<&'static str, u64>,
-    pub failures: Vec<(Seed, Class)>,
-    /// Number of seeds that were the first to reach some protocol state. `derived` counts the
-    /// variants of such seeds that were run.
-    pub novel: u64,
-    pub derived: u64,
-    /// The seeds that passed, excluding variants derived from other seeds.
-    pub clean: Vec<u64>,
-    /// Number of passing seeds that are variants of other seeds (see `corpus`).
-    pub clean_derived: u64,
-}
-
-impl Board {
-    pub fn new(tier: &'static Tier, args: &Args) -> Board {
+impl Scheduler {
+    pub fn new(tier: &'static Tier, args: &Args) -> Scheduler {
         let plain = |range: std::ops::Range<u64>| range.map(Seed::new);
         let seeds: Box<dyn Iterator<Item = Seed> + Send> = match &args.seeds {
             Seeds::Default => {
@@ -119,7 +76,7 @@ impl Board {
         };
         let long = matches!(args.seeds, Seeds::Endless(_)) && !args.child;
         let corpus = long.then(Corpus::default);
-        Board {
+        Scheduler {
             tier,
             verbose: args.verbose,
             trace: args.trace.clone(),
@@ -136,7 +93,7 @@ impl Board {
     }
 
     /// Runs all requested seeds, on all cores.
-    pub fn play(&self) {
+    pub fn run(&self) {
         let workers = std::thread::available_parallelism().map_or(2, usize::from);
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..workers).map(|_| scope.spawn(|| self.work())).collect();
@@ -162,7 +119,8 @@ impl Board {
             })
             .map(|(seed, (since, cpu_s))| (seed.clone(), since.elapsed(), now - cpu_s));
         if let Some((seed, wall, cpu_s)) = stuck {
-            let detail = format!("still running after {wall:?}, {cpu_s:.0} s of processor time");
+            let detail =
+                format!("the seed is still running after {wall:?} and {cpu_s:.0} s of CPU time");
             let violation = Violation { rule: rule!("hang"), detail };
             lock(&self.totals).failures.push((seed.clone(), Class::of(&violation)));
             // Save the results so far before exiting.
@@ -293,7 +251,7 @@ impl Board {
         println!(
             "tier {}: {} seeds in {wall_s:.1}s: {} events, {virtual_s:.0} virtual seconds ({:.0} \
              per second, {:.1} seeds/s, {:.0} events/s), {} calls answered, {} elections, {} \
-             restarts, {} snapshots installed, {} seeds played twice",
+             restarts, {} snapshots installed, {} seeds run twice",
             self.tier.name,
             totals.seeds,
             totals.events,
@@ -306,15 +264,15 @@ impl Board {
             totals.snapshots,
             totals.twice.len()
         );
-        println!("watched: {}", totals.watched);
-        println!("sampled: {}", totals.checked);
+        println!("watches: {}", totals.watched);
+        println!("sampled checks: {}", totals.checked);
         println!(
-            "{:.0} virtual seconds per core second, {:.0} events per core second",
+            "{:.0} virtual seconds per CPU second, {:.0} events per CPU second",
             totals.run_us as f64 / 1e6 / totals.cpu_s.max(1e-3),
             totals.run_events as f64 / totals.cpu_s.max(1e-3)
         );
         if !lock(&self.source).exhausted {
-            println!("the time was up before all the seeds that were asked for had run");
+            println!("the time budget ran out before all requested seeds had run");
         }
         let faults: Vec<String> = totals
             .faults
@@ -327,8 +285,8 @@ impl Board {
         if !totals.states.is_empty() {
             println!("{}", crash_points::report(&totals.pairs));
             println!(
-                "abstract states: {} reached, {} of them by one seed only; {} seeds brought new ones, {} \
-                 seeds were drawn from such",
+                "abstract states: {} reached, {} of them by only one seed; {} seeds reached new \
+                 states, and {} variants of those seeds were run",
                 totals.states.len(),
                 totals.states.values().filter(|n| **n == 1).count(),
                 totals.novel,
@@ -336,7 +294,7 @@ impl Board {
             );
             let unreached = coverage::unreached(&totals.probes);
             if !unreached.is_empty() {
-                println!("not reached: {}", unreached.join(" "));
+                println!("code paths not reached: {}", unreached.join(" "));
             }
         }
         let mut classes: BTreeMap<&Class, Vec<String>> = BTreeMap::new();
@@ -361,65 +319,13 @@ fn cpu_seconds() -> f64 {
     (ticks(11) + ticks(12)) / TICKS_PER_S
 }
 
-impl Totals {
-    fn add(
-        &mut self,
-        job: &Job,
-        outcome: &Outcome,
-        violation: Option<&Violation>,
-        twice: bool,
-    ) -> u64 {
-        self.seeds += 1;
-        let mut fresh = 0;
-        for state in &outcome.states {
-            let count = self.states.entry(*state).or_insert(0);
-            fresh += u64::from(*count == 0);
-            *count += 1;
-        }
-        self.novel += u64::from(fresh > 0);
-        self.derived += u64::from(!job.seed.is_plain());
-        self.events += outcome.events;
-        self.virtual_us += outcome.virtual_us;
-        let plays = 1 + u64::from(twice);
-        self.run_events += outcome.events * plays;
-        self.run_us += outcome.virtual_us * plays;
-        self.acked += outcome.acked;
-        self.elections += outcome.elections;
-        self.restarts += outcome.restarts;
-        self.snapshots += outcome.snapshots;
-        self.watched.add(outcome.watched);
-        self.checked.add(outcome.checked);
-        self.faults.merge(&outcome.faults);
-        crash_points::merge(&mut self.pairs, &outcome.pairs);
-        if violation.is_none() {
-            for pair in outcome.pairs.iter().filter(|(_, count)| count.seen > 0).map(|p| *p.0) {
-                let seeds = self.pair_seeds.entry(pair).or_default();
-                if seeds.len() < PAIR_SEEDS_MAX {
-                    seeds.push(job.seed.clone());
-                }
-            }
-        }
-        for (name, count) in &outcome.probes {
-            *self.probes.entry(name).or_default() += count;
-        }
-        if twice && violation.is_none() {
-            self.twice.insert(job.seed.clone(), (outcome.trace, outcome.events));
-        }
-        match violation {
-            Some(violation) => self.failures.push((job.seed.clone(), Class::of(violation))),
-            None if job.seed.is_plain() => self.clean.push(job.seed.number),
-            None => self.clean_derived += 1,
-        }
-        fresh
-    }
-}
-
 /// Checks that a rerun produced the same trace hash and event count as `outcome`.
 pub fn check_same_trace(outcome: &Outcome, trace: u64, events: u64) -> Checked {
     ensure!(
         (outcome.trace, outcome.events) == (trace, events),
         "determinism",
-        "two runs differ: trace {:016x} of {} events, then {trace:016x} of {events}",
+        "two runs of the seed differ: trace {:016x} with {} events, then trace {trace:016x} with \
+         {events} events",
         outcome.trace,
         outcome.events
     );

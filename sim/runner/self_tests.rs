@@ -1,11 +1,13 @@
 //! Runs the checker self-tests, in which the expected invariant must detect a deliberate error.
 
-use super::run_seed::{on_fresh_thread, simulated};
-use super::{Job, Outcome, ledger, scheduler, world};
+use super::run_seed::on_fresh_thread;
+use super::{ledger, scheduler, world};
 use crate::checkers::invariants::Control;
 use crate::checkers::invariants::control::assert_detected;
 use crate::checkers::raft::{committed_log, votes};
 use crate::checkers::{auto_compaction, history, invariants, linearizability, model, raft, watch};
+use crate::isolation::simulated;
+use crate::job::{Job, Outcome};
 use crate::plan::{Plan, Seed};
 use crate::{servers, workload};
 use quorate_dst::kit::trace::html;
@@ -20,22 +22,22 @@ const SELF_TESTS: &[(&str, fn())] = &[
     ("history", history::self_check),
     ("tape", crate::plan::self_check),
     ("watch", watch::self_check),
-    ("black box", linearizability::self_check),
+    ("black-box linearizability", linearizability::self_check),
     ("programs", workload::self_check),
     ("votes", votes::self_check),
-    ("members' promises", raft::self_check),
+    ("Raft safety", raft::self_check),
     ("committed", committed_log::self_check),
-    ("ages of revisions", auto_compaction::self_check),
+    ("automatic compaction", auto_compaction::self_check),
     ("picture", html::self_check),
     ("ledger", ledger::self_check),
-    ("same history", scheduler::self_check),
-    ("whole servers", servers::self_check),
+    ("determinism", scheduler::self_check),
+    ("servers tier", servers::self_check),
     ("manual", manual),
     ("canary", canary),
 ];
 
 /// Self-tests that take seconds, and so run only in full runs.
-const SLOW_SELF_TESTS: &[(&str, fn())] = &[("whole members", world::self_check)];
+const SLOW_SELF_TESTS: &[(&str, fn())] = &[("members tier", world::self_check)];
 
 /// A canary's name, the invariant that it must violate, and the function that runs it.
 type Canary = (&'static str, &'static str, fn() -> Outcome);
@@ -45,7 +47,7 @@ type Canary = (&'static str, &'static str, fn() -> Outcome);
 const CANARIES: &[Canary] = &[
     ("panic", "panic", member_canary),
     ("endless server", "hang", server_canary),
-    ("deaf watchers", "watch-silent", server_canary),
+    ("stalled watchers", "watch-silent", server_canary),
     ("a server that does not stop", "stop-hangs", server_canary),
 ];
 
@@ -64,13 +66,15 @@ pub fn run(full: bool) -> usize {
         failed += usize::from(!passes(name, notice));
     }
     failed
-        + usize::from(full && !passes("every rule has a control", every_invariant_has_a_self_test))
+        + usize::from(
+            full && !passes("every invariant has a self-test", every_invariant_has_a_self_test),
+        )
 }
 
 fn passes(name: &str, check: impl FnOnce() + Send + 'static) -> bool {
     let message = on_fresh_thread(check).err();
     if let Some(message) = &message {
-        println!("negative control {name} FAILED: {message}");
+        println!("self-test {name} FAILED: {message}");
     }
     message.is_none()
 }
@@ -80,7 +84,7 @@ fn every_invariant_has_a_self_test() {
     for rule in invariants::ALL {
         if let Control::Canary(name) = rule.control {
             let there = CANARIES.iter().any(|(canary, of, _)| (*canary, *of) == (name, rule.id));
-            assert!(there, "[{}]: there is no canary {name:?} of it", rule.id);
+            assert!(there, "[{}]: its canary run {name:?} does not exist", rule.id);
         }
         assert!(!rule.meaning.is_empty(), "[{}] has no description", rule.id);
     }
@@ -89,11 +93,11 @@ fn every_invariant_has_a_self_test() {
 }
 
 fn member_canary() -> Outcome {
-    simulated(1, async { world::play(Plan::new(1), &Job::default()) })
+    simulated(1, async { world::run_seed(Plan::new(1), &Job::default()) })
 }
 
 fn server_canary() -> Outcome {
-    simulated(SERVERS_SEED, servers::play(Job::new(Seed::new(SERVERS_SEED))))
+    simulated(SERVERS_SEED, servers::run_seed(Job::new(Seed::new(SERVERS_SEED))))
 }
 
 /// Asserts that SIMULATION.md stays short, because everyone who replays a seed has to read it.

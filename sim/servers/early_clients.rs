@@ -5,7 +5,7 @@
 //! enabled before.
 
 use super::rpc::Channel;
-use super::world::World;
+use super::world::{Served, World};
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, ensure};
 use quorate::api::proto::etcdserverpb as pb;
@@ -16,13 +16,6 @@ use quorate::api::proto::etcdserverpb::watch_client::WatchClient;
 use std::sync::Arc;
 use tokio_stream::StreamExt as _;
 use tonic::Status;
-
-/// The newest state of one keyspace that a member has served.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Served {
-    pub revision: i64,
-    pub has_auth: bool,
-}
 
 #[derive(Clone, Copy, Debug)]
 enum Request {
@@ -85,7 +78,8 @@ fn is_not_older(what: &str, before: Served, revision: i64) -> Checked {
     ensure!(
         revision >= before.revision && !before.has_auth,
         "served-stale",
-        "{what} is answered at revision {revision} without a token; before the start: {before:?}"
+        "{what} was served at revision {revision} without a token, but before the restart the \
+         member had served {before:?}"
     );
     Ok(())
 }

@@ -18,16 +18,19 @@ mod clock;
 mod disk;
 mod early_clients;
 mod final_checks;
+mod launch;
 mod log_capture;
 mod nemesis;
 mod net;
 mod operator;
 mod plan;
 mod process;
+mod process_io;
 mod rpc;
 mod run_state;
 mod select;
 mod tenants;
+mod timer_wheel;
 mod unknown_peer;
 mod watch;
 mod world;
@@ -37,13 +40,14 @@ pub use plan::plan;
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::broken;
 use crate::faults::Fault;
+use crate::isolation::lock;
+use crate::job::{Job, Outcome};
 use crate::plan::{MS, SECOND};
-use crate::runner::{Job, Outcome};
-use clock::Wheel;
 use log_capture::{Log, LogCounts};
-use run_state::{Recorder, lock};
+use run_state::Recorder;
 use select::{First, race};
 use std::sync::Arc;
+use timer_wheel::Wheel;
 use watch::Watcher;
 use world::{Role, World};
 
@@ -62,7 +66,7 @@ pub fn self_check() {
 }
 
 /// Runs one seed. Must be called inside a madsim runtime, on a dedicated thread.
-pub async fn play(job: Job) -> Outcome {
+pub async fn run_seed(job: Job) -> Outcome {
     let wheel = Wheel::new();
     let recorder = Recorder::new(wheel.clone(), job.verbose);
     let log_counts = Arc::new(LogCounts::default());
@@ -71,7 +75,10 @@ pub async fn play(job: Job) -> Outcome {
     let world = World::new(plan(&job.seed), recorder.clone(), log_counts);
     let run_us_max = if is_corrupted("hang") { MS } else { RUN_US_MAX };
     if let First::B(()) = race(run_phases(&world), wheel.sleep_us(run_us_max)).await {
-        recorder.check(broken!("hang", "the seed does not come to its end".to_owned()));
+        recorder.check(broken!(
+            "hang",
+            "the seed did not finish within its virtual time limit".to_owned()
+        ));
     }
     for host in world.hosts() {
         world.kill(host, false);
@@ -119,7 +126,7 @@ async fn run_phases(world: &Arc<World>) {
     if world.recorder.is_broken() {
         return;
     }
-    let finale = final_checks::Finale::new(world.clone(), watchers, clients);
-    let checked = finale.play(tenants).await;
+    let checks = final_checks::FinalChecks::new(world.clone(), watchers, clients);
+    let checked = checks.run(tenants).await;
     world.recorder.check(checked);
 }

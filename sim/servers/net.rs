@@ -11,11 +11,12 @@
 //!   end 0 <--pipe 1-- end 1
 //! ```
 
-use super::clock::Wheel;
 use super::process::SimProcess;
-use super::run_state::{Recorder, lock};
+use super::run_state::Recorder;
 use super::select::race;
+use super::timer_wheel::Wheel;
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::Plan;
 use bytes::{Bytes, BytesMut};
 use quorate_engine::io::{BoxFuture, BoxFutureRef, Connection, Listener, Net, ReadHalf, WriteHalf};
@@ -265,7 +266,7 @@ impl Fabric {
                 }
                 let to = state.streams[&id].ends[1 - side].host;
                 let delay = self.delay(&mut state, host, to);
-                let stream = state.streams.get_mut(&id).expect("just listed");
+                let stream = state.streams.get_mut(&id).expect("the stream was just listed");
                 stream.ends[side].reading = false;
                 stream.ends[side].writing = false;
                 if power {

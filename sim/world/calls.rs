@@ -4,7 +4,7 @@ use super::World;
 use super::auth::always_reaches_core;
 use super::event::Event;
 use super::slot::{Condition, Held, Step};
-use crate::checkers::history::{Answer, Call, CallId, is_refusal};
+use crate::checkers::call::{Answer, Call, CallId, is_refusal};
 use crate::checkers::raft::{Checked, ensure};
 use crate::describe;
 use crate::plan::auth::Credential;
@@ -104,7 +104,7 @@ impl World {
             return id;
         }
         let p = slot.process;
-        let delay = self.decisions.noise.between(20, 800);
+        let delay = self.decisions.latency_rng.between(20, 800);
         self.after(delay, Event::Request { m, p, call: id, group, what, by });
         id
     }
@@ -192,7 +192,7 @@ impl World {
     pub(super) fn answer(&mut self, call: CallId, answer: Answer) {
         let Some(&c) = self.calls.of.get(&call) else { return };
         self.report.trace.call_leaves(self.now_us, call);
-        let delay = self.decisions.noise.between(20, 800);
+        let delay = self.decisions.latency_rng.between(20, 800);
         self.after(delay, Event::Reply { c, call, answer: Box::new(answer) });
     }
 
@@ -204,7 +204,8 @@ impl World {
         ensure!(
             !self.service.closed.remove(&call) || matches!(answer, Answer::Failed { .. }),
             "suspended-served",
-            "group {group} was suspended, and its member knew it: {answer:?}"
+            "group {group} served a request, although the member knew that it was suspended: \
+             {answer:?}"
         );
         let began_in_time = open.began_us >= self.service.began_us;
         let served = match &answer {
@@ -234,7 +235,7 @@ impl World {
             self.clients[c].try_again(group, &open.call);
         }
         if matches!(answer, Answer::Failed { .. }) {
-            self.move_on(c);
+            self.switch_member(c);
         }
         self.checkers.history.end(self.now_us, call, answer)?;
         if std::mem::take(&mut self.clients[c].waits) {
@@ -261,7 +262,7 @@ impl World {
         let m = open.member;
         // With several open calls, only the first failure moves the client to another member.
         if self.clients[c].member == m {
-            self.move_on(c);
+            self.switch_member(c);
         }
         if std::mem::take(&mut self.clients[c].waits) {
             self.think_and_call(c);
@@ -290,9 +291,9 @@ impl World {
     }
 
     /// Points the client at another current member of the cluster.
-    pub fn move_on(&mut self, c: usize) {
+    pub fn switch_member(&mut self, c: usize) {
         let known = self.current_members();
-        self.clients[c].move_on(&known);
+        self.clients[c].switch_member(&known);
     }
 
     pub(super) fn current_members(&self) -> Vec<usize> {

@@ -3,33 +3,9 @@
 
 use super::World;
 use crate::faults::Fault;
-use crate::faults::crash_points::{Moment, Place};
+use crate::faults::crash_points::Moment;
 use crate::plan::SECOND;
-use quorate_storage::io::mem_disk::{CrashMode, CrashPlan};
-use std::fmt;
-use std::str::FromStr;
-
-/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Point {
-    pub place: Place,
-    pub mode: CrashMode,
-}
-
-impl fmt::Display for Point {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{:?}", self.place, self.mode)
-    }
-}
-
-impl FromStr for Point {
-    type Err = ();
-    fn from_str(text: &str) -> Result<Point, ()> {
-        let (place, mode) = text.rsplit_once('.').ok_or(())?;
-        let mode = CrashMode::ALL.into_iter().find(|m| format!("{m:?}") == mode).ok_or(())?;
-        Ok(Point { place: place.parse()?, mode })
-    }
-}
+use quorate_storage::io::mem_disk::CrashPlan;
 
 impl World {
     /// Records that member `m` begins a step (one unit of work). If this run is to crash at a disk
@@ -39,9 +15,9 @@ impl World {
         if let Some(point) = self.decisions.point
             && (point.place.event, point.place.member) == (event, m)
             && point.place.pair.1.is_disk()
-            && self.slots[m].sabotaged.is_none()
+            && self.slots[m].armed_disk_fault.is_none()
         {
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             self.slots[m].disk.set_crash_after(point.place.nth + 1);
         }
         let disk = &self.slots[m].disk;
@@ -110,7 +86,7 @@ impl World {
         let mut rng = self.plan.stream(&format!("birth-{m}"));
         if self.plan.on(Fault::CrashInWrite) && rng.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             self.slots[m].disk.set_crash_after(1 + rng.below(40));
         }
     }
@@ -121,7 +97,7 @@ impl World {
         let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if in_fault_phase && self.chaos.details.chance(1, 2) {
             self.report.faults.fired(Fault::CrashInWrite);
-            self.slots[m].sabotaged = Some(Fault::CrashInWrite);
+            self.slots[m].armed_disk_fault = Some(Fault::CrashInWrite);
             let after = 1 + self.chaos.details.below(30);
             self.slots[m].disk.set_crash_after(after);
         }
@@ -139,7 +115,7 @@ impl World {
     /// restart and the final checks will show any harm from the crash.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
-        self.slots[m].sabotaged = None;
+        self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
         self.slots[m].disk.crash_with(CrashPlan { mode: point.mode, torn: true });
         self.chaos.ends_us = self.chaos.ends_us.min(self.now_us + SECOND);

@@ -1,11 +1,12 @@
 //! The events of the simulation.
 
 use super::live_member::Work;
-use super::watches::Watching;
-use crate::checkers::history::{Answer, Call, CallId};
+use crate::checkers::call::{Answer, Call, CallId};
+use crate::checkers::watch::{Asked, WatchRequest};
 use crate::faults::{Act, Fault};
 use crate::plan::auth::Credential;
 use quorate::kv::Action;
+use quorate::kv::mvcc::watch::WatchOut;
 use quorate::kv::types::{GroupId, Incarnation, NodeId};
 use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
@@ -15,7 +16,7 @@ pub type Process = u64;
 
 /// The sender, receiver and metadata of a peer message in flight. Each duplicate has its own.
 #[derive(Clone, Copy, Debug)]
-pub struct Way {
+pub struct Envelope {
     pub from: usize,
     pub to: usize,
     pub receiver: Process,
@@ -30,13 +31,49 @@ pub struct Way {
     pub sent_by: Process,
 }
 
+/// Events between a watcher and its member.
+#[derive(Debug)]
+pub enum Watching {
+    Think {
+        w: usize,
+    },
+    Dial {
+        w: usize,
+    },
+    Asked {
+        stream: u64,
+        ask: WatchRequest,
+    },
+    Response {
+        stream: u64,
+        outs: Vec<WatchOut>,
+    },
+    /// The client learns that it lacks permission for a watch.
+    Denied {
+        stream: u64,
+        asked: Asked,
+    },
+    /// The client has read a message, so the member may send one more on the stream.
+    Taken {
+        stream: u64,
+    },
+    /// The client notices that its connection is gone.
+    Broken {
+        stream: u64,
+    },
+    /// The member notices that its client is gone.
+    Closed {
+        stream: u64,
+    },
+}
+
 pub enum Event {
     Tick {
         m: usize,
         p: Process,
     },
     Arrive {
-        way: Way,
+        envelope: Envelope,
         what: Rc<NodeMessage>,
     },
     /// One of the member's workers runs its next step.
@@ -123,7 +160,7 @@ impl Event {
 
     /// Returns the event's code for the trace, and the process, if any, that must still be running
     /// for it to happen.
-    pub(super) fn place(&self) -> (u64, Option<(usize, Process)>) {
+    pub(super) fn code_and_process(&self) -> (u64, Option<(usize, Process)>) {
         match self {
             Event::Tick { m, p } => (1, Some((*m, *p))),
             Event::Arrive { .. } => (2, None),
@@ -149,8 +186,8 @@ impl Event {
     /// Returns the member whose process handles the event, if any.
     pub(super) fn member(&self) -> Option<usize> {
         match self {
-            Event::Arrive { way, .. } => Some(way.to),
-            other => other.place().1.map(|(m, _)| m),
+            Event::Arrive { envelope, .. } => Some(envelope.to),
+            other => other.code_and_process().1.map(|(m, _)| m),
         }
     }
 

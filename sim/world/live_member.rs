@@ -1,14 +1,13 @@
 //! One running member: its core, its workers, and stand-ins for the state that the transport and
 //! API keep in production.
 
-use crate::checkers::history::{Answer, LeaseRow};
+use crate::checkers::call::{Answer, LeaseRow};
 use crate::checkers::model::UserRows;
+use crate::checkers::older_checkpoint::without_newest_meta;
 use crate::checkers::raft::{LogShape, RaftState};
-use crate::checkers::storage;
-use crate::checkers::watch::WatchPlan;
+use crate::coverage::{CoverageSample, conf_kind, peer_phase, role};
 use crate::plan::Plan;
-use crate::runner::coverage::{CoverageSample, conf_kind, peer_phase, role};
-use quorate::kv::Applier;
+use crate::plan::watch::WatchPlan;
 use quorate::kv::auth::AuthState;
 use quorate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
 use quorate::kv::types::auth::TokenChange;
@@ -18,11 +17,12 @@ use quorate::kv::types::{
     ApiError, ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError,
     Term,
 };
-use quorate::kv::{Action, BootConfig, Effect, Engine, Events};
+use quorate::kv::{Action, Applier, BootConfig, Effect, Engine, Events};
 use quorate::member::WatchRegistry;
 use quorate::member::tokens::Tokens;
 use quorate_dst::kit::disk::is_checkpointed;
-use quorate_dst::kit::handshake::{self, Endpoint};
+use quorate_dst::kit::handshake;
+use quorate_dst::kit::handshake::Endpoint;
 use quorate_dst::kit::trace::hash_bytes;
 use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
@@ -142,7 +142,7 @@ pub struct Live {
 }
 
 /// The state that would survive a power failure right after a member starts.
-pub struct Found {
+pub struct DurableState {
     pub logs: BTreeMap<GroupId, LogShape>,
     /// The number of the latest checkpoint, or what is wrong with the store.
     pub checkpoint: Result<u64, String>,
@@ -158,7 +158,7 @@ impl Live {
         incarnation: Incarnation,
         disk: &MemDisk,
         process: u64,
-    ) -> Result<(Live, Found), BootError> {
+    ) -> Result<(Live, DurableState), BootError> {
         let origin =
             quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
         let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
@@ -191,9 +191,9 @@ impl Live {
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
-        let older = storage::without_newest_meta(&disk.fork(), store_options, Some(&logs));
+        let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
         let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
-        let found = Found { logs, checkpoint, older };
+        let found = DurableState { logs, checkpoint, older };
         let identity = LocalIdentity {
             cluster: setup.cluster,
             node: setup.node,
@@ -305,12 +305,13 @@ impl Live {
     /// Returns whether, as far as this member knows, the Raft log records the ID of its data
     /// directory.
     pub fn is_bound(&self) -> bool {
-        self.bound(self.endpoint.identity.node) == Some(self.endpoint.identity.incarnation)
+        self.recorded_incarnation(self.endpoint.identity.node)
+            == Some(self.endpoint.identity.incarnation)
     }
 
     /// Adds the members in `root`, which a peer has reported, to the transport's table of known
     /// peers. In production, `transport::roster` does this.
-    pub fn heard_of(&mut self, root: &ClusterState) {
+    pub fn add_reported_peers(&mut self, root: &ClusterState) {
         self.endpoint.heard_of(root);
     }
 
@@ -441,7 +442,7 @@ impl Live {
     }
 
     /// Returns the incarnation (data directory ID) that this member has on record for `node`.
-    pub fn bound(&self, node: NodeId) -> Option<Incarnation> {
+    pub fn recorded_incarnation(&self, node: NodeId) -> Option<Incarnation> {
         self.member.core.root().members.get(&node)?.incarnation
     }
 
@@ -469,7 +470,7 @@ impl Live {
         match view.range(request) {
             Ok(reply) => Ok((reply, view.revision())),
             Err(ReadError::Storage(error)) => Err(error),
-            Err(ReadError::Api(error)) => panic!("a plain range fails with {error:?}"),
+            Err(ReadError::Api(error)) => panic!("a plain range read failed with {error:?}"),
         }
     }
 
@@ -490,7 +491,7 @@ impl Live {
     }
 
     /// Returns the revision, compact revision and alarms of the applied state.
-    pub fn numbers(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
+    pub fn revisions_and_alarms(&self, group: GroupId) -> (i64, i64, Vec<(NodeId, AlarmKind)>) {
         let view = self.view(group).expect("the member has the group");
         (view.revision(), view.compact_revision(), view.alarms(None))
     }
@@ -523,7 +524,7 @@ impl Live {
         let view = self.view(group).expect("the member has the group");
         match view.hash_kv(0) {
             Ok(kv) => (kv.hash, kv.compact_revision),
-            Err(error) => panic!("HashKV of the newest revision fails: {error:?}"),
+            Err(error) => panic!("HashKV of the newest revision failed: {error:?}"),
         }
     }
 
@@ -572,7 +573,7 @@ pub fn with_small_limits(plan: &Plan, mut boot: BootConfig) -> BootConfig {
         tail_bytes: plan.wal_tail_bytes,
         tail_entries: plan.tail_entries,
         slack_bytes: plan.slack_bytes(),
-        fold_ms: plan.fold_ms(),
+        fold_ms: plan.evict_after_ms(),
         buffer_bytes: plan.buffer_bytes(),
     };
     boot.chunk_bytes = plan.snapshot_chunk_bytes;
@@ -605,6 +606,6 @@ fn durable_checkpoint(disk: &Arc<dyn Disk>, options: StoreOptions) -> Result<u64
     if report.problems.is_empty() {
         Ok(store.checkpoint())
     } else {
-        Err(format!("checkpoint {}: {:?}", store.checkpoint(), report.problems))
+        Err(format!("checkpoint {} fails verification: {:?}", store.checkpoint(), report.problems))
     }
 }

@@ -10,7 +10,6 @@ use crate::plan::{MS, SECOND};
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
-use std::fmt;
 
 /// A replica is compared with the model at one in this many applied indexes.
 const REPLICA_ONE_IN: u64 = 32;
@@ -24,69 +23,13 @@ const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 /// HashKV by (group, revision, compact revision), with the member that first reported it.
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
-/// How many of each kind of sampled check a run has performed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Sampled {
-    pub replicas: u64,
-    pub hash_kvs: u64,
-    /// Number of hashes that were compared with another member's hash of the same revision.
-    pub hash_pairs: u64,
-    pub leases_run_out: u64,
-    pub black_box_keys: u64,
-    pub black_box_calls: u64,
-    pub undecided: u64,
-    pub updates: u64,
-    pub locks: u64,
-    /// Number of permission checks that passed while auth was enabled.
-    pub permitted: u64,
-    pub denied: u64,
-}
-
-impl Sampled {
-    pub fn add(&mut self, more: Sampled) {
-        self.replicas += more.replicas;
-        self.hash_kvs += more.hash_kvs;
-        self.hash_pairs += more.hash_pairs;
-        self.leases_run_out += more.leases_run_out;
-        self.black_box_keys += more.black_box_keys;
-        self.black_box_calls += more.black_box_calls;
-        self.undecided += more.undecided;
-        self.updates += more.updates;
-        self.locks += more.locks;
-        self.permitted += more.permitted;
-        self.denied += more.denied;
-    }
-}
-
-impl fmt::Display for Sampled {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{} replicas, {} HashKVs ({} of them twice), {} leases run out, {} keys with {} calls \
-             from outside ({} undecided), {} updates, {} locks, {} permitted and {} denied to \
-             users",
-            self.replicas,
-            self.hash_kvs,
-            self.hash_pairs,
-            self.leases_run_out,
-            self.black_box_keys,
-            self.black_box_calls,
-            self.undecided,
-            self.updates,
-            self.locks,
-            self.permitted,
-            self.denied
-        )
-    }
-}
-
 impl World {
     /// Checks, at sampled indexes, that a fully caught-up replica has the model's leases, alarms,
     /// revisions and users.
     pub fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
         // Make no extra reads from a disk that is damaged or about to fail.
         let slot = &self.slots[m];
-        if slot.damaged.is_some() || slot.sabotaged.is_some() {
+        if slot.damaged.is_some() || slot.armed_disk_fault.is_some() {
             return Ok(());
         }
         let spread = index.0.wrapping_add(group.0 * 7);
@@ -108,7 +51,7 @@ impl World {
             "member {m} group {group} at {index}: leases {leases:?}, expected {:?}",
             model.leases()
         );
-        let numbers = live.numbers(group);
+        let numbers = live.revisions_and_alarms(group);
         let expected = (model.revision(), model.compacted(), model.alarms());
         ensure!(
             numbers == expected,
@@ -127,7 +70,7 @@ impl World {
 
     pub(super) fn compare_hash_kv(&mut self, m: usize, group: GroupId) -> Checked {
         let live = self.slots[m].live.as_ref().expect("a member that has just applied is running");
-        let (revision, _, _) = live.numbers(group);
+        let (revision, _, _) = live.revisions_and_alarms(group);
         let (hash, compacted) = live.hash_kv(group);
         self.checkers.sampled.hash_kvs += 1;
         let key = (group, revision, compacted);
@@ -136,8 +79,8 @@ impl World {
         ensure!(
             hash == there,
             "hash-kv",
-            "group {group} revision {revision} compacted {compacted}: member {m} hashes \
-             {hash:08x}, {who} {there:08x}"
+            "group {group} revision {revision}, compacted at {compacted}: HashKV is {hash:08x} on \
+             member {m}, but {there:08x} on member {who}"
         );
         Ok(())
     }
@@ -177,7 +120,10 @@ impl World {
                     .iter()
                     .map(|group| self.checkers.history.model(*group).leases())
                     .collect();
-                return broken!("lease-late", format!("long after their time: {leases:?}"));
+                return broken!(
+                    "lease-late",
+                    format!("leases still exist long after their TTL elapsed: {leases:?}")
+                );
             }
             self.run_until((self.now_us + SECOND / 2).min(end))?;
         }
@@ -203,7 +149,7 @@ impl World {
             let model = self.checkers.history.model(group);
             // No compaction runs while a CORRUPT alarm is raised.
             if !model.has_alarm(AlarmKind::Corrupt) {
-                self.checkers.ages.check_compacted(then_us, group, model.compacted())?;
+                self.checkers.revision_times.check_compacted(then_us, group, model.compacted())?;
             }
         }
         Ok(())
@@ -229,10 +175,12 @@ impl World {
         if BLACK_BOX_RULES.contains(&violation.rule) {
             let opinion = match self.checkers.history.black_box() {
                 Ok(verdict) if verdict.keys == 0 => return,
-                Ok(verdict) => format!("sees nothing wrong ({verdict:?})"),
-                Err(other) => format!("agrees: {}", other.detail),
+                Ok(verdict) => format!("finds no violation ({verdict:?})"),
+                Err(other) => format!("also finds a violation: {}", other.detail),
             };
-            violation.detail.push_str("\n  seen from outside: the clients' record alone ");
+            violation
+                .detail
+                .push_str("\n  the black-box check, which uses only the clients' history, ");
             violation.detail.push_str(&opinion);
         }
     }

@@ -1,14 +1,15 @@
 //! The world's record of each member, which outlives the member's processes.
 
+use super::clock::Clock;
 use super::event::{Event, Process};
 use super::live_member::{CLUSTER, Live, MemberSetup, Origin};
 use super::reads::Reading;
-use crate::checkers::history::{Call, CallId};
+use crate::checkers::call::{Call, CallId};
 use crate::faults::Fault;
-use crate::faults::crash_points::{Effects, Pair};
-use crate::plan::Plan;
+use crate::faults::crash_points::{EffectPairCounts, Pair};
 use crate::plan::auth::Credential;
-use crate::world::clock::Clock;
+use crate::plan::releases::first_binary;
+use crate::plan::{MS, Plan};
 use quorate::kv::types::auth::Caller;
 use quorate::kv::types::{GroupId, Incarnation, NodeId};
 use quorate_engine::io::MemDisk;
@@ -96,7 +97,7 @@ pub struct Slot {
     /// Whether the member was asked to stop gracefully, as part of a rolling restart.
     pub rolling: bool,
     /// The disk error or power failure that is armed on the member's disk.
-    pub sabotaged: Option<Fault>,
+    pub armed_disk_fault: Option<Fault>,
     /// If this is n > 0, the member crashes just before its n-th effect from now, such as a send or
     /// a response.
     pub crash_in_effects: u64,
@@ -116,7 +117,7 @@ pub struct Slot {
 }
 
 /// Returns the ID of initial member `m`.
-pub fn founder(m: usize) -> NodeId {
+pub fn initial_member_id(m: usize) -> NodeId {
     NodeId(0x100 + m as u64 * 0x11)
 }
 
@@ -127,14 +128,15 @@ pub fn first_url(m: usize) -> String {
 
 impl Slot {
     /// Creates the slot of an initial member of the cluster.
-    pub fn founding(plan: &Plan, m: usize) -> Slot {
-        let members = (0..plan.members).map(|o| (founder(o), vec![first_url(o)])).collect();
+    pub fn of_initial_member(plan: &Plan, m: usize) -> Slot {
+        let members =
+            (0..plan.members).map(|o| (initial_member_id(o), vec![first_url(o)])).collect();
         let setup = MemberSetup {
             cluster: CLUSTER,
-            node: founder(m),
+            node: initial_member_id(m),
             peer_urls: vec![first_url(m)],
             origin: Origin::New { members },
-            binary: crate::faults::inject::first_binary(plan, m),
+            binary: first_binary(plan, m),
         };
         Slot::new(plan, m, setup)
     }
@@ -148,7 +150,7 @@ impl Slot {
             node: setup.node,
             disk: {
                 let disk = MemDisk::new(plan.seed.wrapping_mul(31).wrapping_add(m as u64));
-                Effects::watch(&disk);
+                EffectPairCounts::watch(&disk);
                 disk
             },
             incarnation: Incarnation(ids.next_u64() | 1),
@@ -174,7 +176,7 @@ impl Slot {
             wiped: false,
             settled: matches!(setup.origin, Origin::New { .. }),
             rolling: false,
-            sabotaged: None,
+            armed_disk_fault: None,
             crash_in_effects: 0,
             crash_at_pair: None,
             rare_again: None,
@@ -188,5 +190,34 @@ impl Slot {
 
     pub fn is_gone(&self) -> bool {
         matches!(self.condition, Condition::Gone(_))
+    }
+
+    /// Returns the reading of the member's clock.
+    pub fn now_ms(&self, now_us: u64) -> u64 {
+        let stood_us = self.clock_stopped_total_us + self.clock_stopped_for_us(now_us);
+        self.clock.reading_us(now_us - self.started_us - stood_us) / MS
+    }
+
+    /// Returns how long the clock has been stopped in the current pause.
+    pub(super) fn clock_stopped_for_us(&self, now_us: u64) -> u64 {
+        let until_us = self.paused_until_us.min(now_us);
+        self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
+    }
+
+    /// Stops the clock, as on a suspended machine. It later resumes from the same reading.
+    pub fn stop_clock(&mut self, now_us: u64) {
+        self.clock_stopped_total_us += self.clock_stopped_for_us(now_us);
+        self.clock_stopped_at_us = Some(now_us);
+    }
+
+    /// Returns the fault that currently keeps the member from handling an event, if any.
+    pub fn held_by(&self, now_us: u64, needs_core: bool) -> Option<Fault> {
+        if self.paused_until_us > now_us {
+            Some(self.paused_by)
+        } else if needs_core && self.stalled_until_us > now_us {
+            Some(Fault::LeaderStall)
+        } else {
+            None
+        }
     }
 }

@@ -2,13 +2,12 @@
 //! and the final state of the cluster. This code only reads the world, and most of it runs only
 //! when tracing is on.
 
-use super::World;
-use super::clock;
+use super::inject::Phase;
 use super::live_member::Work;
 use super::slot::{Condition, Gone};
+use super::{World, clock};
 use crate::describe::DESCRIBER;
 use crate::faults::Fault;
-use crate::faults::inject::Phase;
 use quorate::kv::Engine;
 use quorate::kv::types::GroupId;
 use quorate_dst::kit::trace::{ActiveFault, FinalState, Row};
@@ -22,7 +21,7 @@ const WHOLE_CLUSTER: usize = 255;
 impl World {
     /// Returns every fault that is currently active and observable. Each gets a bar in the
     /// timeline, whichever act started it.
-    fn standing(&self) -> Vec<ActiveFault> {
+    fn active_faults(&self) -> Vec<ActiveFault> {
         let mut out = Vec::new();
         let one = |name, m| ActiveFault { name, from: m, to: m };
         for (m, slot) in self.slots.iter().enumerate() {
@@ -47,7 +46,7 @@ impl World {
                     out.push(one(fault.name(), m));
                 }
             }
-            if let Some(fault) = slot.sabotaged {
+            if let Some(fault) = slot.armed_disk_fault {
                 out.push(one(fault.name(), m));
             }
             if slot.wiped {
@@ -75,7 +74,7 @@ impl World {
 
     pub(super) fn trace_active_faults(&mut self) {
         if self.report.trace.is_on() {
-            let now = self.standing();
+            let now = self.active_faults();
             self.report.trace.standing(self.now_us, &now);
         }
     }
@@ -118,7 +117,7 @@ impl World {
                     format!("apply g{} {} ({})", job.group, each.join("; "), job.entries.len())
                 }
                 Some(StateStep::Job(StateJob::Pin { group, to })) => {
-                    format!("pin g{group} for {to}")
+                    format!("pin a snapshot of g{group} for {to}")
                 }
                 Some(StateStep::Job(StateJob::Install(ready))) => {
                     format!("install g{} snapshot at {}", ready.group, ready.meta.index)
@@ -131,8 +130,10 @@ impl World {
             },
             Work::Store => match store.next() {
                 Some(StoreStep::Checkpoint) => "checkpoint step".to_owned(),
-                Some(StoreStep::Job(StoreJob::Serve { to, .. })) => format!("serve {to}"),
-                Some(StoreStep::Job(StoreJob::Install(_))) => "take in a piece".to_owned(),
+                Some(StoreStep::Job(StoreJob::Serve { to, .. })) => {
+                    format!("send a snapshot to {to}")
+                }
+                Some(StoreStep::Job(StoreJob::Install(_))) => "receive a snapshot chunk".to_owned(),
                 _ => String::new(),
             },
             _ => String::new(),

@@ -8,7 +8,7 @@
 //! resumes on another member, and the old member may notice late.
 
 use super::World;
-use super::event::{Event, Process};
+use super::event::{Event, Process, Watching};
 use super::slot::Condition;
 use crate::checkers::history::RequiredPermission;
 use crate::checkers::invariants::is_corrupted;
@@ -21,7 +21,6 @@ use quorate::kv::mvcc::watch::{CreateRequest, StreamId, WatchOut};
 use quorate::kv::types::{ApiError, GroupId};
 use quorate_raft::types::prng::Prng;
 use std::collections::{BTreeMap, VecDeque};
-use std::future::Future;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::{Context, Waker};
@@ -35,42 +34,6 @@ const PASSES_MAX: usize = 64;
 /// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
 /// responses to requests are always queued.
 const BUFFER_SLACK_BYTES: usize = 256 << 10;
-
-/// Events between a watcher and its member.
-#[derive(Debug)]
-pub enum Watching {
-    Think {
-        w: usize,
-    },
-    Dial {
-        w: usize,
-    },
-    Asked {
-        stream: u64,
-        ask: WatchRequest,
-    },
-    Response {
-        stream: u64,
-        outs: Vec<WatchOut>,
-    },
-    /// The client learns that it lacks permission for a watch.
-    Denied {
-        stream: u64,
-        asked: Asked,
-    },
-    /// The client has read a message, so the member may send one more on the stream.
-    Taken {
-        stream: u64,
-    },
-    /// The client notices that its connection is gone.
-    Broken {
-        stream: u64,
-    },
-    /// The member notices that its client is gone.
-    Closed {
-        stream: u64,
-    },
-}
 
 /// All watchers and their streams.
 pub struct Watchers {
@@ -170,7 +133,7 @@ impl World {
     fn leave(&mut self, w: usize, stream: u64) {
         let known = self.current_members();
         self.watching.watchers[w].stream = None;
-        self.watching.watchers[w].move_on(&known);
+        self.watching.watchers[w].switch_member(&known);
         if let Some(open) = self.watching.streams.get_mut(&stream) {
             open.left = true;
         }
@@ -212,7 +175,7 @@ impl World {
 
     fn dial_elsewhere(&mut self, w: usize) {
         let known = self.current_members();
-        self.watching.watchers[w].move_on(&known);
+        self.watching.watchers[w].switch_member(&known);
         self.after(REDIAL_US, Event::Watching(Watching::Dial { w }));
     }
 
@@ -324,7 +287,7 @@ impl World {
         };
         if self.watching.watchers[w].stream == Some(stream) {
             self.report.trace.word(stream);
-            self.trace_watcher(w, || format!("stream {stream}: may not watch that"));
+            self.trace_watcher(w, || format!("stream {stream}: permission denied"));
             self.watching.watchers[w].denied(asked);
         }
     }
@@ -344,7 +307,10 @@ impl World {
                 Ok(false) => break,
                 Err(ReadError::Storage(error)) => return self.storage_error(m, "feed", &error),
                 Err(ReadError::Api(error)) => {
-                    return broken!("watch-feed", format!("catching up fails: {error:?}"));
+                    return broken!(
+                        "watch-feed",
+                        format!("reading past events for a lagging watch failed: {error:?}")
+                    );
                 }
             }
         }
@@ -365,7 +331,8 @@ impl World {
             ensure!(
                 counts.buffered_bytes <= counts.streams * bound,
                 "unbounded",
-                "member {m} group {group}: {} streams hold {} bytes",
+                "member {m} group {group}: {} watch streams buffer {} bytes, which exceeds their \
+                 limit",
                 counts.streams,
                 counts.buffered_bytes
             );

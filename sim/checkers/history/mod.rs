@@ -14,91 +14,21 @@ mod responses;
 mod self_test;
 
 pub use permissions::RequiredPermission;
-pub use responses::is_refusal;
 pub use self_test::self_check;
 
+use super::call::{Answer, Call, CallId};
 use super::linearizability::{Record, Verdict};
 use super::model::{Model, Outcome, Users};
 use super::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
 use quorate::kv::types::auth::Caller;
-use quorate::kv::types::command::{AlarmKind, Proposal, RangeRequest, RequestOp, TxnRequest};
-use quorate::kv::types::reply::{RangeReply, Reply, TxnReply};
-use quorate::kv::types::{
-    AnyCommand, ApiError, Command, Entry, EntryKind, GroupId, LeaseId, LogIndex, RequestId,
-};
+use quorate::kv::types::command::{AlarmKind, Proposal};
+use quorate::kv::types::reply::Reply;
+use quorate::kv::types::{AnyCommand, Command, Entry, EntryKind, GroupId, LogIndex, RequestId};
 use quorate_engine::multiraft::output::BOOT_INDEX;
 use responses::same_command;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-
-pub type CallId = u64;
-/// A lease's ID, TTL in seconds and keys.
-pub type LeaseRow = (LeaseId, i64, Vec<Bytes>);
-
-/// A client's request.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Call {
-    Write(Command),
-    Range(RangeRequest),
-    ReadTxn(TxnRequest),
-    KeepAlive(LeaseId),
-    LeaseTtl(LeaseId),
-    /// Lists every lease with its keys. This is not a real RPC; it combines LeaseLeases and
-    /// LeaseTimeToLive.
-    Leases,
-}
-
-impl Call {
-    pub fn is_serializable(&self) -> bool {
-        match self {
-            Call::Range(r) => r.serializable,
-            Call::ReadTxn(t) => t
-                .success
-                .iter()
-                .chain(&t.failure)
-                .all(|op| matches!(op, RequestOp::Range(r) if r.serializable)),
-            _ => false,
-        }
-    }
-}
-
-/// The response that a client receives.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    /// The result of a write. `index` is the Raft log index at which the command was applied.
-    Wrote {
-        reply: Result<Reply, ApiError>,
-        revision: i64,
-        index: LogIndex,
-    },
-    Range {
-        reply: RangeReply,
-        revision: i64,
-    },
-    ReadTxn {
-        reply: TxnReply,
-        revision: i64,
-    },
-    KeptAlive {
-        ttl_seconds: i64,
-    },
-    LeaseTtl {
-        granted_seconds: i64,
-        remaining_seconds: i64,
-    },
-    Leases {
-        leases: Vec<LeaseRow>,
-        /// The applied index of the state from which the leases were read.
-        applied: LogIndex,
-    },
-    /// An error response, which carries no revision or index. `never` guarantees that the command
-    /// was not applied and never will be.
-    Failed {
-        error: ApiError,
-        never: bool,
-    },
-}
 
 /// The highest log index, revision and compact revision acknowledged so far. These are lower bounds
 /// for any call that begins later.
@@ -167,7 +97,7 @@ pub struct History {
     /// except for serializable reads.
     silence_since_us: Option<u64>,
     /// The groups that have lost their quorum. An empty set means all groups.
-    silent: BTreeSet<GroupId>,
+    groups_without_quorum: BTreeSet<GroupId>,
     /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
     /// alarm is committed.
     pub quota: bool,
@@ -186,13 +116,13 @@ impl History {
     pub fn new(groups: u64, drift_ppm: u64) -> History {
         let mut history = History::default();
         for g in 1..=groups {
-            history.found(GroupId(g), drift_ppm);
+            history.add_group(GroupId(g), drift_ppm);
         }
         history
     }
 
     /// Starts tracking a newly created group.
-    pub fn found(&mut self, group: GroupId, drift_ppm: u64) {
+    pub fn add_group(&mut self, group: GroupId, drift_ppm: u64) {
         let floor = Floor { revision: 1, compacted: -1, ..Floor::default() };
         let mut keyspace = Keyspace { next: BOOT_INDEX, floor, ..Keyspace::default() };
         keyspace.leases.rules = LeaseRules { drift_ppm, grace_us: self.grace_us };
@@ -201,7 +131,7 @@ impl History {
 
     /// Makes the group start from `model`, a state that predates its Raft log.
     pub fn inherit(&mut self, group: GroupId, model: Model) {
-        let keyspace = self.groups.get_mut(&group).expect("a known group");
+        let keyspace = self.groups.get_mut(&group).expect("the group is known");
         keyspace.leases.changed(None, LogIndex::ZERO, &[], &model);
         keyspace.users.insert(LogIndex::ZERO, Arc::new(model.users().clone()));
         keyspace.floor =
@@ -224,7 +154,7 @@ impl History {
     /// Runs the black-box linearizability checker, which does not use the Raft log. Returns an
     /// empty result if nothing was recorded.
     pub fn black_box(&self) -> Result<Verdict, Violation> {
-        self.record.as_ref().map_or(Ok(Verdict::default()), Record::judge)
+        self.record.as_ref().map_or(Ok(Verdict::default()), Record::check_linearizable)
     }
 
     pub fn model(&self, group: GroupId) -> &Model {
@@ -239,11 +169,11 @@ impl History {
     pub fn quorum_lost(&mut self, now_us: u64) {
         self.quorum_lost_in(now_us, BTreeSet::new());
     }
-    /// Marks the quorum of the groups in `silent` as lost. Calls to them that begin after `now_us`
+    /// Marks the quorum of the groups in `groups_without_quorum` as lost. Calls to them that begin after `now_us`
     /// must not succeed, except for serializable reads.
-    pub fn quorum_lost_in(&mut self, now_us: u64, silent: BTreeSet<GroupId>) {
+    pub fn quorum_lost_in(&mut self, now_us: u64, groups_without_quorum: BTreeSet<GroupId>) {
         self.silence_since_us = Some(now_us);
-        self.silent = silent;
+        self.groups_without_quorum = groups_without_quorum;
     }
     pub fn quorum_restored(&mut self) {
         self.silence_since_us = None;
@@ -279,7 +209,7 @@ impl History {
         ensure!(
             entry.index == keyspace.next.next(),
             "commit-gap",
-            "group {group}: {} after {}",
+            "group {group}: entry {} was committed directly after entry {}",
             entry.index,
             keyspace.next
         );
@@ -288,7 +218,7 @@ impl History {
             ensure!(
                 entry.kind != EntryKind::Command,
                 "undecodable",
-                "group {group} index {}: a committed command does not decode",
+                "group {group} index {}: a committed command cannot be decoded",
                 entry.index
             );
             return Ok(());
@@ -297,7 +227,7 @@ impl History {
         ensure!(
             old.is_none(),
             "applied-twice",
-            "group {group}: {id:?} is at {} and at {}",
+            "group {group}: request {id:?} is in the Raft log twice, at {} and at {}",
             old.unwrap_or_default(),
             entry.index
         );
@@ -306,7 +236,8 @@ impl History {
             ensure!(
                 !keyspace.refused.contains(value),
                 "refused-but-done",
-                "group {group} index {}: {command:?} was refused for good, and is in the log",
+                "group {group} index {}: {command:?} was definitely rejected, but is in the Raft \
+                 log",
                 entry.index
             );
             keyspace.done.insert(value.clone());
@@ -372,16 +303,17 @@ impl History {
         if let Answer::Failed { error, never } = &answer {
             self.failed += 1;
             let quota = (self.quota, self.full_disk);
-            let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+            let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
             return keyspace.failed(&open, error, *never, quota);
         }
-        let silent = self.silent.is_empty() || self.silent.contains(&open.group);
-        if let Some(since) = self.silence_since_us.filter(|_| silent) {
+        let groups_without_quorum = self.groups_without_quorum.is_empty()
+            || self.groups_without_quorum.contains(&open.group);
+        if let Some(since) = self.silence_since_us.filter(|_| groups_without_quorum) {
             ensure!(
                 open.started_us <= since || open.call.is_serializable(),
                 "answer-without-quorum",
-                "group {}: {:?} began at {} us and was answered at {now_us} us; the quorum was \
-                 lost at {since} us",
+                "group {}: {:?} began at {} us and was answered at {now_us} us, although the \
+                 quorum was lost at {since} us",
                 open.group,
                 open.call,
                 open.started_us
@@ -391,7 +323,7 @@ impl History {
             Answer::Wrote { .. } => self.acked_writes += 1,
             _ => self.acked_reads += 1,
         }
-        let keyspace = self.groups.get_mut(&open.group).expect("a known group");
+        let keyspace = self.groups.get_mut(&open.group).expect("the group is known");
         keyspace.answered(now_us, &open, answer)
     }
 }

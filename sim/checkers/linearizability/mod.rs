@@ -19,7 +19,7 @@ mod self_test;
 
 pub use self_test::self_check;
 
-use super::history::{Answer, Call, is_refusal};
+use super::call::{Answer, Call, is_refusal};
 use super::raft::{Checked, Violation, broken, ensure};
 use bytes::Bytes;
 use quorate::kv::types::command::Compare;
@@ -102,7 +102,7 @@ struct Op {
     /// When the response arrived, or `None` if the outcome is unknown.
     ended: Option<u64>,
     /// The alternative sequences of steps that the call may have performed. Exactly one took place.
-    ways: Vec<Vec<Step>>,
+    executions: Vec<Vec<Step>>,
 }
 
 impl Record {
@@ -119,7 +119,7 @@ impl Record {
     }
 
     /// Checks all recorded calls for linearizability.
-    pub fn judge(&self) -> Result<Verdict, Violation> {
+    pub fn check_linearizable(&self) -> Result<Verdict, Violation> {
         self.revisions_in_order()?;
         let mut verdict = Verdict::default();
         for ((group, key), ops) in per_key::keys(&self.calls) {
@@ -132,8 +132,9 @@ impl Record {
                     return broken!(
                         "black-box",
                         format!(
-                            "group {group} key {key:?}: no order of its {} calls explains the \
-                             answers; {longest} fit, then none of {stuck}",
+                            "group {group} key {key:?}: its {} calls are not linearizable; the \
+                             longest valid order has {longest} calls, and none of these can \
+                             follow it: {stuck}",
                             ops.len()
                         ),
                     );
@@ -168,8 +169,8 @@ impl Record {
             ensure!(
                 revision > before || revision == before && !wrote,
                 "black-box",
-                "group {}: {:?} is answered at revision {revision}, {before} had been answered \
-                 before it began",
+                "group {}: {:?} was answered at revision {revision}, but revision {before} had \
+                 been answered before the call began",
                 recorded.group,
                 recorded.call
             );

@@ -2,8 +2,9 @@
 //! reject.
 
 use super::Record;
-use crate::checkers::history::{Answer, Call};
+use crate::checkers::call::{Answer, Call};
 use crate::checkers::invariants::control::assert_detected;
+use Do::{Begin, End};
 use bytes::Bytes;
 use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
@@ -81,9 +82,10 @@ enum Do {
     Begin(u64, Call),
     End(u64, Answer),
 }
-use Do::{Begin, End};
 
-fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::checkers::raft::Violation> {
+fn check_linearizable(
+    scenario: Vec<Do>,
+) -> Result<super::Verdict, crate::checkers::raft::Violation> {
     let mut record = Record::default();
     for step in scenario {
         match step {
@@ -91,7 +93,7 @@ fn judge(scenario: Vec<Do>) -> Result<super::Verdict, crate::checkers::raft::Vio
             End(id, answer) => record.end(id, &answer),
         }
     }
-    record.judge()
+    record.check_linearizable()
 }
 
 pub fn self_check() {
@@ -99,7 +101,7 @@ pub fn self_check() {
     let sequence = |parts: Vec<Vec<Do>>| parts.into_iter().flatten().collect::<Vec<_>>();
     let good = vec![
         (
-            "one after the other",
+            "sequential calls",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, get(), read("a", 2, 2, 1, 2)),
@@ -110,7 +112,7 @@ pub fn self_check() {
             ]),
         ),
         (
-            "at once, in the other order",
+            "concurrent writes that take effect in reverse order",
             vec![
                 Begin(1, put("a")),
                 Begin(2, put("b")),
@@ -123,7 +125,7 @@ pub fn self_check() {
             ],
         ),
         (
-            "a call that timed out happens late",
+            "a timed-out call that takes effect later",
             sequence(vec![
                 one(1, put("a"), unknown()),
                 one(2, get(), nothing(1)),
@@ -133,7 +135,7 @@ pub fn self_check() {
             ]),
         ),
         (
-            "nobody knows which txn it was",
+            "transactions with unknown outcomes",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, update(2, "b"), unknown()),
@@ -143,7 +145,7 @@ pub fn self_check() {
         ),
     ];
     for (name, scenario) in good {
-        let verdict = judge(scenario);
+        let verdict = check_linearizable(scenario);
         assert!(verdict.as_ref().is_ok_and(|v| v.undecided == 0), "{name}: {verdict:?}");
     }
     let bad = vec![
@@ -156,19 +158,16 @@ pub fn self_check() {
             ]),
         ),
         (
-            "a header that falls",
+            "a header revision that decreases",
             sequence(vec![one(1, put("a"), put_at(3)), one(2, get(), read("a", 2, 2, 1, 2))]),
         ),
         (
-            "a value that nobody wrote",
+            "a read of a value that was never written",
             sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), read("x", 2, 2, 1, 2))]),
         ),
+        ("a lost write", sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))])),
         (
-            "a write that is lost",
-            sequence(vec![one(1, put("a"), put_at(2)), one(2, get(), nothing(2))]),
-        ),
-        (
-            "two updates of one revision",
+            "two successful updates of the same revision",
             vec![
                 Begin(1, put("a")),
                 End(1, put_at(2)),
@@ -194,11 +193,11 @@ pub fn self_check() {
             ],
         ),
         (
-            "a delete of what was not there",
+            "a delete that misses an existing key",
             sequence(vec![one(1, put("a"), put_at(2)), one(2, delete(), deleted(0, 2))]),
         ),
         (
-            "it happened before it was asked for",
+            "a read of a write that had not begun",
             vec![
                 Begin(1, get()),
                 End(1, read("a", 2, 2, 1, 2)),
@@ -207,7 +206,7 @@ pub fn self_check() {
             ],
         ),
         (
-            "once refused for good, and there",
+            "a definitely rejected write that takes effect",
             sequence(vec![
                 one(1, put("a"), put_at(2)),
                 one(2, put("b"), Answer::Failed { error: ApiError::TooManyRequests, never: true }),
@@ -216,6 +215,6 @@ pub fn self_check() {
         ),
     ];
     for (_, scenario) in bad {
-        assert_detected("black-box", || judge(scenario.clone()).map(drop));
+        assert_detected("black-box", || check_linearizable(scenario.clone()).map(drop));
     }
 }

@@ -1,12 +1,11 @@
 //! Steps that save backup files: snapshots, and copies of a member's files.
 
-use super::Operator;
-use super::client;
-use super::members::WAL_DIR;
 use super::model::Window;
+use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::Checked;
 use crate::plan::{MS, SECOND};
-use quorate_engine::io::{Disk, OpenMode};
+use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
 const STORE: &str = "/data/member/snap/db";
@@ -81,8 +80,9 @@ impl Operator {
         let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
         // Pause between chunks only until the file's initial length is copied. Otherwise the member
         // might extend the file faster than it is copied.
-        let len = file.len().expect("the disk works") as usize;
-        while let read @ 1.. = file.read_at(&mut chunk, copy.len() as u64).expect("the disk works")
+        let len = file.len().expect("this disk has no faults") as usize;
+        while let read @ 1.. =
+            file.read_at(&mut chunk, copy.len() as u64).expect("this disk has no faults")
         {
             copy.extend(&chunk[..read]);
             if copy.len() < len {
@@ -106,4 +106,15 @@ impl Operator {
         }
         self.keep(Kind::DirectoryCopy, self.now_us() - REPLICA_LAG_US_MAX, copy);
     }
+}
+
+pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
+    let directory = path.parent().expect("the path is absolute");
+    let written = disk.create_dir_all(directory).and_then(|()| {
+        let file = Disk::open(disk, path, OpenMode::CreateNew)?;
+        file.write_at(&[contents], 0)?;
+        file.sync_data()?;
+        disk.sync_dir(directory)
+    });
+    written.expect("this disk has no faults");
 }

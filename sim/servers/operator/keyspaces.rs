@@ -1,12 +1,12 @@
 //! Steps that create, change and delete keyspaces, and the writer that each keyspace has.
 
-use super::Operator;
-use super::client::{self, Client};
+use super::client::Client;
 use super::model::{History, Keyspace, Span};
+use super::{Operator, client};
 use crate::checkers::raft::{Checked, ensure};
+use crate::isolation::lock;
 use crate::plan::MS;
 use crate::servers::rpc::Channel;
-use crate::servers::run_state::lock;
 use bytes::Bytes;
 use madsim::task::JoinHandle;
 use quorate::api::proto::quorate as own;
@@ -52,7 +52,8 @@ async fn write_steadily(
         ensure!(
             revision == number as i64 + 2,
             "operator-state",
-            "write {number} to {name} is answered at revision {revision} by member {host}"
+            "write {number} to {name} was acknowledged at the wrong revision {revision} by member \
+             {host}"
         );
         // Record the revision only if `host` can never serve an older one later. With two replicas
         // it can: a member without a replica relays reads to either of them, and one may lag.

@@ -1,23 +1,21 @@
 //! Steps that crash, stop, start and replace members.
 
-use super::Operator;
-use super::client::{self, done_or};
-use super::restore::{Files, is_unchanged, is_usable};
+use super::client::done_or;
+use super::refusals::{Files, is_unchanged, is_usable};
+use super::{Operator, WAL_DIR, client};
 use crate::checkers::raft::{Checked, Violation};
 use crate::faults::Fault;
 use crate::plan::{MS, SECOND};
 use crate::servers::net::address;
 use crate::servers::rpc::Channel;
 use crate::servers::world::Role;
-use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::etcdserverpb::cluster_client::ClusterClient;
-use quorate::api::proto::quorate as own;
 use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
+use quorate::api::proto::{etcdserverpb as pb, quorate as own};
 use quorate::kv::types::ApiError;
 use quorate_engine::io::MemDisk;
 
 const POLL_US: u64 = 5 * MS;
-pub const WAL_DIR: &str = "/elsewhere/wal";
 
 impl Operator {
     pub(super) fn disk(&self, host: usize) -> MemDisk {
@@ -84,7 +82,7 @@ impl Operator {
 
     /// Starts the member with one wrong flag, and then with the correct flags if that start is
     /// refused.
-    pub(super) async fn start_carelessly(&self, host: usize) -> Checked {
+    pub(super) async fn start_with_one_wrong_flag(&self, host: usize) -> Checked {
         let right = self.world.with(host, |machine| machine.flags.clone());
         let mut wrong = right.clone();
         match self.client.draw(4) {
@@ -156,7 +154,7 @@ impl Operator {
         let host = self.client.any_host();
         self.backup.end_coverage();
         self.world.kill(host, self.chance(2));
-        self.start_carelessly(host).await?;
+        self.start_with_one_wrong_flag(host).await?;
         self.recover("a start with a wrong flag").await
     }
 

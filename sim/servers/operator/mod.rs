@@ -6,7 +6,7 @@
 //! first cluster has ended.
 //!
 //! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`,
-//! `files`, `continuous` and `restore` have the steps.
+//! `files`, `continuous` and `restore` have the steps. `refusals` checks the steps that fail.
 
 mod client;
 mod continuous;
@@ -15,18 +15,22 @@ mod files;
 mod keyspaces;
 mod members;
 mod model;
+mod refusals;
 mod restore;
 
-use super::run_state::lock;
 use super::select::{First, race};
 use super::world::World;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, Plan, SECOND};
 use client::Client;
 use model::{History, Window, check_state};
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
+
+/// The WAL directory of a member that keeps its WAL outside its data directory.
+const WAL_DIR: &str = "/elsewhere/wal";
 
 const STEPS: usize = 14;
 /// Timeout for one step. No step takes this long while the network and disks work.
@@ -85,7 +89,7 @@ pub fn plan(seed_plan: &Plan) -> Plan {
 
 pub fn self_check() {
     model::self_check();
-    restore::self_check();
+    refusals::self_check();
 }
 
 struct Operator {
@@ -121,7 +125,13 @@ pub async fn run(world: Arc<World>) -> Checked {
         world.recorder.note(|| format!("operator: {step:?}"));
         checked = match race(operator.step(step), world.sleep_us(STEP_US_MAX)).await {
             First::A(checked) => checked,
-            First::B(()) => broken!("no-service", format!("{step:?} hangs\n  {}", world.states())),
+            First::B(()) => broken!(
+                "no-service",
+                format!(
+                    "the operator's step {step:?} did not finish in time\n  {}",
+                    world.states()
+                )
+            ),
         };
         if checked.is_err() || world.recorder.is_broken() {
             break;

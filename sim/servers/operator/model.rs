@@ -7,7 +7,9 @@
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use bytes::Bytes;
+use quorate::backup::RestoreReport;
 use std::collections::BTreeMap;
+use std::fmt::Debug;
 
 /// A key that every write puts, so that its version is the number of writes to the keyspace.
 pub const COUNT: &str = "count";
@@ -109,10 +111,10 @@ impl Keyspace {
 
     /// Checks that this keyspace had the state `observed` at some time during `window`. Returns a
     /// record of that state, for a cluster that is restored from it.
-    fn explain(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
+    fn match_state(&self, window: Window, observed: &Observed) -> Result<Keyspace, String> {
         if !self.created.is_possible(window) || self.deleted.is_some_and(|it| it.is_certain(window))
         {
-            return Err("it did not exist then".to_string());
+            return Err("the keyspace did not exist at that time".to_string());
         }
         let count = |holds: fn(&Span, Window) -> bool| {
             self.writes.iter().take_while(|(_, span)| holds(span, window)).count()
@@ -120,14 +122,18 @@ impl Keyspace {
         let (least, most) = (count(Span::is_certain), count(Span::is_possible));
         let writes = observed.revision as usize - 1;
         if !(least..=most).contains(&writes) {
-            return Err(format!("its revision was {} to {}", least + 1, most + 1));
+            return Err(format!(
+                "the keyspace's revision was between {} and {} at that time",
+                least + 1,
+                most + 1
+            ));
         }
         if observed.rows != self.rows(writes) {
-            return Err(format!("that revision held {:?}", self.rows(writes)));
+            return Err(format!("the keyspace held {:?} at that revision", self.rows(writes)));
         }
         if (observed.quota_bytes, observed.replicas) != (self.quota_bytes, self.replicas) {
             return Err(format!(
-                "its quota was {}, its replicas {}",
+                "the keyspace had a quota of {} bytes and {} replicas",
                 self.quota_bytes, self.replicas
             ));
         }
@@ -165,7 +171,7 @@ impl History {
     /// Checks that this cluster had the state `observed` at some time during `window`. Returns
     /// records of its keyspaces, for a cluster that is restored from that state. A keyspace may be
     /// absent from `observed` only if `missing` names it.
-    pub fn explain(
+    pub fn match_state(
         &self,
         window: Window,
         observed: &[Observed],
@@ -175,20 +181,26 @@ impl History {
             |name: &String| missing.contains(name) || observed.iter().any(|it| it.name == *name);
         let lost = |it: &&Keyspace| it.exists_certainly(window) && !is_accounted_for(&it.name);
         if let Some(lost) = self.keyspaces.iter().find(lost) {
-            return Err(format!("keyspace {} is lost, and nothing said so", lost.name));
+            return Err(format!(
+                "keyspace {} is missing, but was not reported as missing",
+                lost.name
+            ));
         }
-        let explain = |observed: &Observed| {
+        let match_state = |observed: &Observed| {
             let namesakes = self.keyspaces.iter().filter(|it| it.name == observed.name);
             let mut objections = Vec::new();
             for keyspace in namesakes {
-                match keyspace.explain(window, observed) {
+                match keyspace.match_state(window, observed) {
                     Ok(initial) => return Ok(initial),
                     Err(objection) => objections.push(objection),
                 }
             }
-            Err(format!("{observed:?}\n  was no state in {window:?}: {objections:?}"))
+            Err(format!(
+                "{observed:?}\n  matches no state of the keyspace during {window:?}: \
+                 {objections:?}"
+            ))
         };
-        observed.iter().map(explain).collect()
+        observed.iter().map(match_state).collect()
     }
 }
 
@@ -204,13 +216,25 @@ pub fn check_state(
 ) -> Result<Vec<Keyspace>, Violation> {
     let mut objections = Vec::new();
     for history in histories.iter().filter(|history| history.overlaps(window)) {
-        match history.explain(window, observed, missing) {
+        match history.match_state(window, observed, missing) {
             Ok(keyspaces) => return Ok(keyspaces),
             Err(objection) => objections.push(objection),
         }
     }
-    ensure!(false, "operator-state", "{step} in {window:?}:\n  {}", objections.join("\n  "));
+    ensure!(
+        false,
+        "operator-state",
+        "{step} matches no state of the cluster during {window:?}:\n  {}",
+        objections.join("\n  ")
+    );
     Ok(Vec::new())
+}
+
+/// The result of a successful restore. It must hold a state that the cluster had during `window`.
+pub struct Restored {
+    pub what: String,
+    pub window: Window,
+    pub report: RestoreReport,
 }
 
 /// Checker self-test, in which each corruption of a valid observation must be detected.

@@ -1,78 +1,29 @@
 //! Steps that lose the cluster and bring it back, and that test backups by restoring them.
 
-use super::Operator;
 use super::continuous::Point;
-use super::files::{Kind, SavedFile};
-use super::members::WAL_DIR;
-use super::model::{History, Keyspace, Observed, Span, Window, check_state};
-use super::{client, etcd_tool};
-use crate::checkers::invariants::control::control;
+use super::files::{Kind, SavedFile, put_file};
+use super::model::{History, Keyspace, Observed, Restored, Span, check_state};
+use super::refusals::{Files, is_unchanged, is_usable};
+use super::{Operator, WAL_DIR, client, etcd_tool};
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
+use crate::isolation::lock;
 use crate::plan::{MS, SECOND, everything};
 use crate::servers::net::address;
-use crate::servers::run_state::lock;
-use quorate::backup::{self, RestoreOptions, RestoreReport};
+use quorate::backup;
+use quorate::backup::RestoreOptions;
 use quorate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use quorate::kv::types::{GroupId, Incarnation, Member};
 use quorate::member::{RestoreConfig, RestoreError};
 use quorate_engine::cluster::membership;
 use quorate_engine::cluster::state::{ClusterState, ROOT_TREE};
-use quorate_engine::io::{Disk, MemDisk, OpenMode};
+use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::{Store, StoreOptions, TreeKind};
-use std::collections::BTreeMap;
-use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// How long to monitor a member that was restored from a different backup than its peers.
 const ODD_MEMBER_US: u64 = 8 * SECOND;
-
-/// The contents of all files on a disk.
-#[derive(PartialEq, Eq)]
-pub struct Files(BTreeMap<PathBuf, Option<Vec<u8>>>);
-
-impl Files {
-    pub fn of(disk: &MemDisk) -> Files {
-        Files(disk.files().into_iter().map(|path| (path.clone(), disk.contents(path))).collect())
-    }
-}
-
-pub fn is_unchanged(what: &str, before: &Files, disk: &MemDisk) -> Checked {
-    let after = Files::of(disk);
-    let differs = |path: &&PathBuf| before.0.get(*path) != after.0.get(*path);
-    let changed: Vec<&PathBuf> = before.0.keys().chain(after.0.keys()).filter(differs).collect();
-    ensure!(changed.is_empty(), "refusal-destroys", "{what} failed and changed {changed:?}");
-    Ok(())
-}
-
-pub fn is_usable(what: &str, is_accepted: bool, error: &dyn Debug) -> Checked {
-    ensure!(is_accepted, "operator-refused", "{what} is refused: {error:?}");
-    Ok(())
-}
-
-/// Checker self-tests.
-pub fn self_check() {
-    control("operator-refused", |corrupt| is_usable("a snapshot", !corrupt, &()));
-    control("refusal-destroys", |corrupt| {
-        let disk = MemDisk::new(1);
-        put_file(&disk, Path::new("/data/db"), b"precious");
-        let before = Files::of(&disk);
-        disk.overwrite("/data/db", 0, if corrupt { b"P" } else { b"p" });
-        is_unchanged("a start", &before, &disk)
-    });
-}
-
-pub fn put_file(disk: &MemDisk, path: &Path, contents: &[u8]) {
-    let directory = path.parent().expect("an absolute path");
-    let written = disk.create_dir_all(directory).and_then(|()| {
-        let file = Disk::open(disk, path, OpenMode::CreateNew)?;
-        file.write_at(&[contents], 0)?;
-        file.sync_data()?;
-        disk.sync_dir(directory)
-    });
-    written.expect("the disk works");
-}
 
 /// A backup that the operator can restore from.
 #[derive(Clone)]
@@ -81,23 +32,18 @@ enum Source {
     Continuous(Point),
 }
 
-/// The result of a successful restore. It must hold a state that the cluster had during `window`.
-pub struct Restored {
-    pub what: String,
-    pub window: Window,
-    pub report: RestoreReport,
-}
-
 /// Reads the keyspaces of a restored store, without starting a member on it.
 fn observe_store(disk: &MemDisk) -> Vec<Observed> {
     let path = Path::new("/data/member/snap/db");
     let store = Store::open_to_read(Arc::new(disk.clone()), path, StoreOptions::default());
     let store = store.expect("a restored store opens");
-    let root =
-        ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE))).expect("it has a root");
+    let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))
+        .expect("the store has a root group");
     let observe = |group: GroupId| {
-        let view = quorate::kv::mvcc::Keyspace::open(group, &store).expect("it is listed").view();
-        let rows = view.range(&everything()).expect("it can be read").kvs;
+        let view = quorate::kv::mvcc::Keyspace::open(group, &store)
+            .expect("a listed keyspace opens")
+            .view();
+        let rows = view.range(&everything()).expect("a restored keyspace can be read").kvs;
         let listed = root.catalogue.groups.get(&group);
         Observed {
             name: listed.map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).to_string(),
@@ -146,7 +92,11 @@ impl Operator {
         let mut outcome = restore(false);
         if let Ok(report) = &outcome {
             let missing = &report.missing;
-            ensure!(missing.is_empty(), "operator-state", "{what} succeeds without {missing:?}");
+            ensure!(
+                missing.is_empty(),
+                "operator-state",
+                "{what} succeeded, but lacks {missing:?}"
+            );
         }
         if file.kind != Kind::Snapshot && matches!(outcome, Err(RestoreError::Incomplete { .. })) {
             is_unchanged(&what, &before, disk)?;
@@ -162,7 +112,11 @@ impl Operator {
             }
         };
         let restored = Files::of(disk);
-        ensure!(restore(true).is_err(), "operator-state", "{what} overwrites a restored member");
+        ensure!(
+            restore(true).is_err(),
+            "operator-state",
+            "{what} overwrote a member that was already restored"
+        );
         is_unchanged(&format!("{what}, repeated,"), &restored, disk)?;
         Ok(Some(Restored { what, window: file.window, report }))
     }
@@ -183,7 +137,11 @@ impl Operator {
         let observed = observe_store(disk);
         let found: Vec<i64> = observed.iter().map(|it| it.revision).collect();
         let reported: Vec<i64> = report.keyspaces.iter().map(|it| it.revision).collect();
-        ensure!(found == reported, "operator-state", "{what} yields {found:?} and says {report:?}");
+        ensure!(
+            found == reported,
+            "operator-state",
+            "{what} yielded {found:?}, but reported {report:?}"
+        );
         let missing: Vec<String> = report.missing.into_iter().map(|it| it.name).collect();
         self.world.recorder.mattered(Fault::Operator);
         check_state(&what, &lock(&self.histories), window, &observed, &missing).map(Some)
@@ -291,7 +249,7 @@ impl Operator {
         for &host in &hosts {
             match self.client.draw(4) {
                 _ if Some(host) == odd => drop(self.try_start(host).await?),
-                0 | 1 => self.start_carelessly(host).await?,
+                0 | 1 => self.start_with_one_wrong_flag(host).await?,
                 _ => self.start_and_maybe_lose_power(host).await?,
             }
         }

@@ -47,7 +47,7 @@ impl World {
         // Damage each member only once, so that an error can be attributed to one fault. `lost`
         // holds only voters, so check the member's own flags to cover learners too.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
-        let quiet = slot.sabotaged.is_none() && whole;
+        let quiet = slot.armed_disk_fault.is_none() && whole;
         fresh && quiet && self.has_quorum_without(&lost)
     }
 
@@ -179,14 +179,18 @@ impl World {
     /// Checks that a member that found damage names one of its own files, and stops it permanently.
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
-        self.note(|| format!("{m} stops while at {doing}, {}: {error}", fault.name()));
+        self.note(|| format!("{m} stops during {doing}, after {}: {error}", fault.name()));
         let named = match error {
             StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => {
                 path.starts_with(Path::new("/data"))
             }
             _ => false,
         };
-        ensure!(named, "damage-unnamed", "member {m}, {doing}: {error} names no file of its own");
+        ensure!(
+            named,
+            "damage-unnamed",
+            "member {m} failed during {doing} with an error that names none of its files: {error}"
+        );
         self.gone_damaged(m, fault);
         Ok(())
     }
@@ -200,7 +204,7 @@ impl World {
 
     fn gone_damaged(&mut self, m: usize, fault: Fault) {
         self.report.faults.mattered(fault);
-        self.slots[m].sabotaged = None;
+        self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
         if self.slots[m].live.is_some() {
             self.stop_process(m);

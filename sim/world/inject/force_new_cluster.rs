@@ -12,9 +12,8 @@ use crate::world::live_member::Live;
 use crate::world::{Condition, Gone, World};
 use quorate::kv::BootConfig;
 use quorate::kv::types::GroupId;
-use quorate_engine::boot::Bootstrap;
-use quorate_engine::boot::force_new_cluster;
 use quorate_engine::boot::force_new_cluster::Tail;
+use quorate_engine::boot::{Bootstrap, force_new_cluster};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::Disk;
 use quorate_storage::wal::WalOptions;
@@ -22,7 +21,7 @@ use std::sync::Arc;
 
 /// The fault is skipped if a run has had more members than this. A run can have only `SLOTS_MAX`
 /// members in total, and the survivor must be able to add new ones.
-const SLOTS: usize = 5;
+const MEMBERS_SO_FAR_MAX: usize = 5;
 /// Number of times that the operator tries to add a member.
 const ADD_ATTEMPTS: u64 = 24;
 
@@ -31,7 +30,7 @@ impl World {
     pub fn force_new_cluster(&mut self) -> Checked {
         let applies_here = self.plan.on(Fault::StandAlone)
             && !self.plan.on(Fault::CoreOnly)
-            && self.slots.len() <= SLOTS;
+            && self.slots.len() <= MEMBERS_SO_FAR_MAX;
         if !applies_here {
             return Ok(());
         }
@@ -62,7 +61,11 @@ impl World {
         }
         let survivor = survivors[draws.below(survivors.len() as u64) as usize];
         self.report.faults.fired(Fault::StandAlone);
-        self.note(|| format!("all are lost but {survivor}, which is forced to go on alone"));
+        self.note(|| {
+            format!(
+                "all members except {survivor} are lost, and it is forced to form a new cluster"
+            )
+        });
         for m in 0..self.slots.len() {
             self.power_off(m);
             if m != survivor {
@@ -85,13 +88,14 @@ impl World {
         ensure!(
             is_back,
             "stand-alone",
-            "member {survivor} stays down after it was forced to go on"
+            "member {survivor} did not start after it was forced to form a new cluster"
         );
         let root = self.live(survivor).root();
         ensure!(
             root.members.len() + usize::from(is_corrupted("not-alone")) == 1,
             "not-alone",
-            "member {survivor} was forced to be the only one, and knows {:?}",
+            "member {survivor} was forced to form a single-member cluster, but its membership is \
+             {:?}",
             root.members
         );
         self.chaos.roster.reset_to(self.checkers.safety.committed_index(GroupId::ROOT), root);

@@ -10,6 +10,7 @@ use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, ensure};
 use crate::faults::Fault;
 use crate::plan::Plan;
+use crate::plan::releases::{NEW, OLD};
 use crate::world::live_member::{CLUSTER, STORE};
 use crate::world::{Event, World};
 use bytes::Bytes;
@@ -20,7 +21,6 @@ use quorate::kv::types::{
 };
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::core::action::Token;
-use quorate_engine::core::upgrade::UpgradeConfig;
 use quorate_engine::io::MemDisk;
 use quorate_engine::multiraft::{ApplyJob, NodeMessage};
 use quorate_engine::types::version::ClusterVersion;
@@ -31,8 +31,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
 
-const NEW: ClusterVersion = ClusterVersion::LATEST;
-const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
 const META_PAGE_BYTES: usize = 4096;
 
 pub struct Upgrades {
@@ -51,18 +49,6 @@ impl Upgrades {
             first_upgraded_us: BTreeMap::new(),
         }
     }
-}
-
-/// Returns the release and flags for the first start of the member in slot `m`.
-pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
-    let mut config = UpgradeConfig::default();
-    if plan.on(Fault::Upgrade) {
-        let mut rng = plan.stream(&format!("binary-{m}"));
-        config.supported = if m < plan.members || rng.chance(1, 2) { OLD } else { NEW };
-        config.hold = rng.chance(1, 6);
-        config.finalize_after_ms = plan.election_us() / 1000 * (1 << (plan.seed / 2 % 6));
-    }
-    config
 }
 
 /// Returns the cluster version that each of the store's two meta pages requires, or nothing if
@@ -134,7 +120,7 @@ impl World {
 
     /// Installs a release for the member's next start.
     fn install(&mut self, m: usize, supported: ClusterVersion) {
-        self.note(|| format!("{m} gets the binary of version {supported}"));
+        self.note(|| format!("{m} is given a binary that supports cluster version {supported}"));
         self.slots[m].setup.binary.supported = supported;
         if supported == NEW {
             self.chaos.upgrades.first_upgraded_us.entry(m).or_insert(self.now_us);
@@ -219,7 +205,11 @@ impl World {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
         let negotiates =
             matches!(message, NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. });
-        ensure!(is_known || negotiates, "version-gate", "member {to} is too old for {message:?}");
+        ensure!(
+            is_known || negotiates,
+            "version-gate",
+            "member {to} runs a release that is too old for {message:?}"
+        );
         Ok(is_known)
     }
 
@@ -240,7 +230,7 @@ impl World {
                         AnyCommand::Root(ClusterCommand::SetClusterVersion { .. })
                     ),
                 "version-gate",
-                "member {m} is too old for entry {}: {command:?}",
+                "member {m} runs a release that is too old for entry {}: {command:?}",
                 entry.index
             );
         }
@@ -253,7 +243,7 @@ impl World {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
             "version-gate",
-            "member {m} is too old for cluster version {}",
+            "member {m} runs a release that is too old for cluster version {}",
             root.version
         );
         let before = self.chaos.roster.root.clone();
@@ -268,7 +258,8 @@ impl World {
             ensure!(
                 required == [root.version; 2] || slot.wiped || slot.damaged.is_some(),
                 "version-unprepared",
-                "the cluster version is {}, and the directory of {id} requires {required:?}",
+                "the cluster version is {}, but the data directory of {id} requires only \
+                 {required:?}",
                 root.version
             );
         }
@@ -295,7 +286,8 @@ impl World {
         ensure!(
             !binary.hold && self.now_us >= upgraded_us + delay_us,
             "rollback-lost",
-            "member {m} with {binary:?} has prepared unasked; it was upgraded at {upgraded_us} us"
+            "member {m} with {binary:?} gave up the ability to roll back without a request; it \
+             was upgraded at {upgraded_us} us"
         );
         Ok(())
     }
@@ -325,7 +317,7 @@ impl World {
         ensure!(
             (is_final(self) || !can_finalize(self)) && !is_corrupted("not-finalized"),
             "not-finalized",
-            "all members run the new release, and the cluster version stays {OLD}"
+            "all members run the new release, but the cluster version is still {OLD}"
         );
         Ok(())
     }

@@ -5,9 +5,8 @@ use crate::checkers::raft::configurations::is_quorum;
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
 use crate::plan::MS;
-use crate::world::live_member;
 use crate::world::live_member::{CLUSTER, FOREIGN_CLUSTER};
-use crate::world::{Event, World};
+use crate::world::{Event, World, live_member};
 use quorate::kv::Action;
 use quorate::kv::types::{GroupId, Incarnation};
 use quorate_engine::transport::Refusal;
@@ -24,11 +23,11 @@ impl World {
         };
         let node = self.slots[m].node;
         let confs = self.active_confs();
-        let borne = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
+        let is_tolerated = confs.iter().all(|conf| is_quorum(conf, |id| id != node && !lost(id)))
             // Do not wipe a member that is not in the membership yet, or is being removed.
             && self.chaos.roster.root.members.contains_key(&node)
             && !self.chaos.roster.root.departing().contains(&node);
-        if !borne || self.slots[m].live.is_none() {
+        if !is_tolerated || self.slots[m].live.is_none() {
             return Ok(());
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
@@ -41,7 +40,8 @@ impl World {
             slot.wiped
                 || slot.is_gone()
                 || slot.live.as_ref().is_some_and(|l| {
-                    l.bound(node) == Some(incarnation) && l.is_checkpointed(GroupId::ROOT, bound_at)
+                    l.recorded_incarnation(node) == Some(incarnation)
+                        && l.is_checkpointed(GroupId::ROOT, bound_at)
                 })
         });
         if !known {
@@ -55,7 +55,7 @@ impl World {
         slot.disk = MemDisk::new(seed);
         slot.incarnation = Incarnation(seed | 1);
         slot.wiped = true;
-        slot.sabotaged = None;
+        slot.armed_disk_fault = None;
         self.checkers.safety.on_wiped(node);
         self.schedule_restart(m, self.now_us + 50 * MS);
         Ok(())
@@ -71,7 +71,7 @@ impl World {
             let reached = self.net.open(m, other) && self.net.open(other, m);
             if other != m && reached && !self.slots[other].wiped {
                 let root = self.live(other).root();
-                self.live(m).heard_of(&root);
+                self.live(m).add_reported_peers(&root);
             }
         }
     }
@@ -96,7 +96,7 @@ impl World {
             return Ok(false);
         }
         if self.chaos.foreign.contains_key(&to) {
-            self.meet_foreign(from, to)?;
+            self.check_foreign_handshake(from, to)?;
             return Ok(false);
         }
         if self.slots[to].live.is_none() || self.slots[to].paused_until_us > self.now_us {
@@ -125,7 +125,13 @@ impl World {
                     return Ok(false);
                 }
                 if wiped {
-                    return broken!("wiped-accepted", format!("{from} and {to} shake hands"));
+                    return broken!(
+                        "wiped-accepted",
+                        format!(
+                            "members {from} and {to} completed a handshake, although one of them \
+                             was wiped"
+                        )
+                    );
                 }
                 for (knows, other) in [(from, b), (to, a)] {
                     let removed =
@@ -133,7 +139,8 @@ impl World {
                     ensure!(
                         !removed,
                         "removed-accepted",
-                        "member {knows} has applied the removal of {other} and shakes hands"
+                        "member {knows} has applied the removal of {other}, but accepted its \
+                         handshake"
                     );
                 }
                 self.net.connect(from, to, processes);
@@ -167,7 +174,7 @@ impl World {
                         ensure!(
                             self.is_removed(m),
                             "handshake-refused",
-                            "{by} takes member {m} for removed"
+                            "{by} refused member {m} as removed, but it was not removed"
                         );
                         is_removal = true;
                         let agreed = self.live(m).is_refused_by(by) || !self.chaos.is_on;
@@ -181,7 +188,10 @@ impl World {
                 if !wiped {
                     return broken!(
                         "handshake-refused",
-                        format!("{from} refuses {to}: {here:?}; {to} refuses {from}: {there:?}"),
+                        format!(
+                            "a handshake between valid members failed; {from} about {to}: \
+                             {here:?}; {to} about {from}: {there:?}"
+                        ),
                     );
                 }
                 self.report.faults.mattered(Fault::Wipe);

@@ -2,25 +2,26 @@
 //! continues under all invariants, with inherited keys, versions, users, unexpired leases and
 //! unfinished compactions.
 //!
-//! The other cluster is a single member in a `Lab`. Its applied entries are fed to the reference
+//! The other cluster is a single member in a `SideCluster`. Its applied entries are fed to the reference
 //! model, and the history continues from that state.
 
 use super::restored_cluster::{
     Open, SNAPSHOT, opened, restore_config, restore_maybe_crashing, save,
 };
 use crate::checkers::auto_compaction;
-use crate::checkers::history::Answer;
+use crate::checkers::call::Answer;
 use crate::checkers::model::Model;
 use crate::checkers::raft::{Checked, broken};
 use crate::faults::Fault;
-use crate::faults::side_cluster::Lab;
+use crate::faults::side_cluster::SideCluster;
 use crate::plan::Plan;
 use crate::workload::Client;
 use crate::world::World;
 use crate::world::live_member::{MemberSetup, Origin, STORE};
 use prost::Message as _;
 use quorate::api::proto::mvccpb;
-use quorate::backup::{self, Change, Changes, Series, Source};
+use quorate::backup;
+use quorate::backup::{Change, Changes, Series, Source};
 use quorate::kv::codec::command::decode_proposal;
 use quorate::kv::types::reply::{Event, EventKind};
 use quorate::kv::types::{AnyCommand, ClusterId, EntryKind, GroupId, Incarnation, LeaseId, NodeId};
@@ -74,7 +75,7 @@ impl World {
                 self.report.faults.mattered(Fault::Inherited);
             }
             model.rebase(skipped);
-            self.checkers.ages.committed(0, group, model.revision());
+            self.checkers.revision_times.committed(0, group, model.revision());
             self.checkers.history.inherit(group, model);
         }
         Ok(())
@@ -82,7 +83,7 @@ impl World {
 
     fn restore_all(
         &mut self,
-        past: &Past,
+        past: &OldClusterBackup,
         from: From,
         skipped: i64,
         draws: &mut Prng,
@@ -90,7 +91,7 @@ impl World {
         let series = || -> Result<Box<dyn RestoreSource>, RestoreError> {
             let disk: Arc<dyn Disk> = Arc::new(past.base.clone());
             let Source::Snapshot(base) = backup::open(&disk, Path::new(SNAPSHOT))? else {
-                unreachable!("it was written as a snapshot")
+                unreachable!("the backup was written as a snapshot")
             };
             let after = vec![past.after.clone()];
             Ok(Box::new(Series { base, after: Box::new(after.into_iter().map(Ok)) }))
@@ -114,14 +115,14 @@ impl World {
 }
 
 /// The old cluster's backup, with a reference model of each of its groups.
-struct Past {
+struct OldClusterBackup {
     /// A disk with a snapshot or a store file.
     base: MemDisk,
     after: Changes,
     models: BTreeMap<GroupId, Model>,
 }
 
-fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, String> {
+fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<OldClusterBackup, String> {
     let mut plan = plan.clone();
     // Disable the quota, because its alarms would name a member that the new cluster does not know.
     plan.quota_bytes = 0;
@@ -135,14 +136,14 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
         origin,
         binary: Default::default(),
     };
-    let mut lab = Lab::new(&plan);
+    let mut side_cluster = SideCluster::new(&plan);
     let disk = MemDisk::new(draws.next_u64());
     let incarnation = Incarnation(draws.next_u64() | 1);
-    lab.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
-    if !lab.settle(&groups)? {
-        return Err("a member alone does not lead".to_owned());
+    side_cluster.start(&plan, &setup, incarnation, &disk, 0).map_err(|error| error.to_string())?;
+    if !side_cluster.settle(&groups)? {
+        return Err("the only member did not become leader".to_owned());
     }
-    let mut past = Past {
+    let mut past = OldClusterBackup {
         base: MemDisk::new(0),
         after: Changes::default(),
         models: groups.iter().map(|group| (*group, Model::default())).collect(),
@@ -152,7 +153,7 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     let mut saved_at = 0;
     for n in 0..=WRITES {
         if n == early {
-            past.base = save(lab.live(0).applier()).map_err(|error| error.to_string())?;
+            past.base = save(side_cluster.live(0).applier()).map_err(|error| error.to_string())?;
             saved_at = past.models[&GroupId::ROOT].revision();
         }
         if n == WRITES {
@@ -160,8 +161,8 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
         }
         let group = groups[draws.below(groups.len() as u64) as usize];
         // The write may be refused, but it must get a response.
-        let _ = lab.write(0, group, writer.any_write(&plan, group, n >= early))?;
-        past.hear(&mut lab, &mut writer);
+        let _ = side_cluster.write(0, group, writer.any_write(&plan, group, n >= early))?;
+        past.apply_to_models(&mut side_cluster, &mut writer);
     }
     if from == From::Series {
         past.after = changes(&past.models[&GroupId::ROOT], saved_at);
@@ -175,16 +176,16 @@ fn run_old_cluster(plan: &Plan, from: From, draws: &mut Prng) -> Result<Past, St
     Ok(past)
 }
 
-impl Past {
+impl OldClusterBackup {
     /// Applies the old cluster's newly applied entries to the models.
-    fn hear(&mut self, lab: &mut Lab, writer: &mut Client) {
-        for (group, entry) in std::mem::take(&mut lab.applied) {
+    fn apply_to_models(&mut self, side_cluster: &mut SideCluster, writer: &mut Client) {
+        for (group, entry) in std::mem::take(&mut side_cluster.applied) {
             if entry.kind != EntryKind::Command {
                 continue;
             }
             let proposal = decode_proposal(&entry.data).expect("an applied entry decodes");
             let AnyCommand::Keyspace(command) = &proposal.command else { continue };
-            let model = self.models.get_mut(&group).expect("one of the groups");
+            let model = self.models.get_mut(&group).expect("every group has a model");
             let by = proposal.caller.as_ref();
             let outcome = model.apply_for(by, command, entry.index, entry.term);
             let (reply, revision) = (outcome.reply, outcome.revision);
