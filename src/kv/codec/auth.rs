@@ -1,6 +1,6 @@
 //! Encoding of auth commands: `tag | the variant's fields in declaration order`.
 
-use super::command::{decode_range_of_keys, encode_range_of_keys};
+use super::key_range::{decode_range_of_keys, encode_range_of_keys};
 use crate::kv::types::auth::{AuthCommand, Permission, PermissionKind};
 use bytes::{BufMut, BytesMut};
 use quorate_engine::codec::reader::{DecodeError, Reader};

@@ -9,6 +9,7 @@
 //! checks again, because the bytes may come from a peer or a disk.
 
 use super::auth::{decode_auth, encode_auth};
+use super::key_range::{decode_range_of_keys, encode_range_of_keys};
 use super::load::{decode_chunk, encode_chunk};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::command::{
@@ -16,7 +17,7 @@ use crate::kv::types::command::{
     CompareResult, CompareTarget, DeleteRangeRequest, LeaseLeader, Proposal, PutRequest,
     RangeRequest, RequestOp, SortOrder, SortTarget, TxnRequest,
 };
-use crate::kv::types::{KeyRange, LeaseId, LogIndex, NodeId, RequestId, Term, limits};
+use crate::kv::types::{LeaseId, LogIndex, NodeId, RequestId, Term, limits};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_engine::codec::proposal::FORMAT;
 use quorate_engine::codec::proposal::{
@@ -241,15 +242,6 @@ fn decode_command(tag: u8, r: &mut Reader<'_>) -> Result<Option<Command>, Decode
 
 fn decode_lease(r: &mut Reader<'_>) -> Result<LeaseId, DecodeError> {
     Ok(LeaseId(r.u64_le("lease id")? as i64))
-}
-
-pub(super) fn encode_range_of_keys(range: &KeyRange, out: &mut BytesMut) {
-    put_bytes(out, &range.key);
-    put_bytes(out, &range.end);
-}
-
-pub(super) fn decode_range_of_keys(r: &mut Reader<'_>) -> Result<KeyRange, DecodeError> {
-    Ok(KeyRange { key: r.bytes("key")?, end: r.bytes("range end")? })
 }
 
 /// Appends a put including its tag, like the encoders of all other txn operations.

@@ -7,6 +7,7 @@
 pub mod arbitrary;
 mod auth;
 pub mod command;
+mod key_range;
 pub mod load;
 #[cfg(test)]
 mod tests;

@@ -1,16 +1,14 @@
 //! Alarms: raising and clearing them, and rejecting commands while they are raised.
 
-use super::apply::Write;
+use super::Alarms;
 use super::check::quota_cost;
 use super::key::alarm_key;
+use super::view::KeyspaceView;
+use super::write::Write;
 use crate::kv::types::command::{AlarmAction, AlarmKind, AlarmRequest, Command};
 use crate::kv::types::{ApiError, NodeId, StorageError};
 use bytes::Bytes;
-use std::collections::BTreeSet;
 use std::sync::Arc;
-
-/// The raised alarms, by member.
-pub(super) type Alarms = BTreeSet<(NodeId, AlarmKind)>;
 
 /// Returns the error with which the raised alarms reject `command`, if any. CORRUPT blocks every
 /// command that changes keys or leases. NOSPACE blocks only commands that add data, so that an
@@ -26,7 +24,7 @@ pub(super) fn refused(alarms: &Alarms, command: &Command) -> Option<ApiError> {
 }
 
 /// Returns the raised alarms of `kind`, or all of them if `kind` is `None`.
-pub(super) fn list(alarms: &Alarms, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
+fn list(alarms: &Alarms, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
     alarms.iter().filter(|alarm| kind.is_none_or(|k| k == alarm.1)).copied().collect()
 }
 
@@ -57,5 +55,12 @@ impl Write<'_> {
                 Ok(vec![pair])
             }
         }
+    }
+}
+
+impl KeyspaceView {
+    /// Returns the raised alarms of `kind`, or all of them, ordered by member.
+    pub fn alarms(&self, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
+        list(self.raised_alarms(), kind)
     }
 }

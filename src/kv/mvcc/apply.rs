@@ -1,16 +1,13 @@
 //! Applies a committed command to a keyspace and returns its outcome.
 
-use super::alarm;
-use super::hash::Digest;
-use super::key::revision_key;
-use super::keyspace::Keyspace;
-use super::range::Versions;
-use super::record::{NewRecord, Record};
-use super::txn::DeferredRange;
+use super::deferred_range::DeferredRange;
+use super::error::ReadError;
+use super::write::Write;
+use super::{Keyspace, alarm};
 use crate::kv::types::auth::{Caller, TokenChange};
 use crate::kv::types::command::Command;
-use crate::kv::types::reply::{Event, EventKind, KeyValue, Reply};
-use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
+use crate::kv::types::reply::{Event, LeaseChange, Reply};
+use crate::kv::types::{ApiError, StorageError};
 use quorate_engine::ApplyContext;
 
 /// The outcome of one command.
@@ -31,42 +28,6 @@ pub struct Applied {
     pub alarm_changed: bool,
     /// Changes that each member must make to its cache of auth tokens.
     pub tokens: Vec<TokenChange>,
-}
-
-/// A change to a lease that the leader's expiry timers must reflect.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LeaseChange {
-    Granted {
-        id: LeaseId,
-        ttl_seconds: i64,
-    },
-    Revoked {
-        id: LeaseId,
-    },
-    /// Records the TTL with which a new leader restarts the lease. With 0, the full TTL applies
-    /// again.
-    Checkpoint {
-        id: LeaseId,
-        remaining_seconds: i64,
-    },
-}
-
-/// Why a request failed: it was rejected, or storage failed.
-#[derive(Debug)]
-pub enum ReadError {
-    Api(ApiError),
-    Storage(StorageError),
-}
-
-impl From<ApiError> for ReadError {
-    fn from(error: ApiError) -> ReadError {
-        ReadError::Api(error)
-    }
-}
-impl From<StorageError> for ReadError {
-    fn from(error: StorageError) -> ReadError {
-        ReadError::Storage(error)
-    }
 }
 
 impl Keyspace {
@@ -112,40 +73,7 @@ impl Keyspace {
     }
 }
 
-/// The state of one command while it is applied: the keyspace, and the outcome collected so far.
-pub(super) struct Write<'a> {
-    pub keyspace: &'a mut Keyspace,
-    /// The main revision that the next change gets.
-    pub main: i64,
-    /// The sub revision that the next change gets; 0 while `main` has no change.
-    pub sub: i64,
-    pub events: Vec<Event>,
-    pub lease_changes: Vec<LeaseChange>,
-    pub alarm_changed: bool,
-    pub auth_changed: bool,
-    pub tokens: Vec<TokenChange>,
-    pub late: Vec<DeferredRange>,
-    pub digest: Digest,
-}
-
-impl<'a> Write<'a> {
-    fn new(keyspace: &'a mut Keyspace) -> Write<'a> {
-        let main = keyspace.state.revision + 1;
-        let digest = Digest::new(keyspace.state_hash());
-        Write {
-            keyspace,
-            main,
-            sub: 0,
-            events: Vec::new(),
-            lease_changes: Vec::new(),
-            alarm_changed: false,
-            auth_changed: false,
-            tokens: Vec::new(),
-            late: Vec::new(),
-            digest,
-        }
-    }
-
+impl Write<'_> {
     fn run(
         &mut self,
         caller: Option<&Caller>,
@@ -215,76 +143,4 @@ impl<'a> Write<'a> {
             tokens: self.tokens,
         }
     }
-
-    /// Ends the current revision, so that the next change gets a new main revision.
-    pub fn end_revision(&mut self) {
-        if self.sub > 0 {
-            self.main += 1;
-            self.sub = 0;
-        }
-    }
-
-    /// Returns the latest revision as seen by ranges and response headers within the command.
-    pub fn visible_revision(&self) -> i64 {
-        if self.sub > 0 { self.main } else { self.main - 1 }
-    }
-
-    /// Stores a new version of a key on top of its latest version `old`, and emits the event.
-    pub fn store(&mut self, old: Option<&Record>, new: &NewRecord<'_>) -> Result<(), StorageError> {
-        assert!(
-            new.revision == Revision::new(self.main, self.sub),
-            "a change takes the next revision"
-        );
-        let prev_kv = match old {
-            // `prev_kv` is the key's version before this main revision, even if this revision
-            // already changed the key.
-            Some(old) if self.keyspace.want_prev_kv => {
-                self.keyspace.key_value_at(old.clone(), self.main - 1)?
-            }
-            _ => None,
-        };
-        let record = self.store_record(old, new)?;
-        self.sub += 1;
-        self.events.push(event_of(&record, prev_kv));
-        Ok(())
-    }
-
-    /// Stores a new version of a key at the revision given in `new`, without emitting an event.
-    pub fn store_record(
-        &mut self,
-        old: Option<&Record>,
-        new: &NewRecord<'_>,
-    ) -> Result<Record, StorageError> {
-        let keyspace = &mut *self.keyspace;
-        let record = Record::encode(new, old, keyspace.state.compact_revision);
-        let live = record.is_live();
-        keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
-        keyspace.by_key.put(
-            new.key,
-            record.index_entry(),
-            live,
-            old.is_some_and(Record::is_live),
-        )?;
-        keyspace.changes += 1;
-        self.digest.change(&record);
-        Ok(record)
-    }
-}
-
-/// Builds the watch event for a change. A delete event has only the key and the revision. An event
-/// that creates a key has no `prev_kv`, even if the key was deleted earlier in the same revision
-/// (etcd's `IsCreateEvent`).
-pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Event {
-    if record.tombstone() {
-        let kv = KeyValue {
-            key: record.key().clone(),
-            mod_revision: record.revision.main,
-            ..KeyValue::default()
-        };
-        return Event { kind: EventKind::Delete, kv, prev_kv };
-    }
-    let value = record.value().unwrap_or_default();
-    let kv = record.key_value(value);
-    let prev_kv = prev_kv.filter(|_| kv.create_revision < kv.mod_revision);
-    Event { kind: EventKind::Put, kv, prev_kv }
 }

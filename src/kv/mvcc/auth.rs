@@ -1,10 +1,11 @@
 //! Connects `auth` to a keyspace: checks permissions, and stores users and roles in the META tree.
 
-use super::apply::{ReadError, Write};
+use super::Keyspace;
+use super::error::ReadError;
 use super::key::META_AUTH;
-use super::keyspace::Keyspace;
 use super::lease::attached;
 use super::view::KeyspaceView;
+use super::write::Write;
 use crate::kv::types::auth::{AuthCommand, Caller};
 use crate::kv::types::command::{Command, TxnRequest};
 use crate::kv::types::reply::Reply;

@@ -22,9 +22,9 @@
 //! the data, and the scan resumes from it after a restart. An incomplete round starts over. That
 //! misses nothing, because a version is always removed before the record that names it.
 
-use super::apply::ReadError;
+use super::Keyspace;
+use super::error::ReadError;
 use super::key::revision_key;
-use super::keyspace::Keyspace;
 use super::record::Record;
 use crate::kv::types::{ApiError, Revision, StorageError};
 

@@ -1,9 +1,9 @@
 //! DeleteRange: writes a tombstone for each live key of a range, in key order.
 
-use super::apply::Write;
+use super::deferred_range::DeferredRange;
 use super::range::Versions;
 use super::record::{NewRecord, Record};
-use super::txn::DeferredRange;
+use super::write::Write;
 use crate::kv::types::command::{DeleteRangeRequest, RangeRequest};
 use crate::kv::types::reply::DeleteRangeReply;
 use crate::kv::types::{LeaseId, Revision, StorageError};

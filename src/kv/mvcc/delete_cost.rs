@@ -4,8 +4,8 @@
 //! a copy of each leaf that it changes. The estimates are meant to be too high rather than too low. They decide only
 //! whether a command is proposed, never what it does.
 
+use super::Keyspace;
 use super::key::lease_key;
-use super::keyspace::Keyspace;
 use crate::kv::types::command::{Command, RequestOp};
 use crate::kv::types::{KeyRange, LeaseId, StorageError};
 

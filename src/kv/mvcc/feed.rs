@@ -1,10 +1,11 @@
 //! The feed: past changes as events, for watchers that start in the past or have fallen behind.
 
-use super::apply::{ReadError, event_of};
+use super::error::ReadError;
 use super::key::revision_key;
 use super::range::{TreeReader, Versions};
 use super::record::Record;
 use super::view::KeyspaceView;
+use super::write::event_of;
 use crate::kv::types::reply::{Event, KeyValue};
 use crate::kv::types::{ApiError, Revision, StorageError};
 use std::sync::Arc;

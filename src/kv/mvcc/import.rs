@@ -9,10 +9,11 @@
 //! searching the runs. The search is skipped for version 1 of a key that was never deleted, because
 //! no previous version exists.
 
+use super::Keyspace;
 use super::auth::auth_row_key;
 use super::index_entries::IndexEntries;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
-use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, State};
+use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, State};
 use super::lease::LeaseInfo;
 use super::record::{NewRecord, Record, tombstone_and_lease};
 use crate::kv::auth::AuthState;

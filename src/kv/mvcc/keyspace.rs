@@ -1,11 +1,10 @@
-//! The keyspace: its trees and counters, and how they are checkpointed and reopened.
+//! A keyspace's trees and counters, and how they are checkpointed and reopened.
 
-use super::alarm::Alarms;
-use super::compact::CompactionRound;
-use super::hash::HashRing;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::{NewRecord, Record, VarintReader, put_varint, zigzag};
-use super::view::{KeyspaceView, Pins};
+use super::state_hash::HashRing;
+use super::view::KeyspaceView;
+use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::{GroupId, LeaseId, LogIndex, Revision, StorageError, Term};
 use bytes::Bytes;
@@ -108,33 +107,6 @@ impl State {
             && self.compact_scan.main >= 0
             && self.compact_scan.sub >= 0
     }
-}
-
-/// One keyspace. A single writer (the applier) owns it; readers take a [`KeyspaceView`].
-#[derive(Debug)]
-pub struct Keyspace {
-    pub(super) group: GroupId,
-    pub(super) by_rev: Tree,
-    pub(super) by_key: Buffered,
-    pub(super) meta: Tree,
-    pub(super) leases: Tree,
-    pub(super) lease_keys: Tree,
-    pub(super) state: State,
-    pub(super) alarms: Arc<Alarms>,
-    pub(super) auth: Arc<AuthState>,
-    pub(super) pins: Arc<Pins>,
-    /// Number of the next backup chunk that `load` expects.
-    pub(super) next_chunk: u64,
-    /// Whether events carry previous values.
-    pub(super) want_prev_kv: bool,
-    /// The batch of obsolete versions that physical compaction is collecting or removing.
-    pub(super) round: Option<CompactionRound>,
-    /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
-    /// to decide when to release an old tree root that it keeps for a paginated list.
-    pub(super) changes: u64,
-    /// The applied index and compaction progress when `state` was last written to the META tree.
-    /// Used to detect that it needs writing again.
-    stored_progress: Option<(LogIndex, i64, Revision)>,
 }
 
 impl Keyspace {

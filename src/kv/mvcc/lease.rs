@@ -1,14 +1,15 @@
 //! The replicated state of leases: their TTLs and attached keys. The leader decides when a lease
 //! expires; this module reads no clock.
 
-use super::ApplyContext;
-use super::apply::{LeaseChange, ReadError, Write};
+use super::error::ReadError;
 use super::key::{lease_key, lease_of};
-use super::keyspace::Keyspace;
 use super::record::{VarintReader, put_varint, zigzag};
 use super::view::KeyspaceView;
+use super::write::Write;
+use super::{ApplyContext, Keyspace};
 use crate::kv::types::command::LeaseLeader;
 use crate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
+use crate::kv::types::reply::LeaseChange;
 use crate::kv::types::{ApiError, LeaseId, LogIndex, StorageError};
 use bytes::Bytes;
 use quorate_storage::btree::{Cursor, View};

@@ -5,12 +5,13 @@
 //! timeout, and a late duplicate changes nothing, even after clients have begun to write. The
 //! backup file is untrusted, so each chunk is validated in full before any of it is written.
 
-use super::ApplyContext;
-use super::apply::{ReadError, Write};
 use super::auth::auth_row_key;
+use super::error::ReadError;
 use super::key::META_LOADED;
-use super::keyspace::Keyspace;
 use super::record::{NewRecord, Record};
+use super::view::Loaded;
+use super::write::Write;
+use super::{ApplyContext, Keyspace};
 use crate::kv::auth::AuthState;
 use crate::kv::types::limits::LEASE_TTL_SECONDS_MAX;
 use crate::kv::types::load::{End, LoadChunk, Version};
@@ -23,16 +24,6 @@ use std::sync::Arc;
 const NUMBER_MAX: i64 = 1 << 61;
 /// Stored as the next chunk number once the last chunk has been applied.
 const ALL_LOADED: u64 = u64::MAX;
-
-/// How much of a backup has been restored into a keyspace through its Raft log.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Loaded {
-    Nothing,
-    /// Only some of the backup's chunks have been applied. The latest revision may be incomplete,
-    /// and users and roles are missing, because they come with the last chunk.
-    Part,
-    All,
-}
 
 impl<'a> From<&'a Version> for NewRecord<'a> {
     fn from(from: &'a Version) -> NewRecord<'a> {

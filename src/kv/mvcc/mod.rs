@@ -65,8 +65,10 @@ mod apply;
 mod auth;
 mod check;
 mod compact;
+mod deferred_range;
 mod delete;
 mod delete_cost;
+mod error;
 mod feed;
 mod hash;
 mod history;
@@ -80,26 +82,71 @@ mod put;
 mod range;
 mod range_read;
 mod record;
+mod state_hash;
 mod txn;
 mod view;
 pub mod watch;
+mod write;
 
 #[cfg(test)]
 mod tests;
 
-pub use apply::{Applied, LeaseChange, ReadError};
+pub use crate::kv::types::reply::LeaseChange;
+pub use apply::Applied;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+pub use deferred_range::DeferredRange;
 pub use delete_cost::{DeleteCost, Deletion};
+pub use error::ReadError;
 pub use feed::{Feed, FeedRevision};
 pub use hash::{HashKv, HashRead};
 pub use history::{HistoryRead, HistoryValue};
 pub use import::{Import, ImportedState};
-pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, Keyspace, LEASE_KEYS, LEASES, META, TREE_KINDS};
+pub use keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, TREE_KINDS};
 pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
 pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
+pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;
-pub use txn::{DeferredRange, TxnRead};
 pub use view::KeyspaceView;
+
+use super::auth::AuthState;
+use super::types::command::AlarmKind;
+use super::types::{GroupId, LogIndex, NodeId, Revision};
+use compact::CompactionRound;
+use keyspace::State;
+use quorate_storage::btree::{Buffered, Tree};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use view::Pins;
+
+/// The raised alarms, by member.
+type Alarms = BTreeSet<(NodeId, AlarmKind)>;
+
+/// One keyspace. A single writer (the applier) owns it; readers take a [`KeyspaceView`].
+#[derive(Debug)]
+pub struct Keyspace {
+    group: GroupId,
+    by_rev: Tree,
+    by_key: Buffered,
+    meta: Tree,
+    leases: Tree,
+    lease_keys: Tree,
+    state: State,
+    alarms: Arc<Alarms>,
+    auth: Arc<AuthState>,
+    pins: Arc<Pins>,
+    /// Number of the next backup chunk that `load` expects.
+    next_chunk: u64,
+    /// Whether events carry previous values.
+    want_prev_kv: bool,
+    /// The batch of obsolete versions that physical compaction is collecting or removing.
+    round: Option<CompactionRound>,
+    /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
+    /// to decide when to release an old tree root that it keeps for a paginated list.
+    changes: u64,
+    /// The applied index and compaction progress when `state` was last written to the META tree.
+    /// Used to detect that it needs writing again.
+    stored_progress: Option<(LogIndex, i64, Revision)>,
+}

@@ -1,9 +1,10 @@
 //! Put: writes a new version of one key.
 
-use super::apply::{ReadError, Write};
+use super::error::ReadError;
 use super::key::attachment_key;
 use super::range::Versions;
 use super::record::NewRecord;
+use super::write::Write;
 use crate::kv::types::command::PutRequest;
 use crate::kv::types::reply::PutReply;
 use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};

@@ -1,7 +1,7 @@
 //! Iterates over the records of a key range in key order, at the latest or an older revision.
 
+use super::Keyspace;
 use super::key::{before_end, bounds, revision_key};
-use super::keyspace::Keyspace;
 use super::record::Record;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};

@@ -12,6 +12,7 @@
 //! A step takes about half a microsecond. Threads, response encoding and permission checks are left
 //! to the caller.
 
+use super::error::ReadError;
 use super::key::revision_key;
 use super::range::{TreeReader, Versions, Walk, WalkStep, missing};
 use super::record::Record;
@@ -421,5 +422,24 @@ impl Sorter {
             self.entries.truncate(self.limit);
             self.bytes = self.entries.iter().map(|(by, _)| by.bytes()).sum();
         }
+    }
+}
+
+impl KeyspaceView {
+    /// Starts reading a range. The request must have passed `check_range`.
+    pub fn read(self, request: RangeRequest) -> Result<RangeRead, ApiError> {
+        let reads = self.reads();
+        let at = reads.resolve(request.revision)?;
+        let pinned = if at < reads.revision { self.pinned(at) } else { None };
+        let source = match pinned {
+            Some(by_key) => Source::Pinned(TreeReader { by_key, revision: at, ..reads.clone() }),
+            None => Source::View(self),
+        };
+        Ok(RangeRead::new(source, request, at))
+    }
+
+    /// Reads a whole range in a single call.
+    pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
+        Ok(self.clone().read(request.clone())?.read_all()?)
     }
 }

@@ -5,12 +5,14 @@
 //! each range sees (`DeferredRange`), and the member that serves the client reads it afterwards. The
 //! other members read nothing.
 
-use super::apply::{ReadError, Write};
+use super::deferred_range::DeferredRange;
+use super::error::ReadError;
 use super::key::lease_key;
 use super::range::{TreeReader, Versions, Walk, WalkStep};
 use super::range_read::{RangeRead, Source};
 use super::record::Record;
 use super::view::KeyspaceView;
+use super::write::Write;
 use crate::kv::types::command::{
     Compare, CompareResult, CompareTarget, PutRequest, RangeRequest, RequestOp, TxnRequest,
 };
@@ -163,26 +165,6 @@ impl TreeReader {
     }
 }
 
-/// A range read that apply has deferred, with the state that it must see.
-#[derive(Clone, Debug)]
-pub struct DeferredRange {
-    reads: TreeReader,
-    request: RangeRequest,
-}
-
-impl DeferredRange {
-    pub(super) fn new(reads: TreeReader, request: RangeRequest) -> DeferredRange {
-        DeferredRange { reads, request }
-    }
-
-    /// Starts the read.
-    pub fn read(self) -> Result<RangeRead, ApiError> {
-        // This cannot fail, because `preflight` has checked the revision.
-        let at = self.reads.resolve(self.request.revision)?;
-        Ok(RangeRead::new(Source::State(self.reads), self.request, at))
-    }
-}
-
 /// Runs all deferred range reads to completion, and fills their results into `reply`.
 #[cfg(any(test, feature = "inside"))]
 pub fn complete(reply: &mut Reply, late: Vec<DeferredRange>) -> Result<(), ReadError> {
@@ -191,14 +173,6 @@ pub fn complete(reply: &mut Reply, late: Vec<DeferredRange>) -> Result<(), ReadE
     reply.fill(&mut late?.into_iter());
     Ok(())
 }
-
-/// Two deferred reads are equal if they have the same request and revision.
-impl PartialEq for DeferredRange {
-    fn eq(&self, other: &DeferredRange) -> bool {
-        (self.reads.revision, &self.request) == (other.reads.revision, &other.request)
-    }
-}
-impl Eq for DeferredRange {}
 
 /// A read-only txn that is served from one view. Its compares are evaluated incrementally.
 #[derive(Debug)]
@@ -294,5 +268,12 @@ impl Write<'_> {
             replies.push(reply);
         }
         Ok(TxnReply { succeeded: plan.succeeded, replies })
+    }
+}
+
+impl KeyspaceView {
+    /// Starts a read-only txn. It must satisfy `is_read_only` and have passed `check_txn`.
+    pub fn read_txn(self, txn: TxnRequest) -> TxnRead {
+        TxnRead::new(self, txn)
     }
 }

@@ -1,19 +1,11 @@
 //! Immutable read snapshots (views) of a keyspace, and the old roots of the key index that are kept
 //! (pinned) to speed up paginated lists.
 
-use super::alarm::{Alarms, list};
-use super::apply::ReadError;
-use super::keyspace::Keyspace;
-use super::load::Loaded;
 use super::range::TreeReader;
-use super::range_read::{RangeRead, Source};
-use super::txn::TxnRead;
+use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
-use crate::kv::types::command::{
-    AlarmKind, Command, PutRequest, RangeRequest, RequestOp, TxnRequest,
-};
-use crate::kv::types::reply::RangeReply;
-use crate::kv::types::{ApiError, NodeId, StorageError};
+use crate::kv::types::StorageError;
+use crate::kv::types::command::{Command, PutRequest, RequestOp, TxnRequest};
 use quorate_storage::btree::View;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -180,6 +172,13 @@ impl KeyspaceView {
     pub(super) fn reads(&self) -> &TreeReader {
         &self.0.reads
     }
+    /// Returns the old root of the by-key tree that is pinned at `revision`, if any.
+    pub(super) fn pinned(&self, revision: i64) -> Option<View> {
+        self.0.pins.get(revision)
+    }
+    pub(super) fn raised_alarms(&self) -> &Alarms {
+        &self.0.alarms
+    }
     pub(super) fn lease_tree(&self) -> &View {
         &self.0.leases
     }
@@ -212,23 +211,6 @@ impl KeyspaceView {
         self.0.reads.by_key.live()
     }
 
-    /// Starts reading a range. The request must have passed `check_range`.
-    pub fn read(self, request: RangeRequest) -> Result<RangeRead, ApiError> {
-        let reads = &self.0.reads;
-        let at = reads.resolve(request.revision)?;
-        let pinned = if at < reads.revision { self.0.pins.get(at) } else { None };
-        let source = match pinned {
-            Some(by_key) => Source::Pinned(TreeReader { by_key, revision: at, ..reads.clone() }),
-            None => Source::View(self),
-        };
-        Ok(RangeRead::new(source, request, at))
-    }
-
-    /// Reads a whole range in a single call.
-    pub fn range(&self, request: &RangeRequest) -> Result<RangeReply, ReadError> {
-        Ok(self.clone().read(request.clone())?.read_all()?)
-    }
-
     /// Pins this view's by-key root for the following pages of a paginated list.
     pub(super) fn pin(&self) {
         if self.0.loaded == Loaded::Part {
@@ -237,19 +219,19 @@ impl KeyspaceView {
         self.0.pins.add(self.0.reads.revision, &self.0.reads.by_key, self.0.changes);
     }
 
-    /// Starts a read-only txn. It must satisfy `is_read_only` and have passed `check_txn`.
-    pub fn read_txn(self, txn: TxnRequest) -> TxnRead {
-        TxnRead::new(self, txn)
-    }
-
     /// Returns the users and roles as of this view, so that a permission check and the read that it
     /// allows see the same state.
     pub fn auth(&self) -> &Arc<AuthState> {
         &self.0.auth
     }
+}
 
-    /// Returns the raised alarms of `kind`, or all of them, ordered by member.
-    pub fn alarms(&self, kind: Option<AlarmKind>) -> Vec<(NodeId, AlarmKind)> {
-        list(&self.0.alarms, kind)
-    }
+/// How much of a backup has been restored into a keyspace through its Raft log.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loaded {
+    Nothing,
+    /// Only some of the backup's chunks have been applied. The latest revision may be incomplete,
+    /// and users and roles are missing, because they come with the last chunk.
+    Part,
+    All,
 }

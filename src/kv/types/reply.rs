@@ -151,3 +151,21 @@ pub struct Event {
     pub kv: KeyValue,
     pub prev_kv: Option<KeyValue>,
 }
+
+/// A change to a lease that the leader's expiry timers must reflect.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum LeaseChange {
+    Granted {
+        id: LeaseId,
+        ttl_seconds: i64,
+    },
+    Revoked {
+        id: LeaseId,
+    },
+    /// Records the TTL with which a new leader restarts the lease. With 0, the full TTL applies
+    /// again.
+    Checkpoint {
+        id: LeaseId,
+        remaining_seconds: i64,
+    },
+}

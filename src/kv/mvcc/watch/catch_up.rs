@@ -3,7 +3,7 @@
 
 use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_for};
 use super::index::WatcherKey;
-use crate::kv::mvcc::apply::ReadError;
+use crate::kv::mvcc::error::ReadError;
 use crate::kv::mvcc::view::KeyspaceView;
 use crate::kv::types::{ApiError, StorageError};
 use std::collections::{BTreeMap, BTreeSet};
