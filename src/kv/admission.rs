@@ -1,24 +1,15 @@
 //! The checks that a client's command passes before it is proposed.
 
-use super::deletions::Unproposed;
+use super::Core;
 use super::mvcc::quota_cost;
+use super::request::Unproposed;
 use super::types::auth::AuthCommand;
 use super::types::command::RequestOp;
 use super::types::{ApiError, Command, GroupId, LeaseId};
-use super::{Core, Request, deletions};
 use crate::kv::types::limits;
 use quorate_engine::core::Admission;
-use quorate_engine::core::action::Token;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::types::AlarmKind;
-
-/// Checks a client's command, and proposes it or answers with an error.
-pub(super) fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
-    match prepare_proposal(core, group, &mut request.command) {
-        Ok(()) => deletions::propose_within_space(core, Unproposed { group, token, request }),
-        Err(error) => core.respond(token, Err(error)),
-    }
-}
 
 /// Proposes a client's command for which the store has space.
 pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unproposed) {
@@ -44,7 +35,7 @@ pub fn ttl_seconds_min(config: &CoreConfig) -> i64 {
 
 /// Runs the cheap checks that precede encoding. For a lease grant, also assigns an ID and
 /// enforces the minimum TTL.
-fn prepare_proposal(
+pub(super) fn prepare_proposal(
     core: &mut Core,
     group: GroupId,
     command: &mut Command,

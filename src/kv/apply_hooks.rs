@@ -1,14 +1,14 @@
 //! What the apply worker does for a keyspace beyond applying commands: it collects watch events,
 //! lease changes and token changes, and compacts the history in the background.
 
+use super::action::Counting;
 use super::codec::command::{decode_proposal, encode_request};
-use super::compactor::Progress;
-use super::deletions::Counting;
-use super::mvcc::{BY_KEY_BUFFER, DeferredRange, Keyspace, LeaseChange, quota_cost};
+use super::effect::{Changes, KvEffect};
+use super::mvcc::{BY_KEY_BUFFER, Keyspace, LeaseChange, quota_cost};
+use super::request::Committed;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
-use super::types::reply::{Event, Reply};
-use super::types::{AnyCommand, ApiError, Command, GroupId, LogIndex, RequestId, StorageError};
+use super::types::{AnyCommand, ApiError, Command, LogIndex, RequestId, StorageError};
 use super::{AppliedBatch, Applier, Effect, KvExtension, Outcome, Output, Request};
 use bytes::Bytes;
 use quorate_engine::apply::BatchBuilder;
@@ -19,56 +19,6 @@ use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{Payload, Proposal};
 use quorate_storage::btree::{TreeKind, View};
 use std::path::Path;
-
-/// The result of a command that was committed and applied on this member.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Committed {
-    pub reply: Reply,
-    /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
-    pub late: Vec<DeferredRange>,
-    /// The keyspace's revision after the command (etcd's header revision).
-    pub revision: i64,
-}
-
-/// The watch events of one applied batch.
-#[derive(Debug, Default)]
-pub struct Events {
-    /// The events of each revision, in ascending order.
-    pub events: Vec<(i64, Vec<Event>)>,
-    /// The newest revision.
-    pub revision: i64,
-    pub has_prev_kv: bool,
-    /// The state was replaced by a snapshot or loaded from a backup, so `events` is incomplete.
-    pub has_leapt: bool,
-}
-
-/// What the commands of one applied batch have changed, in log order. After startup or after
-/// installing a Raft snapshot, `lease_changes` lists every existing lease instead.
-#[derive(Debug, Default)]
-pub struct Changes {
-    pub events: Events,
-    pub lease_changes: Vec<LeaseChange>,
-    /// How many of `lease_changes` are expiries.
-    pub leases_expired: u64,
-    pub tokens: Vec<TokenChange>,
-    /// The keyspace's revision and compacted revision after the batch.
-    pub revision: i64,
-    pub compact_revision: i64,
-    /// Whether an alarm was raised or disarmed.
-    pub alarms_changed: bool,
-}
-
-/// The outputs that the etcd layer adds to the engine's `Effect`.
-#[derive(Debug)]
-pub enum KvEffect {
-    /// Auth tokens have changed, up to the log index `applied`.
-    Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
-    /// Events to queue for the keyspace's watchers. Their streams are woken separately, by a later
-    /// `Effect::Wake`.
-    Events { group: GroupId, events: Events },
-    /// An automatic compaction has begun or ended. It is only logged.
-    AutoCompaction(GroupId, Progress),
-}
 
 impl ApplyHooks<Keyspace> for KvExtension {
     type Response = Committed;

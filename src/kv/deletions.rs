@@ -9,32 +9,15 @@
 //! The core makes this decision, but cannot read the keyspace's trees. If the decision depends on
 //! how many keys a range or lease has, the apply worker counts them first.
 
+use super::action::Counting;
 use super::mvcc::{DeleteCost, Deletion};
+use super::request::Unproposed;
 use super::types::{ApiError, GroupId, StorageError};
-use super::{Action, Applier, Core, Effect, KvAction, Request, admission};
-use quorate_engine::core::action::Token;
+use super::{Action, Applier, Core, Effect, KvAction, admission};
 use std::collections::BTreeMap;
 
 /// Bytes that a deletion may always use when nothing is left to compact.
 const LAST_RESORT_BYTES: u64 = 1 << 20;
-
-/// A client's command that has not been proposed yet, with its group and the token for the reply.
-#[derive(Debug)]
-pub struct Unproposed {
-    pub(super) group: GroupId,
-    pub(super) token: Token,
-    pub(super) request: Request,
-}
-
-/// A deletion that the core sends to the apply worker to have its cost computed.
-#[derive(Debug)]
-pub struct Counting {
-    pub(super) request: Unproposed,
-    pub(super) deletion: Deletion,
-    pub(super) limit: u64,
-    /// The deletion's estimated disk space, which the apply worker fills in.
-    pub(super) cost: DeleteCost,
-}
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {

@@ -1,11 +1,14 @@
 //! The etcd-specific extension of the engine's core: its state, and the hooks that the core calls.
 
-use super::compactor::{Compactor, Retention};
-use super::deletions::{Counting, Deletions};
+use super::action::{KvAction, KvAnswer};
+use super::compactor::Compactor;
+use super::deletions::Deletions;
 use super::leases::{GroupLeases, LeaseQuery, LeaseReader};
 use super::mvcc::Keyspace;
+use super::request::Unproposed;
+use super::retention::Retention;
 use super::types::command::{AlarmAction, AlarmRequest};
-use super::types::{Command, GroupId, LeaseId, LogIndex, NodeId};
+use super::types::{Command, GroupId, LogIndex, NodeId};
 use super::{Changes, Core, Effect, KvEffect, Request, admission, compactor, deletions, leases};
 use crate::kv::types::limits;
 use bytes::Bytes;
@@ -35,24 +38,6 @@ impl Default for KvConfig {
             watch_bytes_max: limits::WATCH_BUFFERS_BYTES_MAX,
         }
     }
-}
-
-/// The inputs that the etcd layer adds to the core's `Action`.
-#[derive(Debug)]
-pub enum KvAction {
-    /// A client renews a lease, or with `renew` unset asks for its remaining TTL.
-    Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
-    /// The apply worker has computed the cost of a deletion.
-    DeletionCounted(Box<Counting>),
-}
-
-/// The answer to `KvAction::Lease`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum KvAnswer {
-    /// `ttl_seconds` is 0 if the lease does not exist.
-    KeptAlive { ttl_seconds: i64 },
-    /// `remaining_seconds` is -1 if the lease does not exist.
-    LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },
 }
 
 /// The etcd-specific extension of the engine. Each core has one, which holds the state that is not
@@ -126,8 +111,11 @@ impl CoreHooks<Keyspace> for KvExtension {
         }
     }
 
-    fn submit(core: &mut Core, group: GroupId, token: Token, request: Request) {
-        admission::submit(core, group, token, request);
+    fn submit(core: &mut Core, group: GroupId, token: Token, mut request: Request) {
+        match admission::prepare_proposal(core, group, &mut request.command) {
+            Ok(()) => deletions::propose_within_space(core, Unproposed { group, token, request }),
+            Err(error) => core.respond(token, Err(error)),
+        }
     }
 
     fn on_action(core: &mut Core, action: KvAction) {

@@ -1,32 +1,11 @@
 //! A keyspace as the engine's state machine.
 
 use super::KvExtension;
-use super::mvcc::{Applied, Keyspace, KeyspaceView, TREE_KINDS};
-use super::types::auth::Caller;
+use super::mvcc::{Keyspace, KeyspaceView, TREE_KINDS};
+use super::request::{Output, Request};
 use super::types::{Command, GroupId, StorageError};
 use quorate_engine::{ApplyContext, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
-
-/// A keyspace's command, with the user on whose behalf it runs.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Request {
-    /// `None` if the client is not authenticated, or the member itself proposes the command.
-    pub caller: Option<Caller>,
-    pub command: Command,
-}
-
-impl From<Command> for Request {
-    fn from(command: Command) -> Request {
-        Request { caller: None, command }
-    }
-}
-
-/// An applied command and its results.
-#[derive(Debug)]
-pub struct Output {
-    pub command: Command,
-    pub applied: Applied,
-}
 
 impl StateMachine for Keyspace {
     type Command = Request;

@@ -5,6 +5,7 @@
 //! engine's `StateMachine` trait for it. [`KvExtension`] adds what etcd does outside the log:
 //! admission checks, lease timers and automatic compaction.
 
+mod action;
 pub mod admission;
 mod aliases;
 mod apply_hooks;
@@ -12,18 +13,22 @@ pub mod auth;
 pub mod codec;
 pub mod compactor;
 pub mod deletions;
+mod effect;
 mod extension;
 pub mod lease_messages;
 pub mod leases;
 pub mod lessor;
 mod machine;
 pub mod mvcc;
+mod request;
+mod retention;
 pub mod types;
 
+pub use action::{KvAction, KvAnswer};
 pub use aliases::{
     Action, Answer, AppliedBatch, AppliedEntry, Applier, ApplyWorker, BootConfig, Core, Effect,
     Engine, Outcome,
 };
-pub use apply_hooks::{Changes, Committed, Events, KvEffect};
-pub use extension::{KvAction, KvAnswer, KvConfig, KvExtension, KvGroup};
-pub use machine::{Output, Request};
+pub use effect::{Changes, Events, KvEffect};
+pub use extension::{KvConfig, KvExtension, KvGroup};
+pub use request::{Committed, Output, Request};

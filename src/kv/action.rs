@@ -1,0 +1,34 @@
+//! The inputs that the etcd layer adds to the engine's core, and the answers to them.
+
+use super::mvcc::{DeleteCost, Deletion};
+use super::request::Unproposed;
+use super::types::{GroupId, LeaseId};
+use quorate_engine::core::action::Token;
+
+/// The inputs that the etcd layer adds to the core's `Action`.
+#[derive(Debug)]
+pub enum KvAction {
+    /// A client renews a lease, or with `renew` unset asks for its remaining TTL.
+    Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
+    /// The apply worker has computed the cost of a deletion.
+    DeletionCounted(Box<Counting>),
+}
+
+/// The answer to `KvAction::Lease`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KvAnswer {
+    /// `ttl_seconds` is 0 if the lease does not exist.
+    KeptAlive { ttl_seconds: i64 },
+    /// `remaining_seconds` is -1 if the lease does not exist.
+    LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },
+}
+
+/// A deletion that the core sends to the apply worker to have its cost computed.
+#[derive(Debug)]
+pub struct Counting {
+    pub(super) request: Unproposed,
+    pub(super) deletion: Deletion,
+    pub(super) limit: u64,
+    /// The deletion's estimated disk space, which the apply worker fills in.
+    pub(super) cost: DeleteCost,
+}

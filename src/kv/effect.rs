@@ -1,0 +1,47 @@
+//! What applied commands have changed, and the outputs that the etcd layer adds to the engine's.
+
+use super::mvcc::LeaseChange;
+use super::retention::Progress;
+use super::types::auth::TokenChange;
+use super::types::reply::Event;
+use super::types::{GroupId, LogIndex};
+
+/// The watch events of one applied batch.
+#[derive(Debug, Default)]
+pub struct Events {
+    /// The events of each revision, in ascending order.
+    pub events: Vec<(i64, Vec<Event>)>,
+    /// The newest revision.
+    pub revision: i64,
+    pub has_prev_kv: bool,
+    /// The state was replaced by a snapshot or loaded from a backup, so `events` is incomplete.
+    pub has_leapt: bool,
+}
+
+/// What the commands of one applied batch have changed, in log order. After startup or after
+/// installing a Raft snapshot, `lease_changes` lists every existing lease instead.
+#[derive(Debug, Default)]
+pub struct Changes {
+    pub events: Events,
+    pub lease_changes: Vec<LeaseChange>,
+    /// How many of `lease_changes` are expiries.
+    pub leases_expired: u64,
+    pub tokens: Vec<TokenChange>,
+    /// The keyspace's revision and compacted revision after the batch.
+    pub revision: i64,
+    pub compact_revision: i64,
+    /// Whether an alarm was raised or disarmed.
+    pub alarms_changed: bool,
+}
+
+/// The outputs that the etcd layer adds to the engine's `Effect`.
+#[derive(Debug)]
+pub enum KvEffect {
+    /// Auth tokens have changed, up to the log index `applied`.
+    Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
+    /// Events to queue for the keyspace's watchers. Their streams are woken separately, by a later
+    /// `Effect::Wake`.
+    Events { group: GroupId, events: Events },
+    /// An automatic compaction has begun or ended. It is only logged.
+    AutoCompaction(GroupId, Progress),
+}
