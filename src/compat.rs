@@ -412,7 +412,8 @@ pub mod paths {
         }
         pub mod handle {
             pub use crate::kv::Committed;
-            pub use crate::member::handle::{LeaseTtl, MemberStatus, NodeHandle, RequestLimits};
+            pub use crate::member::NodeHandle;
+            pub use crate::member::handle::{LeaseTtl, MemberStatus, RequestLimits};
         }
         pub mod lanes {
             pub use crate::compat::wrappers::{LogLane, StateLane, StoreLane, run};

@@ -1,14 +1,16 @@
-//! The etcd server's side of the engine's runtime: the state that it adds for the member and for
-//! each keyspace, and the hooks that keep that state current.
+//! The etcd server's side of the engine's runtime: the hooks that create its state for the member
+//! and for each keyspace, and keep that state current.
 
 use super::handle::RequestLimits;
 use super::keyspace_limits::KeyspaceLimiter;
 use super::long_reads::LongReadQueue;
 use super::tokens::Tokens;
-use super::{WatchRegistry, long_reads, watches};
+use super::{
+    GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Shared, WatchRegistry, long_reads, watches,
+};
 use crate::kv::mvcc::{Keyspace, KeyspaceView};
 use crate::kv::types::keyspace::keyspace_id;
-use crate::kv::types::{ClusterId, Entry, GroupId, KeyspaceInfo, LogIndex, NodeId, limits};
+use crate::kv::types::{Entry, GroupId, KeyspaceInfo, limits};
 use crate::kv::{Applier, KvEffect};
 use crate::telemetry::logger::EventLogger;
 use crate::telemetry::metrics::Metrics;
@@ -18,15 +20,9 @@ use quorate_engine::io::{Mono, TaskHandle, TaskKind};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::{Frontend, Observation};
-use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use tokio::sync::{Notify, Semaphore};
-
-/// The state that a member's tasks share with its clients.
-pub type Shared = quorate_engine::runtime::shared::Shared<KvFrontend>;
-/// The state of one keyspace that a member's tasks share with its clients.
-pub type GroupSlot = quorate_engine::runtime::slots::GroupSlot<KvFrontend>;
 
 /// A hook that observes a running member. Its methods must not block.
 pub trait Observer: Send + Sync {
@@ -42,46 +38,6 @@ const COMPUTING_MAX: usize = 4;
 /// Maximum number of concurrent CPU-heavy computations per keyspace, so that a flood of wrong
 /// passwords in one keyspace does not block authentication in the others.
 const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
-
-/// Statistics of one keyspace on this member.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct GroupStats {
-    /// The applied index; 0 until the replica has received its state.
-    pub applied: LogIndex,
-    /// Bytes that the keyspace uses in the store.
-    pub bytes: u64,
-    pub keys: u64,
-    pub revision: i64,
-    pub watchers: u64,
-    pub alarms: u64,
-    /// Number of requests that this member refused because of per-keyspace limits.
-    pub refused: u64,
-    pub leader: NodeId,
-}
-
-/// The etcd server's state for a whole member.
-pub struct KvFrontend {
-    pub limits: RequestLimits,
-    pub quota_bytes: u64,
-    /// Interval between progress notifications for watchers that requested them.
-    pub progress_interval_ms: u64,
-    pub(super) watch_bytes_max: usize,
-    /// Idle time after which a keyspace is evicted from memory; a copy of
-    /// `CheckpointPolicy::fold_ms`.
-    pub eviction_delay_ms: u64,
-    pub long_reads: LongReadQueue,
-    /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
-    /// streamed responses that are waiting for a slow client.
-    pub upkeep: Notify,
-    /// The groups that the watch maintenance task visits: those with open watch streams. A group
-    /// whose last stream has closed stays until the task's next pass.
-    pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
-    /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
-    pub computing: Semaphore,
-    pub metrics: Metrics,
-    pub logger: EventLogger,
-    pub observer: Option<Arc<dyn Observer>>,
-}
 
 impl KvFrontend {
     /// Creates the state of a member that uses the default eviction delay and watch buffer limit.
@@ -106,24 +62,6 @@ impl KvFrontend {
             observer: None,
         }
     }
-}
-
-/// The etcd server's state for one keyspace that is in memory.
-pub struct KeyspaceSlot {
-    /// The cluster ID that the keyspace's clients see.
-    pub cluster: ClusterId,
-    /// Set once it is known that no backup is being restored into the keyspace. Never reset.
-    pub is_loaded: AtomicBool,
-    pub watches: Mutex<WatchRegistry>,
-    pub tokens: Mutex<Tokens>,
-    /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
-    /// `Shared::computing`.
-    pub computing: Semaphore,
-    pub limiter: Option<KeyspaceLimiter>,
-    /// Whether auth is enabled in this keyspace.
-    pub auth_enabled: AtomicBool,
-    /// Whether a long-read job is queued to let lagging watchers catch up.
-    pub is_catching_up: AtomicBool,
 }
 
 impl Frontend for KvFrontend {

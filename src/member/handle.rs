@@ -8,10 +8,10 @@
 
 use super::keyspace_limits::KeyspaceLimiter;
 use super::watches::WatchStream;
-use super::{GroupSlot, GroupStats, Shared};
+use super::{GroupStats, NodeHandle, Shared};
 use crate::kv::auth::AuthState;
 use crate::kv::mvcc::watch::HubCounts;
-use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
+use crate::kv::mvcc::{KeyspaceView, ReadError};
 use crate::kv::types::auth::Caller;
 use crate::kv::types::limits::PENDING_PROPOSALS_MAX;
 use crate::kv::types::reply::ClusterReply;
@@ -29,7 +29,6 @@ use quorate_engine::io::{BoxFuture, Mono, TaskKind};
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
 use quorate_engine::runtime::shared::{ExitReason, lock};
 use quorate_engine::runtime::wake_queue;
-use quorate_engine::runtime::wake_queue::WakeQueue;
 use quorate_engine::transport::book::Release;
 use quorate_engine::transport::{Peers, Tunnel};
 use std::sync::Arc;
@@ -75,16 +74,6 @@ pub struct MemberStatus {
 pub struct LeaseTtl {
     pub ttl: i64,
     pub granted: i64,
-}
-
-/// A cloneable handle to one keyspace of a running member.
-#[derive(Clone)]
-pub struct NodeHandle {
-    pub(super) shared: Arc<Shared>,
-    /// The state of this handle's keyspace that the member's tasks share with clients.
-    pub(super) slot: Arc<GroupSlot>,
-    /// The wake-up queue of the thread that uses this handle, if the thread has one.
-    wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
 }
 
 impl NodeHandle {

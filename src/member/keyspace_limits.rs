@@ -9,7 +9,7 @@
 //! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue. Its
 //! users, roles and alarms, which etcd's quota does not count, are limited to `META_BYTES_MAX`.
 
-use super::handle::NodeHandle;
+use super::NodeHandle;
 use crate::kv::codec::command::encode_command;
 use crate::kv::mvcc::quota_cost;
 use crate::kv::types::auth::AuthCommand;

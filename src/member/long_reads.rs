@@ -19,9 +19,8 @@
 //!
 //! This module does not know what the jobs read or how responses are encoded.
 
-use super::Shared;
-use super::handle::NodeHandle;
 use super::keyspace_limits::WAITING_READS_MAX;
+use super::{NodeHandle, Shared};
 use crate::kv::types::limits::{LONG_READS_MAX, LONG_READS_WAITING_MAX, ORDER_BYTES_MAX};
 use crate::kv::types::{ApiError, GroupId};
 use quorate_engine::io::{Disk, Mono, biased_select, until, yield_now};

@@ -1,7 +1,9 @@
 //! A running etcd member: the engine's runtime with the etcd server's frontend.
 //!
-//! [`NodeHandle`] is what the API uses to reach one keyspace. `frontend` holds the state that the
-//! engine's tasks share with clients: watch streams, auth tokens, per-keyspace limits and metrics.
+//! [`NodeHandle`] is what the API uses to reach one keyspace. [`KvFrontend`] and [`KeyspaceSlot`] hold
+//! the state that the engine's tasks share with clients: watch streams, auth tokens, per-keyspace
+//! limits and metrics. `frontend` has the hooks that keep that state current.
+//!
 //! `start` opens a data directory and runs the member, and `restore` creates a data directory from
 //! a backup.
 
@@ -18,8 +20,95 @@ pub mod watches;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use frontend::{GroupSlot, GroupStats, KeyspaceSlot, KvFrontend, Observer, Shared};
-pub use handle::NodeHandle;
+pub use frontend::Observer;
 pub use restore::{RestoreConfig, RestoreError, RestoreSource, StoreSource, restore};
 pub use start::Running;
 pub use watches::{WatchRegistry, WatchStream};
+
+use crate::kv::mvcc::Keyspace;
+use crate::kv::types::{ClusterId, GroupId, LogIndex, NodeId};
+use crate::telemetry::logger::EventLogger;
+use crate::telemetry::metrics::Metrics;
+use handle::RequestLimits;
+use keyspace_limits::KeyspaceLimiter;
+use long_reads::LongReadQueue;
+use quorate_engine::runtime::wake_queue::WakeQueue;
+use std::collections::BTreeMap;
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex};
+use tokens::Tokens;
+use tokio::sync::{Notify, Semaphore};
+
+/// A cloneable handle to one keyspace of a running member.
+#[derive(Clone)]
+pub struct NodeHandle {
+    shared: Arc<Shared>,
+    /// The state of this handle's keyspace that the member's tasks share with clients.
+    slot: Arc<GroupSlot>,
+    /// The wake-up queue of the thread that uses this handle, if the thread has one.
+    wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
+}
+
+/// The state that a member's tasks share with its clients.
+pub type Shared = quorate_engine::runtime::shared::Shared<KvFrontend>;
+
+/// The state of one keyspace that a member's tasks share with its clients.
+pub type GroupSlot = quorate_engine::runtime::slots::GroupSlot<KvFrontend>;
+
+/// The etcd server's state for a whole member.
+pub struct KvFrontend {
+    pub limits: RequestLimits,
+    pub quota_bytes: u64,
+    /// Interval between progress notifications for watchers that requested them.
+    pub progress_interval_ms: u64,
+    watch_bytes_max: usize,
+    /// Idle time after which a keyspace is evicted from memory; a copy of
+    /// `CheckpointPolicy::fold_ms`.
+    pub eviction_delay_ms: u64,
+    pub long_reads: LongReadQueue,
+    /// Wakes the watch maintenance task, which sleeps while there are no watch streams and no
+    /// streamed responses that are waiting for a slow client.
+    pub upkeep: Notify,
+    /// The groups that the watch maintenance task visits: those with open watch streams. A group
+    /// whose last stream has closed stays until the task's next pass.
+    pub watched: Mutex<BTreeMap<GroupId, Arc<GroupSlot>>>,
+    /// Limits the number of concurrent CPU-heavy computations (`NodeHandle::compute`).
+    pub computing: Semaphore,
+    pub metrics: Metrics,
+    pub logger: EventLogger,
+    pub observer: Option<Arc<dyn Observer>>,
+}
+
+/// The etcd server's state for one keyspace that is in memory.
+pub struct KeyspaceSlot {
+    /// The cluster ID that the keyspace's clients see.
+    pub cluster: ClusterId,
+    /// Set once it is known that no backup is being restored into the keyspace. Never reset.
+    pub is_loaded: AtomicBool,
+    pub watches: Mutex<WatchRegistry>,
+    pub tokens: Mutex<Tokens>,
+    /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
+    /// `Shared::computing`.
+    pub computing: Semaphore,
+    pub limiter: Option<KeyspaceLimiter>,
+    /// Whether auth is enabled in this keyspace.
+    pub auth_enabled: AtomicBool,
+    /// Whether a long-read job is queued to let lagging watchers catch up.
+    pub is_catching_up: AtomicBool,
+}
+
+/// Statistics of one keyspace on this member.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct GroupStats {
+    /// The applied index; 0 until the replica has received its state.
+    pub applied: LogIndex,
+    /// Bytes that the keyspace uses in the store.
+    pub bytes: u64,
+    pub keys: u64,
+    pub revision: i64,
+    pub watchers: u64,
+    pub alarms: u64,
+    /// Number of requests that this member refused because of per-keyspace limits.
+    pub refused: u64,
+    pub leader: NodeId,
+}

@@ -5,8 +5,7 @@
 //! to send, and cleans up when a client disconnects. A stream that is not read costs at most its
 //! bounded buffer.
 
-use super::handle::NodeHandle;
-use super::{GroupSlot, Shared};
+use super::{GroupSlot, NodeHandle, Shared};
 use crate::kv::Events;
 use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
 use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
