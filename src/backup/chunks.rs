@@ -1,8 +1,8 @@
 //! Splits one keyspace of a snapshot into the chunks that restore it into a running cluster
 //! (`mvcc::load`). Alarms are not restored, because they refer to the old cluster's members.
 
-use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
+use super::rows::bucket_of;
 use crate::bbolt;
 use crate::kv::types::load::{End, LoadChunk, Version};
 use crate::kv::types::{GroupId, LeaseId};

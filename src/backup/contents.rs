@@ -1,20 +1,18 @@
-//! The contents of a snapshot, and an iterator over its bucket entries in file order.
+//! The member state that a snapshot is written from, and its conversion to bucket rows.
 
-use super::image::Image;
+use super::rows;
 use super::rows::Rows;
-use super::{manifest, rows};
 use crate::bbolt;
 use crate::kv::Applier;
-use crate::kv::mvcc::{HistoryRead, HistoryValue, KeyspaceView};
+use crate::kv::mvcc::KeyspaceView;
 use crate::kv::types::{
     ApiError, GroupId, KeyspaceInfo, LogIndex, Member, NodeId, Phase, StorageError, Term,
 };
 use crate::member::NodeHandle;
 use crate::member::restore::StoreSource;
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use quorate_engine::codec::group::encode_group;
-use std::collections::{BTreeMap, btree_map};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 /// The member state that a snapshot file is written from. Each keyspace has a consistent read-only
 /// view, but the views of different keyspaces may be from different moments.
@@ -30,27 +28,8 @@ pub struct Contents {
     pub term: Term,
 }
 
-/// The root group's buckets. `key` holds the history, and the others hold a few rows each.
-const BUCKETS: [&str; 10] = [
-    "alarm",
-    "auth",
-    "authRoles",
-    "authUsers",
-    "cluster",
-    "key",
-    "lease",
-    "members",
-    "members_removed",
-    "meta",
-];
-
-/// Returns the name of `group`'s bucket that corresponds to the root group's `bucket`.
-pub(super) fn bucket_of(group: GroupId, bucket: &str) -> String {
-    if group == GroupId::ROOT { bucket.into() } else { format!("group-{}/{bucket}", group.0) }
-}
-
 impl Contents {
-    fn rows(&self, at: usize, bucket: &str) -> Result<Rows, StorageError> {
+    pub(super) fn rows(&self, at: usize, bucket: &str) -> Result<Rows, StorageError> {
         let (group, view) = &self.groups[at];
         let is_root = *group == GroupId::ROOT;
         Ok(match bucket {
@@ -79,7 +58,11 @@ impl Contents {
 
     /// Builds the `meta` bucket of the named keyspace `group`. The compact revisions come from
     /// `export`, a snapshot that holds only that keyspace, stored as its default keyspace.
-    fn exported_meta(&self, group: GroupId, export: &bbolt::Reader) -> Result<Rows, StorageError> {
+    pub(super) fn exported_meta(
+        &self,
+        group: GroupId,
+        export: &bbolt::Reader,
+    ) -> Result<Rows, StorageError> {
         let mut meta = self.keyspace_row(group);
         let mut cursor = export.bucket(b"meta")?;
         while let Some((key, value)) = cursor.next_entry()? {
@@ -108,135 +91,6 @@ impl Contents {
             }
         }
         meta
-    }
-}
-
-/// The result of `Entries::next`.
-#[derive(Debug)]
-pub(super) enum Next {
-    Entry(Value),
-    /// The current bucket has no more entries. Call `Entries::end_bucket` to move on.
-    BucketEnd,
-    End,
-}
-
-/// The value of a bucket entry. A key version stays unencoded until it is written, so the pass that
-/// only measures the file does not encode it.
-#[derive(Debug)]
-pub(super) enum Value {
-    Row(Bytes),
-    Version(HistoryValue),
-}
-
-impl Value {
-    pub fn size(&self) -> usize {
-        match self {
-            Value::Row(bytes) => bytes.len(),
-            Value::Version(version) => version.size(),
-        }
-    }
-
-    /// Appends the encoded value to `out`.
-    pub fn put(&self, out: &mut Vec<u8>) {
-        match self {
-            Value::Row(bytes) => out.extend_from_slice(bytes),
-            Value::Version(version) => version.put(out),
-        }
-    }
-}
-
-/// Iterates over the entries of all buckets, with the buckets in name order.
-#[derive(Debug)]
-pub(super) struct Entries {
-    image: Arc<Image>,
-    /// The remaining buckets in reverse order, each as (full name, origin, name in `BUCKETS`).
-    buckets: Vec<(String, Origin, &'static str)>,
-    open: Option<Open>,
-}
-
-/// Where a bucket's entries come from.
-#[derive(Clone, Copy, Debug)]
-enum Origin {
-    /// An index into `Contents::groups`.
-    View(usize),
-    Export(GroupId),
-    Manifest,
-}
-
-#[derive(Debug)]
-enum Open {
-    Rows(btree_map::IntoIter<Vec<u8>, Vec<u8>>),
-    History(HistoryRead),
-    Copy(bbolt::Cursor),
-}
-
-impl Open {
-    fn new(image: &Image, origin: Origin, bucket: &str) -> Result<Open, StorageError> {
-        let contents = &image.contents;
-        let rows = match (origin, bucket) {
-            (Origin::View(at), "key") => {
-                return Ok(Open::History(contents.groups[at].1.read_history()?));
-            }
-            (Origin::View(at), _) => contents.rows(at, bucket)?,
-            (Origin::Export(group), "meta") => {
-                contents.exported_meta(group, &image.exports[&group])?
-            }
-            (Origin::Export(group), _) => {
-                return Ok(Open::Copy(image.exports[&group].bucket(bucket.as_bytes())?));
-            }
-            (Origin::Manifest, _) => image.manifest.rows(),
-        };
-        Ok(Open::Rows(rows.into_iter()))
-    }
-}
-
-impl Entries {
-    pub fn new(image: Arc<Image>) -> Entries {
-        let views = image.contents.groups.iter().enumerate();
-        let views = views.map(|(at, (group, _))| (*group, Origin::View(at)));
-        let exports = image.exports.keys().map(|group| (*group, Origin::Export(*group)));
-        let mut buckets = Vec::new();
-        for (group, origin) in views.chain(exports) {
-            buckets.extend(BUCKETS.map(|bucket| (bucket_of(group, bucket), origin, bucket)));
-        }
-        if !image.manifest.is_empty() {
-            buckets.push((manifest::BUCKET.into(), Origin::Manifest, manifest::BUCKET));
-        }
-        buckets.sort_by(|a, b| b.0.cmp(&a.0));
-        Entries { image, buckets, open: None }
-    }
-
-    /// Advances to the next entry of the current bucket, and overwrites `key` with its key.
-    pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Next, StorageError> {
-        let Some((_, origin, bucket)) = self.buckets.last() else { return Ok(Next::End) };
-        let open = match &mut self.open {
-            Some(open) => open,
-            None => self.open.insert(Open::new(&self.image, *origin, bucket)?),
-        };
-        let value = match open {
-            Open::History(history) => history.next(key)?.map(Value::Version),
-            Open::Rows(rows) => rows.next().map(|(row_key, value)| {
-                *key = row_key;
-                Value::Row(value.into())
-            }),
-            Open::Copy(cursor) => cursor.next_entry()?.map(|(row_key, value)| {
-                key.clear();
-                key.extend_from_slice(&row_key);
-                Value::Row(value)
-            }),
-        };
-        Ok(value.map_or(Next::BucketEnd, Next::Entry))
-    }
-
-    /// Returns the name of the current bucket, or `None` after the last bucket.
-    pub fn name(&self) -> Option<&str> {
-        self.buckets.last().map(|(name, ..)| name.as_str())
-    }
-
-    /// Moves on to the next bucket, and returns the name of the finished bucket.
-    pub fn end_bucket(&mut self) -> String {
-        self.open = None;
-        self.buckets.pop().expect("there was a bucket").0
     }
 }
 

@@ -11,10 +11,9 @@
 //! change the hash and key count of `snapshot status`, and etcd erases it when it starts to write
 //! to the file.
 
-use super::reader::Snapshot;
 use super::rows::Rows;
 use crate::kv::types::{GroupId, KeyspaceInfo};
-use crate::member::restore::{MissingKeyspace, RestoreError, Timestamp};
+use crate::member::restore::{MissingKeyspace, Timestamp};
 use bytes::{Bytes, BytesMut};
 use prost::Message;
 use quorate_engine::codec::group::{decode_group, encode_group};
@@ -115,7 +114,7 @@ impl Manifest {
     }
 }
 
-fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
+pub(super) fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
     let group = GroupId(u64::from_be_bytes(key.try_into().ok()?));
     let row = Row::decode(value).ok().filter(|row| row.replicas <= REPLICAS_MAX)?;
     let info = decode_group(&mut Reader::new(&row.keyspace)).ok()?;
@@ -125,15 +124,6 @@ fn decode(key: &[u8], value: Bytes) -> Option<(GroupId, Entry)> {
         None => Coverage::Complete,
     };
     Some((group, Entry { info, replicas: Some(row.replicas).filter(|n| *n > 0), coverage }))
-}
-
-impl Snapshot {
-    pub(super) fn manifest(&self) -> Result<Manifest, RestoreError> {
-        let entries = self.rows(BUCKET)?.into_iter().map(|(key, value)| {
-            decode(&key, value).ok_or_else(|| self.invalid_data(BUCKET, "keyspace metadata"))
-        });
-        entries.collect::<Result<_, _>>().map(Manifest)
-    }
 }
 
 /// Returns a copy of `head` with the time recorded in it. `head` is the start of a snapshot, at

@@ -1,29 +1,24 @@
-//! Identifies, verifies and reads the files that a cluster can be restored from.
+//! Verifies and reads a snapshot in etcd's format.
 
 use super::changes::Changes;
-use super::contents::{Contents, bucket_of};
-use super::directory::EtcdDirectory;
-use super::rows;
-use super::rows::KeyValueRow;
-use super::status::Status;
+use super::manifest::Manifest;
+use super::rows::{KeyValueRow, bucket_of};
+use super::{manifest, rows};
 use crate::bbolt;
 use crate::kv::auth::AuthState;
 use crate::kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};
 use crate::kv::types::load::Version;
 use crate::kv::types::{GroupId, KeyspaceInfo, LeaseId, Revision, StorageError};
-use crate::member::restore::{
-    MissingKeyspace, RestoreError, RestoreSource, StoreSource, Timestamp, WalSource,
-};
+use crate::member::restore::{MissingKeyspace, RestoreError, RestoreSource, Timestamp};
 use bytes::Bytes;
 use prost::Message;
 use quorate_engine::codec::group::decode_group;
 use quorate_engine::codec::reader::Reader;
-use quorate_engine::io::{Disk, File, OpenMode};
-use quorate_storage::btree;
+use quorate_engine::io::File;
 use quorate_storage::btree::Store;
 use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 /// Block size for detecting a checksum: a file ends in a SHA-256 if its length is 32 bytes more
@@ -37,9 +32,9 @@ const READ_BYTES: usize = 1 << 20;
 pub struct Snapshot {
     pub(super) reader: bbolt::Reader,
     pub(super) file: Arc<dyn File>,
-    sum: Checksum,
+    pub(super) sum: Checksum,
     /// The directory of etcd's WAL, if one is next to the database file. It is not replayed.
-    etcd_wal: Option<PathBuf>,
+    pub(super) etcd_wal: Option<PathBuf>,
 }
 
 /// A handle for verifying a snapshot's trailing SHA-256, which can be sent to another thread.
@@ -48,56 +43,7 @@ pub struct Checksum {
     file: Arc<dyn File>,
     /// Length of the file without the checksum.
     bytes: u64,
-    is_present: bool,
-}
-
-/// An opened backup file of either supported kind.
-#[derive(Debug)]
-pub enum Source {
-    Snapshot(Snapshot),
-    /// A Quorate member's `member/snap/db`, or a copy of it.
-    Store(StoreSource),
-}
-
-/// Opens a snapshot or a store file. A store file yields its last checkpoint; see `open_with`.
-pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
-    open_with(disk, path, &WalSource::Ignore)
-}
-
-/// Opens a snapshot or a store file, and replays `wal` on top of a store file. No file is changed.
-pub fn open_with(
-    disk: &Arc<dyn Disk>,
-    path: &Path,
-    wal: &WalSource,
-) -> Result<Source, RestoreError> {
-    if disk.list(path).is_ok() {
-        return Err(RestoreError::NoSource(format!(
-            "{} is a directory: specify a snapshot file, or the file member/snap/db in a data \
-             directory",
-            path.display()
-        )));
-    }
-    let file = disk.open(path, OpenMode::Read)?;
-    let mut head = [0; 64];
-    file.read_at(&mut head, 0)?;
-    if btree::format_of(&head).is_some() {
-        return StoreSource::open_with(disk, path, wal).map(Source::Store);
-    }
-    if let WalSource::At(wal) = wal {
-        return Err(RestoreError::NoSource(format!(
-            "{} is not a Quorate store file, so it cannot be restored together with the WAL in {}",
-            path.display(),
-            wal.display()
-        )));
-    }
-    let mut snapshot = open_snapshot(file)?;
-    if *wal == WalSource::Beside && !snapshot.sum.is_present {
-        let dir = path.parent().and_then(Path::parent).map(|member| member.join("wal"));
-        let has_wal =
-            |dir: &Path| EtcdDirectory::wal_files(&**disk, dir).is_ok_and(|it| !it.is_empty());
-        snapshot.etcd_wal = dir.filter(|dir: &PathBuf| has_wal(dir.as_path()));
-    }
-    Ok(Source::Snapshot(snapshot))
+    pub(super) is_present: bool,
 }
 
 /// Opens a file that must be a snapshot.
@@ -126,65 +72,6 @@ pub(super) fn damaged(error: StorageError) -> RestoreError {
             what: format!("expected {expected}, found {found}"),
         },
         error => RestoreError::Storage(error),
-    }
-}
-
-impl Source {
-    fn inner(&self) -> &dyn RestoreSource {
-        match self {
-            Source::Snapshot(snapshot) => snapshot,
-            Source::Store(store) => store,
-        }
-    }
-
-    /// Returns a snapshot's checksum, or `None` for a store file, whose page checksums `open` has
-    /// already verified.
-    pub fn sum(&self) -> Option<Checksum> {
-        match self {
-            Source::Snapshot(snapshot) => Some(snapshot.sum.clone()),
-            Source::Store(_) => None,
-        }
-    }
-
-    /// Verifies a snapshot's checksum. Always succeeds for a store file.
-    pub fn verify_checksum(&self) -> Result<(), RestoreError> {
-        self.sum().map_or(Ok(()), |sum| sum.check())
-    }
-
-    pub fn status(&self) -> Result<Status, RestoreError> {
-        match self {
-            Source::Snapshot(snapshot) => Status::of_snapshot(snapshot).map_err(damaged),
-            Source::Store(store) => Ok(Status::of_contents(Contents::of_store(store)?)?),
-        }
-    }
-}
-
-impl RestoreSource for Source {
-    fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
-        match self {
-            Source::Snapshot(snapshot) => snapshot.fill(store),
-            Source::Store(source) => source.fill(store),
-        }
-    }
-
-    fn listed(&self) -> Result<BTreeMap<GroupId, KeyspaceInfo>, RestoreError> {
-        self.inner().listed()
-    }
-
-    fn replicas(&self) -> Result<BTreeMap<GroupId, u64>, RestoreError> {
-        self.inner().replicas()
-    }
-
-    fn missing(&self) -> Result<Vec<MissingKeyspace>, RestoreError> {
-        self.inner().missing()
-    }
-
-    fn timestamp(&self) -> Option<Timestamp> {
-        self.inner().timestamp()
-    }
-
-    fn warnings(&self) -> Result<Vec<String>, RestoreError> {
-        self.inner().warnings()
     }
 }
 
@@ -412,7 +299,7 @@ impl RestoreSource for Snapshot {
     }
 
     fn timestamp(&self) -> Option<Timestamp> {
-        super::manifest::timestamp_of(&*self.file)
+        manifest::timestamp_of(&*self.file)
     }
 
     fn warnings(&self) -> Result<Vec<String>, RestoreError> {
@@ -460,5 +347,15 @@ impl RestoreSource for Series<'_> {
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError> {
         let after = std::mem::replace(&mut self.after, Box::new(std::iter::empty()));
         Ok(vec![self.base.import(GroupId::ROOT, store, after)?])
+    }
+}
+
+impl Snapshot {
+    pub(super) fn manifest(&self) -> Result<Manifest, RestoreError> {
+        let entries = self.rows(manifest::BUCKET)?.into_iter().map(|(key, value)| {
+            manifest::decode(&key, value)
+                .ok_or_else(|| self.invalid_data(manifest::BUCKET, "keyspace metadata"))
+        });
+        entries.collect::<Result<_, _>>().map(Manifest)
     }
 }

@@ -4,8 +4,8 @@
 //! A `Replay` is consumed in one of two ways. `import` builds the keyspace in a new store, and
 //! `next_chunk` splits it into chunks for loading into a running cluster.
 
-use super::contents::bucket_of;
 use super::reader::{Snapshot, damaged};
+use super::rows::bucket_of;
 use crate::bbolt;
 use crate::kv::auth::AuthState;
 use crate::kv::mvcc::{Import, ImportedState, Keyspace, LeaseInfo};

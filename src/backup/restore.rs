@@ -2,7 +2,8 @@
 //!
 //! A restore that fails removes the files and directories that it created, and nothing else.
 
-use super::reader::{Checksum, Source, open_with};
+use super::reader::Checksum;
+use super::source::{Source, open_with};
 use super::summary::{KeyspaceSummary, summarize};
 use crate::kv::mvcc::Keyspace;
 use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, StorageError};

@@ -4,7 +4,7 @@ use crate::kv::auth::AuthState;
 use crate::kv::mvcc::LeaseInfo;
 use crate::kv::types::auth::{Permission, PermissionKind};
 use crate::kv::types::command::AlarmKind;
-use crate::kv::types::{KeyRange, LeaseId, Member, NodeId};
+use crate::kv::types::{GroupId, KeyRange, LeaseId, Member, NodeId};
 use bytes::Bytes;
 use prost::Message;
 use serde_json::{Value, json};
@@ -282,4 +282,9 @@ pub(super) fn to_revision(key: &[u8]) -> Option<(i64, i64, bool)> {
     let (main, sub) = (number(0)?, number(9)?);
     let is_valid = key[8] == b'_' && matches!(&key[17..], [] | [b't']) && main >= 0 && sub >= 0;
     is_valid.then_some((main, sub, key.len() == 18))
+}
+
+/// Returns the name of `group`'s bucket that corresponds to the root group's `bucket`.
+pub(super) fn bucket_of(group: GroupId, bucket: &str) -> String {
+    if group == GroupId::ROOT { bucket.into() } else { format!("group-{}/{bucket}", group.0) }
 }

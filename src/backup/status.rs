@@ -1,6 +1,7 @@
 //! Computes the figures that `snapshot status` reports.
 
-use super::contents::{Contents, Entries, Next};
+use super::contents::Contents;
+use super::entries::{Entries, Next};
 use super::image::Image;
 use super::reader::Snapshot;
 use super::rows;

@@ -1,8 +1,9 @@
 //! The keyspaces in a backup, with their revisions and settings.
 
-use super::contents::bucket_of;
-use super::reader::{Snapshot, Source, damaged};
+use super::reader::{Snapshot, damaged};
 use super::rows;
+use super::rows::bucket_of;
+use super::source::Source;
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use crate::kv::types::{GroupId, KeyspaceInfo};
 use crate::member::restore::{RestoreError, RestoreSource};

@@ -1,6 +1,7 @@
 //! Streams a snapshot file from read-only views of the keyspaces, producing chunks on demand.
 
-use super::contents::{Contents, Entries, Next};
+use super::contents::Contents;
+use super::entries::{Entries, Next};
 use super::image::Image;
 use super::manifest;
 use crate::bbolt;

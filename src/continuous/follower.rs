@@ -22,7 +22,7 @@ use super::format::{
     Users,
 };
 use super::journal::{Journal, Now};
-use super::run::Shared;
+use super::shared::Shared;
 use super::source::{Known, Probe, Protocol, Source, UsersPoller, Watch};
 use super::{Error, base, lock, millis};
 use crate::api::proto::mvccpb::{Event, KeyValue};

@@ -4,8 +4,7 @@
 //! It does not record which times it covers.
 
 use super::format::{DEFAULT, KeyspaceState, State};
-use super::history::History;
-use super::restore::Target;
+use super::selection::Target;
 use super::state::witness;
 use super::store::Location;
 use super::{Error, base, format_time};
@@ -46,11 +45,11 @@ impl Object {
         self.time as u64 * 1000
     }
 
-    pub fn object_name(&self, history: &History) -> String {
-        format!("{}/{}", history.name, self.file)
+    pub fn object_name(&self, history: &str) -> String {
+        format!("{history}/{}", self.file)
     }
 
-    pub async fn changes(&self, location: &Location, history: &History) -> Result<Changes, Error> {
+    pub async fn changes(&self, location: &Location, history: &str) -> Result<Changes, Error> {
         let name = self.object_name(history);
         let changes = Changes::decode(&location.read(&name).await?);
         let changes = changes.map_err(|error| Error::damaged(&name, error))?;
@@ -174,9 +173,13 @@ pub fn convert(change: &Change) -> Option<super::format::Change> {
 
 /// Returns the state from which a backup process continues a format 1 history: the default
 /// keyspace's last revision, and a recent put for detecting divergence.
-pub async fn state_to_continue(location: &Location, history: &History) -> Result<State, Error> {
+pub async fn state_to_continue(
+    location: &Location,
+    history: &str,
+    objects: &[Object],
+) -> Result<State, Error> {
     let mut state = State::default();
-    let Some(chain) = chains(&history.format1).pop() else { return Ok(state) };
+    let Some(chain) = chains(objects).pop() else { return Ok(state) };
     let mut put = None;
     for object in chain.after.iter().rev() {
         let changes = object.changes(location, history).await?.changes;

@@ -2,11 +2,9 @@
 
 use super::format::{Base, DEFAULT, Entry, Name, State};
 use super::history::{History, histories, missing_segment};
-use super::prepared::Prepared;
-use super::restore::{
-    KeyspaceReport, Report, Selection, Target, choose_history, download_format1, no_backup_error,
-    prepare_in,
-};
+use super::prepared::{KeyspaceReport, Prepared, Report};
+use super::restore::{choose_history, download_format1, no_backup_error, prepare_in};
+use super::selection::{Selection, Target};
 use super::store::Location;
 use super::timeline::Outage;
 use super::{Error, TOLERANCE, base, format1, millis};

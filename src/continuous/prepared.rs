@@ -2,7 +2,6 @@
 //! synchronously.
 
 use super::format::{Change, DEFAULT};
-use super::restore::Report;
 use super::store::{Location, ScratchFile};
 use super::{Error, base};
 use crate::backup::{KeyspaceMeta, Replay};
@@ -163,4 +162,25 @@ impl RestoreSource for Prepared {
         let placed = self.groups().skip(1).filter(|(_, part)| part.replicas > 0);
         Ok(placed.map(|(group, part)| (group, part.replicas)).collect())
     }
+}
+
+/// Describes the state that a restore produces.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Report {
+    pub history: String,
+    pub time_ms: u64,
+    /// The restored keyspaces, starting with the default keyspace unless a single keyspace was
+    /// selected.
+    pub keyspaces: Vec<KeyspaceReport>,
+    pub warnings: Vec<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct KeyspaceReport {
+    pub name: String,
+    pub revision: i64,
+    /// Time of the keyspace's restored state. Earlier than `Report::time_ms` if the keyspace's
+    /// backup was not up to date at that time.
+    pub time_ms: u64,
+    pub base_revision: i64,
 }

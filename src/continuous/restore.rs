@@ -2,7 +2,8 @@
 
 use super::format::{Change, DEFAULT, Entry, KeyspaceState, Name};
 use super::history::{History, Run, histories};
-use super::prepared::{Part, Prepared, Spool, original_groups};
+use super::prepared::{KeyspaceReport, Part, Prepared, Report, Spool, original_groups};
+use super::selection::{Selection, Target};
 use super::store::Location;
 use super::timeline::Point;
 use super::{Error, TOLERANCE, base, format_time, format1, millis};
@@ -13,51 +14,6 @@ use crate::member::restore::RestoreSource as _;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Target {
-    #[default]
-    Latest,
-    /// A revision of the selected keyspace, or of the default keyspace if none is selected.
-    Revision(i64),
-    /// The latest time in this inclusive range that the backup can restore.
-    Time { from_ms: u64, until_ms: u64 },
-}
-
-#[derive(Clone, Debug, Default)]
-pub struct Selection {
-    /// Name of the history to use. If the location has several histories, this or `cluster_id` is
-    /// required.
-    pub history: Option<String>,
-    /// A cluster ID in hexadecimal. Selects the newest history of that cluster.
-    pub cluster_id: Option<String>,
-    pub target: Target,
-    /// Restore only this keyspace.
-    pub keyspace: Option<String>,
-    /// Whether to accept outdated keyspaces, and to skip keyspaces that have no base snapshot.
-    pub allow_incomplete: bool,
-}
-
-/// Describes the state that a restore produces.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Report {
-    pub history: String,
-    pub time_ms: u64,
-    /// The restored keyspaces, starting with the default keyspace unless a single keyspace was
-    /// selected.
-    pub keyspaces: Vec<KeyspaceReport>,
-    pub warnings: Vec<String>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct KeyspaceReport {
-    pub name: String,
-    pub revision: i64,
-    /// Time of the keyspace's restored state. Earlier than `Report::time_ms` if the keyspace's
-    /// backup was not up to date at that time.
-    pub time_ms: u64,
-    pub base_revision: i64,
-}
 
 /// Downloads the selected state to the scratch directory. Does not write to the object store.
 pub async fn prepare(location: &Location, selection: &Selection) -> Result<Prepared, Error> {
@@ -466,8 +422,9 @@ pub(super) async fn download_format1(
     selection: &Selection,
     chain: &format1::Chain<'_>,
 ) -> Result<Prepared, Error> {
-    let file =
-        Arc::new(location.download_base(&chain.base.object_name(history), chain.base.last).await?);
+    let file = Arc::new(
+        location.download_base(&chain.base.object_name(&history.name), chain.base.last).await?,
+    );
     let (snapshot, mut spool) = (base::open(&file)?, Spool::create(location)?);
     let default = KeyspaceInfo { name: DEFAULT_KEYSPACE.to_string(), ..KeyspaceInfo::default() };
     let mut listed = snapshot.listed()?;
@@ -491,7 +448,7 @@ pub(super) async fn download_format1(
         };
         if group == GroupId::ROOT {
             for object in &chain.after {
-                let changes = object.changes(location, history).await?;
+                let changes = object.changes(location, &history.name).await?;
                 let is_wanted = |change: &&crate::backup::Change| match selection.target {
                     Target::Latest => true,
                     Target::Revision(revision) => change.revision <= revision,
@@ -503,7 +460,7 @@ pub(super) async fn download_format1(
                 let new: Option<Vec<Change>> = new.map(|change| format1::convert(change)).collect();
                 let new = new.ok_or_else(|| {
                     Error::damaged(
-                        &object.object_name(history),
+                        &object.object_name(&history.name),
                         "this backup file contains an invalid key-value record",
                     )
                 })?;

@@ -3,29 +3,28 @@
 
 mod writer;
 
-use super::connection::{Client, Connector};
+use super::connection::Client;
 use super::follower::{RETRY_INTERVAL, Stop, follow};
 use super::format::{DEFAULT, Settings, State};
 use super::history::{History, histories};
-use super::journal::{Journal, Now, SealedSegment, Status};
+use super::journal::Journal;
+use super::options::Backup;
+use super::shared::{Inner, Shared, TICK};
 use super::source::Source;
 use super::store::Location;
-use super::{Error, format1, lock};
+use super::{Error, format1};
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
 use futures_util::StreamExt as _;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
-use quorate_engine::io::{Clock, Entropy, Mono, biased_select, until};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use quorate_engine::io::{biased_select, until};
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::future::Future;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore};
 
-/// Backpressure limit: followers stop reading while this many bytes are waiting to be written.
-const BUFFER_BYTES_MAX: usize = 32 << 20;
-const TICK: Duration = Duration::from_millis(50);
 /// How long the followers may take to catch up after the stop signal.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the final write to the object store may take.
@@ -36,51 +35,6 @@ const CONTINUITY_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of attempts to follow a keyspace or write an object before giving up. Applies only with
 /// `Options::once` and during shutdown.
 const ATTEMPTS: u32 = 3;
-
-#[derive(Clone, Debug)]
-pub struct Options {
-    /// Maximum time that a change is buffered before it is written.
-    pub lag: Duration,
-    /// Age of a keyspace's base snapshot at which a new snapshot is taken.
-    pub snapshot_every: Duration,
-    /// Retention period: how far back states remain restorable.
-    pub keep: Duration,
-    /// Timeout for RPCs that do not read a whole keyspace.
-    pub request_timeout: Duration,
-    /// Whether to exit as soon as all data that existed at the start has been written.
-    pub once: bool,
-}
-
-impl Default for Options {
-    fn default() -> Options {
-        Options {
-            lag: Duration::from_secs(5),
-            snapshot_every: Duration::from_secs(24 * 3600),
-            keep: Duration::from_secs(14 * 24 * 3600),
-            request_timeout: Duration::from_secs(5),
-            once: false,
-        }
-    }
-}
-
-/// Receives the log messages and metrics of a running backup.
-pub trait Observer: Send + Sync {
-    fn log(&self, message: &str);
-    /// Called after every write to the store, and at least once a second.
-    fn status(&self, _status: &Status) {}
-}
-
-impl Observer for () {
-    fn log(&self, _: &str) {}
-}
-
-pub struct Backup {
-    pub connector: Arc<dyn Connector>,
-    pub clock: Arc<dyn Clock>,
-    pub entropy: Arc<dyn Entropy>,
-    pub observer: Arc<dyn Observer>,
-    pub options: Options,
-}
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
@@ -134,99 +88,7 @@ pub async fn run(
     followed.and(written).map(|()| outcome)
 }
 
-pub(super) struct Shared {
-    pub location: Location,
-    pub clock: Arc<dyn Clock>,
-    pub entropy: Arc<dyn Entropy>,
-    pub options: Options,
-    /// A random value per process, which makes each process take a new base snapshot of etcd 3.4.
-    /// That release does not expose password changes (see `UsersPoller`).
-    pub salt: u64,
-    /// IDs of the keyspaces for which this process has taken a base snapshot.
-    pub snapshotted: Mutex<BTreeSet<u64>>,
-    /// Limits concurrent hash requests and continuity checks. `upload_permits` limits concurrent
-    /// snapshots.
-    pub hash_permits: Semaphore,
-    pub upload_permits: Semaphore,
-    pub finishing: Notify,
-    pub catalogue_changed: Notify,
-    prune_due: Notify,
-    connector: Arc<dyn Connector>,
-    observer: Arc<dyn Observer>,
-    inner: Mutex<Inner>,
-}
-
-#[derive(Default)]
-struct Inner {
-    /// `None` until the first response from a cluster.
-    journal: Option<Journal>,
-    /// Completed segments, which are written strictly in order.
-    outbox: VecDeque<Arc<SealedSegment>>,
-    is_finishing: bool,
-    /// The last connection error, or `None` while connected.
-    disconnected: Option<String>,
-    /// Deadline for checking that the keyspaces have not diverged from the backup. Until the checks
-    /// finish, the pending records are held back, because they may belong to a different history.
-    verifying_until: Option<Mono>,
-    written_revisions: BTreeMap<u64, i64>,
-    covered_ms: u64,
-    prune_failures: u64,
-}
-
-impl Inner {
-    fn is_verifying(&mut self, now: Now) -> bool {
-        let is_open = |journal: &Journal| journal.liveness.values().any(|it| it.is_verifying);
-        let is_open = self.journal.as_ref().is_some_and(is_open);
-        self.verifying_until = self.verifying_until.filter(|until| is_open && now.mono < *until);
-        self.verifying_until.is_some()
-    }
-
-    fn seal_pending(&mut self, now: Now) {
-        if let Some(journal) = self.journal.as_mut().filter(|journal| journal.has_pending()) {
-            self.outbox.push_back(Arc::new(journal.seal(now)));
-        }
-    }
-}
-
 impl Shared {
-    fn with<T>(&self, act: impl FnOnce(&mut Inner, Now) -> T) -> T {
-        let now = Now { mono: self.clock.now(), wall_ms: self.clock.wall_ms() };
-        let mut inner = lock(&self.inner);
-        let result = act(&mut inner, now);
-        let messages = inner.journal.as_mut().map(|it| std::mem::take(&mut it.messages));
-        drop(inner);
-        messages.iter().flatten().for_each(|message| self.log(message));
-        result
-    }
-
-    pub fn journal<T>(&self, act: impl FnOnce(&mut Journal, Now) -> T) -> T {
-        self.with(|inner, now| {
-            act(inner.journal.as_mut().expect("opened with the connection"), now)
-        })
-    }
-
-    pub fn log(&self, message: &str) {
-        self.observer.log(message);
-    }
-
-    pub async fn sleep(&self, duration: Duration) {
-        self.clock.sleep_until(self.clock.now() + duration).await;
-    }
-
-    pub fn is_finishing(&self) -> bool {
-        lock(&self.inner).is_finishing
-    }
-
-    pub async fn wait_for_buffer_space(&self) {
-        let buffered = |inner: &mut Inner, _| {
-            let pending = inner.journal.as_ref().map_or(0, |journal| journal.pending_bytes);
-            pending + inner.outbox.iter().map(|sealed| sealed.bytes).sum::<usize>()
-        };
-        while self.with(buffered) >= BUFFER_BYTES_MAX {
-            self.sleep(TICK).await;
-        }
-    }
-
     /// Resolves when the process should write its last segment and exit.
     async fn finish(&self, stop: impl Future<Output = ()>) {
         let caught_up = |attempts: u32| async move {
@@ -444,7 +306,8 @@ impl Shared {
     async fn stored_state(&self, history: &mut History) -> Result<State, Error> {
         history.read_heartbeats(&self.location).await?;
         let Some(mut state) = history.latest(&self.location).await? else {
-            return format1::state_to_continue(&self.location, history).await;
+            return format1::state_to_continue(&self.location, &history.name, &history.format1)
+                .await;
         };
         let sequences: BTreeSet<u64> = history.segments().iter().map(|it| it.0.sequence).collect();
         for (id, keyspace) in &mut state.keyspaces {

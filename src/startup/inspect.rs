@@ -1,10 +1,10 @@
 //! Describes the contents of a data directory and a WAL directory, as input for the decision table.
 //! Inspection only reads; it does not even create a lock file.
 
-use super::takeover;
 use crate::backup::EtcdDirectory;
 use crate::bbolt;
 use crate::kv::types::{ClusterId, NodeId, StorageError};
+use crate::member::RestoreError;
 use quorate_engine::boot;
 use quorate_engine::boot::bootstrap;
 use quorate_engine::io::{Disk, OpenMode};
@@ -13,6 +13,9 @@ use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{Wal, WalOptions};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+
+/// The name of etcd's `member` directory during a takeover.
+pub const CONVERTING: &str = "member-etcd.converting";
 
 /// The location of a member's files according to the flags.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -140,11 +143,11 @@ pub(super) fn inspect(
             found.other_wals.push(other);
         }
     }
-    let is_interrupted = disk.exists(&data_dir.join(takeover::CONVERTING))?;
+    let is_interrupted = disk.exists(&data_dir.join(CONVERTING))?;
     found.etcd = match found.store {
         StoreFile::Etcd => Some(etcd_member(disk, &data_dir.join("member"), wal_dir)),
         StoreFile::Absent | StoreFile::Restoring if is_interrupted => {
-            Some(etcd_member(disk, &data_dir.join(takeover::CONVERTING), wal_dir))
+            Some(etcd_member(disk, &data_dir.join(CONVERTING), wal_dir))
         }
         _ => None,
     };
@@ -163,7 +166,7 @@ fn locked_by_etcd(
     wal_path: &Path,
 ) -> Result<Option<PathBuf>, StorageError> {
     let mut files = EtcdDirectory::wal_files(disk, wal_path)?;
-    files.extend(["member", takeover::CONVERTING].map(|dir| data_dir.join(dir).join("snap/db")));
+    files.extend(["member", CONVERTING].map(|dir| data_dir.join(dir).join("snap/db")));
     for path in files.into_iter().rev() {
         if disk.exists(&path)? && disk.is_locked(&path)? {
             return Ok(Some(path));
@@ -255,7 +258,7 @@ fn etcd_member(
     member_dir: &Path,
     wal_dir: Option<&Path>,
 ) -> Result<EtcdMember, String> {
-    let etcd = takeover::open(disk, member_dir, wal_dir).map_err(|error| error.to_string())?;
+    let etcd = open_etcd(disk, member_dir, wal_dir).map_err(|error| error.to_string())?;
     Ok(EtcdMember {
         is_fresh: etcd.is_fresh,
         is_alone: etcd.members.len() == 1,
@@ -291,7 +294,7 @@ pub(super) fn defaults<'a>(
         let wal = data_dir.join("member/wal");
         let mut is_occupied =
             Wal::exists(&**disk, &wal)? || !EtcdDirectory::wal_files(&**disk, &wal)?.is_empty();
-        for path in ["member/snap/db", "member/snap/db.restoring", takeover::CONVERTING] {
+        for path in ["member/snap/db", "member/snap/db.restoring", CONVERTING] {
             is_occupied |= disk.exists(&data_dir.join(path))?;
         }
         Ok(is_occupied)
@@ -312,4 +315,19 @@ pub(super) fn defaults<'a>(
         Err(error) => return Err(error),
     };
     Ok(Defaults { default: &location.data_dir, is_default_occupied, fallback, in_fallback })
+}
+
+/// Opens the etcd member in `member_dir`. `wal_dir` is the value of `--wal-dir`.
+pub(super) fn open_etcd(
+    disk: &Arc<dyn Disk>,
+    member_dir: &Path,
+    wal_dir: Option<&Path>,
+) -> Result<EtcdDirectory, RestoreError> {
+    match wal_dir {
+        // If `--wal-dir` names the default location, the WAL has moved with the `member` directory.
+        Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
+            EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
+        }
+        _ => EtcdDirectory::open(disk, member_dir),
+    }
 }

@@ -27,10 +27,9 @@ mod tests;
 
 pub use decision_table::{Action, Refusal, RefusalKind};
 pub use force_new_cluster::force_new_cluster;
-pub use inspect::Location;
+pub use inspect::{CONVERTING, Location};
 pub use options::{ClusterOptions, InitialClusterState, InitialMember, Options, joined};
 pub use resolver::Names;
-pub use takeover::CONVERTING;
 
 use crate::kv::BootConfig;
 use crate::kv::types::{ClusterId, Incarnation, NodeId, StorageError};

@@ -14,6 +14,7 @@
 //! If step 2 fails, step 1 is undone. etcd's segments in a `--wal-dir` stay where they are, because
 //! their names differ from Quorate's.
 
+use super::inspect::{CONVERTING, open_etcd};
 use super::{Options, StartError, identity};
 use crate::backup::EtcdDirectory;
 use crate::kv::types::{Incarnation, StorageError};
@@ -21,26 +22,9 @@ use crate::member::{RestoreConfig, RestoreError, RestoreSource as _, restore};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 
-/// The name of etcd's `member` directory during a takeover.
-pub const CONVERTING: &str = "member-etcd.converting";
 /// The name under which etcd's `member` directory is kept after a takeover.
 const KEPT: &str = "member-etcd";
-
-pub(super) fn open(
-    disk: &Arc<dyn Disk>,
-    member_dir: &Path,
-    wal_dir: Option<&Path>,
-) -> Result<EtcdDirectory, RestoreError> {
-    match wal_dir {
-        // If `--wal-dir` names the default location, the WAL has moved with the `member` directory.
-        Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
-            EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
-        }
-        _ => EtcdDirectory::open(disk, member_dir),
-    }
-}
 
 /// Runs the takeover. `is_resumed` is true if an earlier start has already renamed `member/` (step
 /// 1).
@@ -51,7 +35,7 @@ pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<
     // Take etcd's own lock, so that neither etcd nor a second takeover can use these files
     // meanwhile.
     let _lock = disk.lock(&source.join("snap/db")).map_err(|error| failed(error.into()))?;
-    let etcd = open(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
+    let etcd = open_etcd(disk, &source, options.boot.wal_dir.as_deref()).map_err(failed)?;
     let root = ClusterState::founded(etcd.members.clone());
     identity::check(io, options, etcd.cluster, etcd.node, &root).await?;
     convert(io, options, etcd, is_resumed).map_err(failed)

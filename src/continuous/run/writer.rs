@@ -1,10 +1,11 @@
 //! The backup process's background loops, which write segments and heartbeats, prune expired
 //! objects, and report the status for metrics.
 
-use super::{ATTEMPTS, Shared, TICK};
+use super::ATTEMPTS;
 use crate::continuous::follower::RETRY_INTERVAL;
 use crate::continuous::format::compress;
 use crate::continuous::journal::{KeyspaceStatus, Status};
+use crate::continuous::shared::{Shared, TICK};
 use crate::continuous::{Error, lock, millis, prune};
 use quorate_engine::io::until;
 use std::convert::Infallible;
