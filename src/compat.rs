@@ -35,8 +35,9 @@ pub mod paths {
         }
         #[deprecated]
         pub mod front {
+            pub use crate::api::admission::require_leader::{LeaderLost, leader_lost};
             pub use crate::api::routing::dispatch::{
-                CountedBody, Front, LeaderLost, ResponseFuture as Answering, Setup, leader_lost,
+                CountedBody, Front, ResponseFuture as Answering, Setup,
             };
         }
         #[deprecated]
@@ -94,9 +95,11 @@ pub mod paths {
         #[deprecated]
         pub mod relay {
             pub use crate::api::routing::forwarding::{
-                CONNECTION_WINDOW_BYTES, Relay, RelayChannel as Way, STREAM_WINDOW_BYTES,
                 forward as pass, is_forwarded as is_told, read_origin_headers as told_way,
                 write_origin_headers as tell_way,
+            };
+            pub use crate::api::routing::relay::{
+                CONNECTION_WINDOW_BYTES, Relay, RelayChannel as Way, STREAM_WINDOW_BYTES,
             };
         }
         #[deprecated]

@@ -5,4 +5,5 @@ pub mod authentication;
 pub(crate) mod deadline;
 pub(crate) mod in_flight_limits;
 pub mod password;
+pub(crate) mod require_leader;
 pub mod tokens;

@@ -18,7 +18,7 @@
 use super::authority_rewriter::{AuthorityRewriter, OriginalAuthorities};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::ConnectionLoad;
-use crate::api::routing::forwarding;
+use crate::api::routing::relay;
 use crate::api::routing::rpc_table::{Counters, add};
 use bytes::Bytes;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -497,8 +497,8 @@ fn tunnel_builder() -> auto::Builder<TokioExecutor> {
     let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });
     builder
         .http2()
-        .initial_connection_window_size(forwarding::CONNECTION_WINDOW_BYTES)
-        .initial_stream_window_size(forwarding::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(relay::CONNECTION_WINDOW_BYTES)
+        .initial_stream_window_size(relay::STREAM_WINDOW_BYTES)
         .max_header_list_size(8 * HEADER_BYTES_MAX)
         .max_local_error_reset_streams(None)
         .max_pending_accept_reset_streams(64 * PENDING_RESETS_MAX);

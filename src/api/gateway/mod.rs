@@ -74,7 +74,8 @@ async fn call_rpc(
         // message is ignored.
         (_, first) => TonicBody::new(Once(Some(first.unwrap_or(request::EMPTY)))),
     };
-    let response = front.rpc(grpc_request(route, &head.headers, body), None).await;
+    let response =
+        front.rpc(grpc_request(route, &head.headers, body), None).await.map(TonicBody::new);
     match kind {
         Kind::Unary => response::unary(response, &route.output).await,
         Kind::ServerStream | Kind::BidiStream => {

@@ -3,7 +3,6 @@
 use super::json_writer::Writer;
 use super::{METADATA_PREFIX, Once, StreamBody, json};
 use crate::api::responses::step_stream::unfold;
-use crate::api::routing::dispatch::CountedBody;
 use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost_reflect::MessageDescriptor;
@@ -19,7 +18,7 @@ const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 /// Converts the response of a unary RPC.
 pub async fn unary(
-    response: Response<CountedBody>,
+    response: Response<TonicBody>,
     kind: &MessageDescriptor,
 ) -> Result<Response<TonicBody>, Status> {
     let mut messages = Messages::new(response);
@@ -64,10 +63,7 @@ async fn next_chunk(
 
 /// Converts the response of a streaming RPC to one line per message. It waits for the first
 /// message, because an error before that message determines the HTTP status.
-pub async fn stream(
-    response: Response<CountedBody>,
-    kind: MessageDescriptor,
-) -> Response<TonicBody> {
+pub async fn stream(response: Response<TonicBody>, kind: MessageDescriptor) -> Response<TonicBody> {
     let metadata = [LEFT_OUT_HEADER, MISSING_HEADER].map(|name| {
         let passed = HeaderName::try_from(format!("{METADATA_PREFIX}{name}")).ok()?;
         Some((passed, response.headers().get(name)?.clone()))
@@ -138,7 +134,7 @@ const PREFIX_BYTES: usize = 5;
 
 /// Splits a gRPC response body into messages.
 struct Messages {
-    body: CountedBody,
+    body: TonicBody,
     /// Received bytes that have not been returned as a message yet.
     buffer: BytesMut,
     /// The response's final status, once it has arrived in the headers or trailers.
@@ -146,7 +142,7 @@ struct Messages {
 }
 
 impl Messages {
-    fn new(response: Response<CountedBody>) -> Messages {
+    fn new(response: Response<TonicBody>) -> Messages {
         let final_status = Status::from_header_map(response.headers());
         Messages { body: response.into_body(), buffer: BytesMut::new(), final_status }
     }

@@ -1,6 +1,5 @@
 //! Per-RPC latency histograms for `--metrics=extensive`, matching those of grpc-prometheus.
 
-use crate::api::routing::rpc_table::RPCS;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -30,13 +29,12 @@ pub struct Sum {
     pub seconds: f64,
 }
 
-impl Default for Timing {
-    fn default() -> Timing {
-        Timing(RPCS.iter().map(|_| Histogram::default()).collect())
-    }
-}
-
 impl Timing {
+    /// Creates an empty histogram for each of `rpcs` RPCs.
+    pub fn new(rpcs: usize) -> Timing {
+        Timing((0..rpcs).map(|_| Histogram::default()).collect())
+    }
+
     pub fn took(&self, rpc: usize, took: Duration) {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         let histogram = &self.0[rpc];
@@ -74,7 +72,7 @@ mod tests {
 
     #[test]
     fn buckets_add_up_over_threads() {
-        let threads = [Timing::default(), Timing::default()];
+        let threads = [Timing::new(4), Timing::new(4)];
         for (thread, millis) in [(0, 5), (0, 6), (1, 240), (1, 20_000)] {
             threads[thread].took(3, Duration::from_millis(millis));
         }

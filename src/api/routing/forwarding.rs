@@ -6,146 +6,28 @@
 //! keyspace, its certificate and the kind of port. They overwrite any client headers with the same
 //! names, and are trusted only on a tunnel. A forwarded request is never retried.
 
-use super::dispatch::refusal;
+use super::refusal::refusal;
+use super::relay::unreachable_status;
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits::InFlight;
 use crate::api::connection::server::{ConnectionInfo, Serves};
-use crate::kv::types::{ApiError, NodeId};
-use crate::member::NodeHandle;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bytes::Bytes;
-use http::{HeaderMap, HeaderValue, Request, Response, Uri};
+use http::{HeaderMap, HeaderValue, Request, Response};
 use http_body::Frame;
-use hyper_util::rt::TokioIo;
-use quorate_engine::transport::Tunnel;
-use std::collections::BTreeMap;
-use std::future::{Ready, poll_fn, ready};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
-use std::time::Duration;
 use tonic::Status;
 use tonic::body::Body;
-use tonic::codegen::{BoxFuture, Service};
-use tonic::transport::Endpoint;
+use tonic::codegen::Service as _;
 
-/// HTTP/2 flow-control window of a whole tunnel, the largest allowed. A client that stops reading
-/// can use up only its small stream window, so it does not block the tunnel's other clients.
-pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
-pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
-/// How long a tunnel may be idle before it is pinged, and how long the ping may go unanswered.
-const PING_INTERVAL: Duration = Duration::from_secs(3);
+pub use super::relay::{Relay, RelayChannel};
 
 const KEYSPACE: &str = "quorate-via-keyspace";
 const CERTIFICATE: &str = "quorate-via-certificate";
 const PORT: &str = "quorate-via-port";
 const PORTS: [Serves; 5] =
     [Serves::Everything, Serves::Grpc, Serves::Http, Serves::Status, Serves::Strangers];
-
-/// A channel that sends requests to one member and returns its responses.
-#[derive(Clone)]
-pub struct RelayChannel(Arc<dyn Fn(Request<Body>) -> ResponseFuture + Send + Sync>);
-type ResponseFuture = BoxFuture<Response<Body>, Status>;
-
-impl RelayChannel {
-    pub fn by<S, B>(service: S) -> RelayChannel
-    where
-        S: Service<Request<Body>, Response = Response<B>, Future: Send>
-            + Clone
-            + Send
-            + Sync
-            + 'static,
-        B: http_body::Body<Data = Bytes, Error = Status> + Send + 'static,
-    {
-        RelayChannel(Arc::new(move |request| {
-            let mut service = service.clone();
-            Box::pin(async move {
-                poll_fn(|cx| service.poll_ready(cx)).await.map_err(|_| unreachable_status())?;
-                Ok(service.call(request).await.map_err(|_| unreachable_status())?.map(Body::new))
-            })
-        }))
-    }
-
-    /// Creates a channel through a tunnel to `member`. The tunnel is opened on first use, and
-    /// reopened after it closes.
-    fn by_tunnel(node: &NodeHandle, member: NodeId) -> RelayChannel {
-        let endpoint = Endpoint::from_static("http://member")
-            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-            .initial_stream_window_size(STREAM_WINDOW_BYTES)
-            .http2_keep_alive_interval(PING_INTERVAL)
-            .keep_alive_timeout(PING_INTERVAL)
-            .keep_alive_while_idle(true)
-            // All clients share the tunnel, so lift two limits that would close it: on header size
-            // (an error may quote a large request), and on the number of reset streams.
-            .http2_max_header_list_size(u32::MAX / 8)
-            .http2_max_local_error_reset_streams(None);
-        RelayChannel::by(
-            endpoint.connect_with_connector_lazy(TunnelConnector { node: node.clone(), member }),
-        )
-    }
-}
-
-impl Service<Request<Body>> for RelayChannel {
-    type Response = Response<Body>;
-    type Error = Status;
-    type Future = ResponseFuture;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-    fn call(&mut self, request: Request<Body>) -> ResponseFuture {
-        self.0(request)
-    }
-}
-
-type OpenChannel = dyn Fn(&NodeHandle, NodeId) -> RelayChannel + Send + Sync;
-
-/// One client thread's channels to the other members.
-pub struct Relay {
-    channels: Mutex<BTreeMap<NodeId, RelayChannel>>,
-    open: Box<OpenChannel>,
-}
-
-impl Default for Relay {
-    fn default() -> Relay {
-        Relay::new(Box::new(RelayChannel::by_tunnel))
-    }
-}
-
-impl Relay {
-    /// Creates a relay that opens its channels with `open`. The simulator supplies its own, because
-    /// it has no HTTP/2.
-    pub fn new(open: Box<OpenChannel>) -> Relay {
-        Relay { channels: Mutex::default(), open }
-    }
-
-    pub fn to(&self, node: &NodeHandle, member: NodeId) -> RelayChannel {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        channels.entry(member).or_insert_with(|| (self.open)(node, member)).clone()
-    }
-}
-
-struct TunnelConnector {
-    node: NodeHandle,
-    member: NodeId,
-}
-
-impl Service<Uri> for TunnelConnector {
-    type Response = TokioIo<Tunnel>;
-    type Error = Status;
-    type Future = Ready<Result<Self::Response, Status>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
-        Poll::Ready(Ok(()))
-    }
-    fn call(&mut self, _: Uri) -> Self::Future {
-        ready(self.node.tunnel_to(self.member).map(TokioIo::new).ok_or_else(unreachable_status))
-    }
-}
-
-fn unreachable_status() -> Status {
-    ApiError::KeyspaceElsewhere.into()
-}
 
 /// Writes the headers that describe the client's original connection to the receiving member.
 pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &ConnectionInfo) {

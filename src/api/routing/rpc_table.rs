@@ -272,7 +272,7 @@ impl Counters {
 
     /// Enables the RPC latency histograms.
     pub fn time(&self) {
-        self.timing.get_or_init(Timing::default);
+        self.timing.get_or_init(|| Timing::new(RPCS.len()));
     }
     pub fn timing(&self) -> Option<&Timing> {
         self.timing.get()

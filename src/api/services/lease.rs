@@ -2,12 +2,12 @@
 
 use super::common::{fresh_view, header, unexpected};
 use crate::api::admission::authentication::{Credentials, caller_of};
+use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::proto::etcdserverpb::lease_server::Lease;
 use crate::api::responses::step_stream::unfold;
-use crate::api::routing::dispatch::{LeaderLost, leader_lost};
 use crate::api::routing::rpc_table::{Counters, KEEP_ALIVE};
 use crate::kv::auth::Need;
 use crate::kv::mvcc::KeyspaceView;

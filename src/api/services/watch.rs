@@ -6,6 +6,7 @@
 
 use super::common::header;
 use crate::api::admission::authentication::Credentials;
+use crate::api::admission::require_leader::{LeaderLost, leader_lost};
 use crate::api::admission::tokens::AuthOptions;
 use crate::api::errors::in_keyspace;
 use crate::api::proto::etcdserverpb as pb;
@@ -13,7 +14,6 @@ use crate::api::proto::etcdserverpb::watch_request::RequestUnion;
 use crate::api::proto::etcdserverpb::watch_server::Watch;
 use crate::api::responses::encoding::{Encodings, WatchFrame, split};
 use crate::api::responses::step_stream::{flat, unfold};
-use crate::api::routing::dispatch::{LeaderLost, leader_lost};
 use crate::api::routing::rpc_table::{CODE_NAMES, Counters, WATCH};
 use crate::kv::auth::Need;
 use crate::kv::mvcc::watch::{CreateRequest, Filters, WatchOut, WatchRefusal};

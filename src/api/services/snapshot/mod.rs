@@ -12,8 +12,8 @@ mod spool;
 
 use crate::api::proto::etcdserverpb as pb;
 use crate::api::responses::chunk_stream::{NextChunk, chunk_stream};
-use crate::api::routing::forwarding::Relay;
 use crate::api::routing::keyspace_selection::{LEFT_OUT_HEADER, MISSING_HEADER};
+use crate::api::routing::relay::Relay;
 use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, SnapshotWriter};
 use crate::kv::types::StorageError;
 use crate::kv::types::etcd_version::STORAGE_VERSION;

@@ -13,7 +13,7 @@ use crate::api::proto::etcdserverpb::SnapshotResponse;
 use crate::api::proto::quorate::KeyspaceExportRequest;
 use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::api::routing::forwarding;
-use crate::api::routing::forwarding::Relay;
+use crate::api::routing::relay::Relay;
 use crate::backup::SnapshotHasher;
 use crate::kv::types::NodeId;
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;

@@ -1,0 +1,289 @@
+//! Routes each request to the services of its keyspace, on this member or on another one.
+
+use super::{Front, Services};
+use crate::api::admission::authentication::CertificateName;
+use crate::api::admission::in_flight_limits;
+use crate::api::admission::in_flight_limits::{InFlight, MeteredBody};
+use crate::api::connection::server::{ConnectionInfo, RequestHandler};
+use crate::api::errors;
+use crate::api::routing::refusal::{is_grpc, refusal};
+use crate::api::routing::{forwarding, http_endpoints as pages};
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use crate::kv::types::{ApiError, GroupId, NodeId};
+use bytes::Bytes;
+use quorate_engine::cluster::state::ClusterState;
+use quorate_engine::io::biased_select;
+use quorate_engine::transport::Tunnel;
+use quorate_engine::types::url::Url;
+use response::{CountedBody, ResponseFuture};
+use setup::Setup;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::Future;
+use std::sync::{Arc, MutexGuard, PoisonError};
+use tokio::sync::mpsc;
+use tonic::body::Body as TonicBody;
+use tonic::codegen::{Body, StdError, http};
+
+/// A cache for routing requests to keyspaces, valid for one version of the root group's state.
+#[derive(Default)]
+pub(super) struct RouteCache {
+    root: Arc<ClusterState>,
+    /// Host names in the members' client URLs.
+    members: BTreeSet<String>,
+    /// The named keyspaces that were requested recently on this thread, by name.
+    cached: BTreeMap<String, CachedKeyspace>,
+}
+
+/// A named keyspace in the routing cache.
+struct CachedKeyspace {
+    group: GroupId,
+    /// The keyspace's services, created on first use. While they exist, the keyspace cannot be
+    /// evicted from memory.
+    front: Option<Front>,
+    is_used: bool,
+}
+
+/// Where a keyspace is served: on this member, on this member once it has been loaded, or on
+/// another member.
+enum Location {
+    Local(Front),
+    Evicted(GroupId),
+    Remote(NodeId),
+}
+
+impl RequestHandler for Front {
+    type Body = CountedBody;
+    type Future = ResponseFuture;
+
+    fn answer<B>(&self, request: http::Request<B>, via: &ConnectionInfo) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let is_member = |host: &str| self.0.routes().members.contains(host);
+        let relayed =
+            via.is_relayed.then(|| forwarding::read_origin_headers(request.headers(), via));
+        let (named, via) = match &relayed {
+            Some(via) => (Ok(via.keyspace.clone()), via),
+            None => (self.0.setup.naming.named(&request, via, is_member), via),
+        };
+        match named {
+            Ok(None) => self.handle_locally(request, via),
+            Ok(Some(name)) if self.0.node.is_current() || name == DEFAULT_KEYSPACE => {
+                self.route(name, request, via)
+            }
+            Ok(Some(name)) => self.route_when_current(name, request, via.clone()),
+            Err(status) => {
+                ResponseFuture::of(std::future::ready(refusal(is_grpc(&request), &status)))
+            }
+        }
+    }
+
+    fn tunnels(&self) -> Option<mpsc::Receiver<Tunnel>> {
+        self.0.node.tunnels()
+    }
+
+    fn beside(&self) -> impl Future<Output = ()> + Send + 'static {
+        let services = self.0.clone();
+        async move {
+            biased_select! {
+                () = services.node.attend() => {},
+                () = services.prune_routes() => {},
+            }
+        }
+    }
+}
+
+impl Front {
+    /// Looks up where the keyspace `name` is served. A forwarded request is never forwarded again,
+    /// because members may disagree about a keyspace's location.
+    fn find(&self, name: &str, via: &ConnectionInfo) -> Result<Location, ApiError> {
+        let mut routes = self.0.routes();
+        let RouteCache { root, cached, .. } = &mut *routes;
+        if !cached.contains_key(name) {
+            match root.catalogue.find(name).ok_or(ApiError::KeyspaceNotFound)? {
+                GroupId::ROOT => return Ok(Location::Local(self.clone())),
+                group => cached
+                    .insert(name.to_string(), CachedKeyspace { group, front: None, is_used: true }),
+            };
+        }
+        let CachedKeyspace { group, front, is_used } =
+            cached.get_mut(name).expect("the entry exists or was just inserted");
+        *is_used = true;
+        if let Some(host_id) = self.0.node.host_of(*group).filter(|_| !via.is_relayed) {
+            return Ok(Location::Remote(host_id));
+        }
+        if front.is_none() {
+            let of = |node| Front::of(node, Some(name.to_string()), self.0.setup.clone());
+            *front = self.0.node.of_group(*group).map(of);
+        }
+        let evicted = || self.0.node.stats(*group).map(|_| Location::Evicted(*group));
+        front.clone().map(Location::Local).or_else(evicted).ok_or(ApiError::KeyspaceElsewhere)
+    }
+
+    fn route<B>(
+        &self,
+        name: String,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        match self.find(&name, via) {
+            Ok(found) => self.dispatch(found, &name, request, via),
+            Err(_) => self.route_after_wait(name, None, request, via.clone()),
+        }
+    }
+
+    /// Routes a request once the local replica of the root group has caught up. Until then, its
+    /// catalogue of keyspaces may map the name to the wrong keyspace or to the wrong members.
+    fn route_when_current<B>(
+        &self,
+        name: String,
+        request: http::Request<B>,
+        via: ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let (front, in_flight) = (self.clone(), InFlight::new(&via.load, &self.0.setup.counters));
+        ResponseFuture::of(async move {
+            if in_flight.is_over_limit() {
+                return refusal(is_grpc(&request), &in_flight_limits::too_many_requests());
+            }
+            if let Err(why) = front.0.node.wait_current().await {
+                return refusal(is_grpc(&request), &errors::catching_up(&why));
+            }
+            drop(in_flight);
+            front.route(name, request, &via).await.map(TonicBody::new)
+        })
+    }
+
+    /// Waits, then routes the request again. If `evicted` is set, it waits for that group to be
+    /// loaded into memory. Otherwise it waits for a read barrier, which reveals a keyspace that was
+    /// just created through another member.
+    fn route_after_wait<B>(
+        &self,
+        name: String,
+        evicted: Option<GroupId>,
+        request: http::Request<B>,
+        via: ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let front = self.clone();
+        ResponseFuture::of(async move {
+            let node = &front.0.node;
+            let waited = match evicted {
+                Some(group) => Ok(node.load(group).await),
+                None => node.read_barrier().await.map(|()| None),
+            };
+            match front.find(&name, &via) {
+                Ok(Location::Evicted(_)) if evicted.is_some() => {
+                    refusal(is_grpc(&request), &ApiError::Stopped.into())
+                }
+                Ok(found) => front.dispatch(found, &name, request, &via).await.map(TonicBody::new),
+                Err(error) => refusal(is_grpc(&request), &waited.err().unwrap_or(error).into()),
+            }
+        })
+    }
+
+    fn dispatch<B>(
+        &self,
+        found: Location,
+        name: &str,
+        request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let host_id = match found {
+            Location::Local(front) => return front.handle_locally(request, via),
+            Location::Evicted(group) => {
+                return self.route_after_wait(name.to_string(), Some(group), request, via.clone());
+            }
+            Location::Remote(host_id) => host_id,
+        };
+        let Setup { http, counters, relay, .. } = &self.0.setup;
+        let is_rpc = is_grpc(&request) && via.serves.grpc();
+        if !is_rpc && !via.is_secure && http.disallowed_host(&request).is_some() {
+            // The request's host name is not in the whitelist, which applies to all keyspaces. Let
+            // the local handler reject the request instead of forwarding it.
+            return self.handle_locally(request, via);
+        }
+        let in_flight = InFlight::new(&via.load, counters);
+        if in_flight.is_over_limit() {
+            return ResponseFuture::of(std::future::ready(refusal(
+                is_rpc,
+                &in_flight_limits::too_many_requests(),
+            )));
+        }
+        let mut request =
+            request.map(|body| TonicBody::new(MeteredBody::new(body, is_rpc, &via.load, counters)));
+        forwarding::write_origin_headers(request.headers_mut(), name, via);
+        ResponseFuture::of(forwarding::forward(
+            relay.to(&self.0.node, host_id),
+            request,
+            is_rpc,
+            in_flight,
+        ))
+    }
+
+    fn handle_locally<B>(
+        &self,
+        mut request: http::Request<B>,
+        via: &ConnectionInfo,
+    ) -> ResponseFuture
+    where
+        B: Body<Data = Bytes, Error: Into<StdError> + Send> + Send + Unpin + 'static,
+    {
+        let counters = &self.0.setup.counters;
+        if is_grpc(&request) && via.serves.grpc() {
+            if let Some(name) = self.0.certificate(via) {
+                request.extensions_mut().insert(name);
+            }
+            let in_flight = InFlight::new(&via.load, counters);
+            let request = request
+                .map(|body| TonicBody::new(MeteredBody::new(body, true, &via.load, counters)));
+            return self.rpc(request, Some(in_flight));
+        }
+        let request =
+            request.map(|body| TonicBody::new(MeteredBody::new(body, false, &via.load, counters)));
+        ResponseFuture::of(pages::answer(self.clone(), request, via.serves, via.is_secure))
+    }
+}
+
+impl Services {
+    /// Locks the routing cache, and resets it if the root group's state has changed.
+    fn routes(&self) -> MutexGuard<'_, RouteCache> {
+        let (root, routes) = (self.node.cluster_state(), self.routes.lock());
+        let mut routes = routes.unwrap_or_else(PoisonError::into_inner);
+        if !Arc::ptr_eq(&routes.root, &root) {
+            let urls = root.members.values().flat_map(|member| &member.client_urls);
+            let urls = urls.filter_map(|url| Url::parse(url).ok());
+            let members = urls.map(|url| url.host().to_ascii_lowercase()).collect();
+            *routes = RouteCache { root, members, cached: BTreeMap::new() };
+        }
+        routes
+    }
+
+    /// Periodically drops the cached routes of keyspaces that were not used since the last pass, so
+    /// that those keyspaces can be evicted from memory.
+    async fn prune_routes(&self) {
+        loop {
+            self.node.sleep_until(self.node.now() + self.node.eviction_delay()).await;
+            self.routes().cached.retain(|_, cached| std::mem::take(&mut cached.is_used));
+        }
+    }
+
+    /// Returns the user that the client certificate identifies. One CA may sign the certificates of
+    /// all keyspaces, so a named keyspace accepts only a common name of the form `user@keyspace`.
+    fn certificate(&self, via: &ConnectionInfo) -> Option<CertificateName> {
+        let common_name = via.certificate.as_ref()?;
+        let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };
+        let user = common_name.0.strip_suffix(keyspace.as_str())?.strip_suffix('@')?;
+        Some(CertificateName(user.to_string()))
+    }
+}

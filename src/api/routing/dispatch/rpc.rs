@@ -1,0 +1,163 @@
+//! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
+
+use super::{Front, Services};
+use crate::api::admission::authentication::Credentials;
+use crate::api::admission::deadline::Deadline;
+use crate::api::admission::in_flight_limits::InFlight;
+use crate::api::admission::require_leader::needs_leader;
+use crate::api::admission::{authentication, in_flight_limits};
+use crate::api::errors;
+use crate::api::grpc::server::Incoming;
+use crate::api::proto::{etcdserverpb as pb, healthpb, quorate, v3electionpb, v3lockpb};
+use crate::api::routing::rpc_table;
+use crate::api::routing::rpc_table::{RPCS, Rpc};
+use crate::api::services::grpc_health::HealthService;
+use crate::kv::types::ApiError;
+use quorate_engine::io::BoxFuture;
+use response::{Call, ResponseFuture};
+use std::sync::Arc;
+use tonic::Status;
+use tonic::body::Body as TonicBody;
+use tonic::codegen::http;
+
+impl Front {
+    /// Handles one gRPC request: admits it, calls the service and updates the counters. `in_flight`
+    /// counts the request against its connection, and is `None` for requests from the JSON gateway.
+    pub fn rpc(
+        &self,
+        request: http::Request<TonicBody>,
+        in_flight: Option<InFlight>,
+    ) -> ResponseFuture {
+        let services = &self.0;
+        let path = request.uri().path();
+        let found = rpc_table::find(path);
+        let is_over_limit = in_flight.as_ref().is_some_and(InFlight::is_over_limit);
+        let call = found.map(|rpc| {
+            let counters = &services.setup.counters;
+            counters.start(rpc);
+            counters.client(rpc, request.headers().get("client-api-version"));
+            let tracer = services.setup.traces.as_ref();
+            let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
+            let (front, began) = (self.clone(), services.node.now());
+            Call { rpc, front, began, span, is_finished: false, _in_flight: in_flight }
+        });
+        let deadline = Deadline::of(request.headers(), self);
+        let refuse = |status: Status| Box::pin(std::future::ready(status.into_http()));
+        let inner: BoxFuture<_> = match found {
+            _ if is_over_limit => refuse(in_flight_limits::too_many_requests()),
+            Some(rpc) if !services.node.is_current() && RPCS[rpc].needs_state() => {
+                Box::pin(services.clone().call_when_current(rpc, request))
+            }
+            _ => match services.admit(found, path, request.headers()) {
+                Ok(rpc) => Box::pin(services.clone().authenticate_and_call(&RPCS[rpc], request)),
+                Err(status) => refuse(status),
+            },
+        };
+        ResponseFuture { inner, call, deadline, limit: services.message_bytes_max }
+    }
+}
+
+impl Services {
+    /// Runs `admit` and `authenticate_and_call` once this member has caught up, because both depend
+    /// on the applied state.
+    async fn call_when_current(
+        self: Arc<Services>,
+        rpc: usize,
+        request: http::Request<TonicBody>,
+    ) -> http::Response<TonicBody> {
+        if needs_leader(request.headers()) && !self.node.has_leader() {
+            return Status::from(ApiError::NoLeader).into_http();
+        }
+        let caught_up = self.node.wait_current().await.map_err(|why| errors::catching_up(&why));
+        match caught_up
+            .and_then(|()| self.admit(Some(rpc), request.uri().path(), request.headers()))
+        {
+            Ok(rpc) => self.authenticate_and_call(&RPCS[rpc], request).await,
+            Err(status) => status.into_http(),
+        }
+    }
+
+    /// Runs the checks that precede every service, such as for unknown methods, learners and a
+    /// required leader. Returns the RPC's index in `RPCS`.
+    fn admit(
+        &self,
+        rpc: Option<usize>,
+        path: &str,
+        headers: &http::HeaderMap,
+    ) -> Result<usize, Status> {
+        let rpc = rpc.ok_or_else(|| Status::unimplemented(rpc_table::unknown(path)))?;
+        self.node.check_served()?;
+        if RPCS[rpc].of_cluster && !self.node.is_default() {
+            return Err(ApiError::OnlyInDefaultKeyspace.into());
+        }
+        if !RPCS[rpc].on_learner && self.node.is_learner() {
+            let version = headers.get("client-api-version").map(|version| version.as_bytes());
+            return Err(errors::not_for_learners(version));
+        }
+        if let Some(version) = headers.get("client-api-version")
+            && std::str::from_utf8(version.as_bytes()).is_err()
+        {
+            return Err(Status::invalid_argument("etcdserver: invalid client api version"));
+        }
+        if needs_leader(headers) && !self.node.has_leader() {
+            return Err(ApiError::NoLeader.into());
+        }
+        Ok(rpc)
+    }
+
+    /// Authenticates the caller if auth is enabled, applies the keyspace's rate limit, and calls
+    /// the service.
+    async fn authenticate_and_call(
+        self: Arc<Services>,
+        rpc: &Rpc,
+        mut request: http::Request<TonicBody>,
+    ) -> http::Response<TonicBody> {
+        let mut is_paced = rpc.is_paced();
+        // Bidirectional streams authenticate each message themselves.
+        let is_bidi = rpc.kind == rpc_table::Kind::BidiStream;
+        if self.node.auth_enabled() && rpc.access != rpc_table::Access::Open && !is_bidi {
+            let credentials = Credentials::of(request.headers(), request.extensions());
+            match authentication::admit(&self.node, &self.setup.options, rpc.access, &credentials)
+                .await
+            {
+                Ok(Some(user)) => drop(request.extensions_mut().insert(user)),
+                // An anonymous request is rejected later, so it does not count against the rate
+                // limit.
+                Ok(None) => is_paced = false,
+                Err(status) => return status.into_http(),
+            }
+        }
+        if is_paced && let Err(error) = self.node.pace_request().await {
+            return Status::from(error).into_http();
+        }
+        let (method, message_bytes_max) = (rpc.method(), self.message_bytes_max);
+        if method == "Snapshot" {
+            // The Snapshot RPC needs the relay (this thread's channels to other members) to fetch
+            // the keyspaces that are hosted there.
+            request.extensions_mut().insert(self.setup.relay.clone());
+        }
+        let call = Incoming { request, message_bytes_max };
+        match rpc.service() {
+            "etcdserverpb.KV" => pb::kv_server::serve(&self.kv, method, call).await,
+            "etcdserverpb.Watch" => pb::watch_server::serve(&self.watch, method, call).await,
+            "etcdserverpb.Lease" => pb::lease_server::serve(&self.lease, method, call).await,
+            "etcdserverpb.Cluster" => pb::cluster_server::serve(&self.cluster, method, call).await,
+            "etcdserverpb.Maintenance" => {
+                pb::maintenance_server::serve(&self.maintenance, method, call).await
+            }
+            "etcdserverpb.Auth" => pb::auth_server::serve(&self.auth, method, call).await,
+            "v3lockpb.Lock" => v3lockpb::lock_server::serve(&self.lock, method, call).await,
+            "v3electionpb.Election" => {
+                v3electionpb::election_server::serve(&self.election, method, call).await
+            }
+            "grpc.health.v1.Health" => {
+                healthpb::health_server::serve(&HealthService, method, call).await
+            }
+            "quorate.Keyspaces" => {
+                quorate::keyspaces_server::serve(&self.keyspaces, method, call).await
+            }
+            "quorate.Upgrade" => quorate::upgrade_server::serve(&self.upgrade, method, call).await,
+            other => unreachable!("{other} is listed in RPCS and has no service"),
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! What the services of all keyspaces share on one client thread.
+
+use crate::api::admission::tokens::AuthOptions;
+use crate::api::monitoring::traces::Tracer;
+use crate::api::routing::http_options::HttpOptions;
+use crate::api::routing::keyspace_selection::Naming;
+use crate::api::routing::relay::Relay;
+use crate::api::routing::rpc_table::Counters;
+use std::sync::Arc;
+use tokio::sync::Semaphore;
+
+/// The configuration and state that all keyspaces share on one client thread.
+#[derive(Clone)]
+pub struct Setup {
+    pub options: Arc<AuthOptions>,
+    pub counters: Arc<Counters>,
+    /// The counters of all client threads, for `/metrics`.
+    pub shards: Arc<[Arc<Counters>]>,
+    pub http: Arc<HttpOptions>,
+    pub naming: Arc<Naming>,
+    pub traces: Option<Tracer>,
+    pub relay: Arc<Relay>,
+    /// Allows one `/metrics` request at a time. Rendering the page is slow, so a client that sends
+    /// many such requests could otherwise starve the thread's other connections.
+    pub metrics_turn: Arc<Semaphore>,
+}
+
+impl Setup {
+    /// Creates a setup whose remaining fields have their default values.
+    pub fn new(
+        options: Arc<AuthOptions>,
+        counters: Arc<Counters>,
+        shards: Arc<[Arc<Counters>]>,
+    ) -> Setup {
+        let metrics_turn = Arc::new(Semaphore::new(1));
+        let (http, naming) = (Arc::default(), Arc::default());
+        Setup {
+            options,
+            counters,
+            shards,
+            http,
+            naming,
+            traces: None,
+            relay: Arc::default(),
+            metrics_turn,
+        }
+    }
+}
