@@ -1,5 +1,6 @@
 //! Client listeners and connections, and the threads that serve them.
 
 pub(crate) mod authority_rewriter;
+mod counted_stream;
 pub(crate) mod port_kinds;
 pub mod server;

@@ -8,8 +8,8 @@ use crate::kv::types::command::RangeRequest;
 /// A range read that apply has deferred, with the state that it must see.
 #[derive(Clone, Debug)]
 pub struct DeferredRange {
-    pub(super) reads: TreeReader,
-    pub(super) request: RangeRequest,
+    reads: TreeReader,
+    request: RangeRequest,
 }
 
 impl DeferredRange {

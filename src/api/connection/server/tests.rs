@@ -1,4 +1,5 @@
 use super::*;
+use crate::api::connection::counted_stream::{WRITE_BUFFER_BYTES, YIELD_BYTES};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream as Socket;
 

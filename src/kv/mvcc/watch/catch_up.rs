@@ -1,8 +1,9 @@
 //! Catches up unsynced watchers from the stored history (the feed). Several watchers share each
 //! read.
 
-use super::hub::{EventRefs, Hub, Picked, StreamId, WatchOut, refs_bytes, refs_for};
+use super::hub::{Hub, refs_bytes, refs_for};
 use super::index::WatcherKey;
+use super::messages::{EventRefs, Picked, StreamId, WatchOut};
 use crate::kv::mvcc::error::ReadError;
 use crate::kv::mvcc::view::KeyspaceView;
 use crate::kv::types::{ApiError, StorageError};

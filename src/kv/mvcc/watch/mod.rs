@@ -35,10 +35,10 @@
 mod catch_up;
 mod hub;
 mod index;
+mod messages;
 
 #[cfg(test)]
 mod tests;
 
-pub use hub::{
-    CreateRequest, EventRefs, Filters, Hub, HubCounts, Picked, StreamId, WatchOut, WatchRefusal,
-};
+pub use hub::{Hub, HubCounts};
+pub use messages::{CreateRequest, EventRefs, Filters, Picked, StreamId, WatchOut, WatchRefusal};
