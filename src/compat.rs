@@ -421,7 +421,8 @@ pub mod paths {
         pub mod lanes {
             pub use crate::compat::wrappers::{LogLane, StateLane, StoreLane, run};
             pub use crate::member::long_reads::{
-                InTurns, Lent, LongReadQueue as Lanes, Patience, Place, TURN_STEPS,
+                HeldResponse as Lent, LongReadQueue as Lanes, ReadPermit as Place,
+                ResponseTimeouts as Patience, SLICE_STEPS as TURN_STEPS, SlicedWork as InTurns,
             };
             pub mod log {
                 pub use crate::compat::wrappers::LogLane;
@@ -430,8 +431,9 @@ pub mod paths {
             pub mod long {
                 pub use crate::compat::wrappers::run;
                 pub use crate::member::long_reads::{
-                    InTurns, Job, LaneCounters, Lent, LongReadQueue as Lanes, Patience, Place,
-                    TURN_STEPS,
+                    HeldResponse as Lent, Job, LongReadCounters as LaneCounters,
+                    LongReadQueue as Lanes, ReadPermit as Place, ResponseTimeouts as Patience,
+                    SLICE_STEPS as TURN_STEPS, SlicedWork as InTurns,
                 };
             }
             pub mod state {
@@ -824,6 +826,50 @@ impl crate::kv::mvcc::watch::Hub {
 
 impl crate::member::NodeHandle {
     #[doc(hidden)]
+    #[deprecated(note = "use `run_wake_queue`")]
+    pub async fn attend(&self) {
+        self.run_wake_queue().await
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `with_wake_queue`")]
+    pub fn of_thread(&self) -> crate::member::NodeHandle {
+        self.with_wake_queue()
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `unused_file_bytes`")]
+    pub fn spare_bytes(&self) -> u64 {
+        self.unused_file_bytes()
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `core_iterations`")]
+    pub fn turns(&self) -> u64 {
+        self.core_iterations()
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `hold_response`")]
+    pub fn lend<T: Send + 'static>(
+        &self,
+        what: T,
+        patience: crate::member::long_reads::ResponseTimeouts,
+    ) -> crate::member::long_reads::HeldResponse<T> {
+        self.hold_response(what, patience)
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `run_in_slices`")]
+    pub fn in_turns<T: Send + 'static>(
+        &self,
+        work: impl FnMut() -> Option<T> + Send + 'static,
+    ) -> crate::member::long_reads::SlicedWork<T> {
+        self.run_in_slices(work)
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `acquire_read_permit`")]
+    pub async fn place(
+        &self,
+    ) -> Result<crate::member::long_reads::ReadPermit, crate::kv::types::ApiError> {
+        self.acquire_read_permit().await
+    }
+    #[doc(hidden)]
     #[deprecated(note = "use `stats`")]
     pub fn figures(&self, b: crate::kv::types::GroupId) -> Option<crate::member::GroupStats> {
         Self::stats(self, b)
@@ -847,6 +893,129 @@ impl crate::member::NodeHandle {
     #[deprecated(note = "use `logger`")]
     pub fn telling(&self) -> &crate::telemetry::logger::EventLogger {
         Self::logger(self)
+    }
+}
+
+impl crate::member::long_reads::LongReadQueue {
+    #[doc(hidden)]
+    #[deprecated(note = "use `has_held_responses`")]
+    pub fn has_lent(&self) -> bool {
+        self.has_held_responses()
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `expire_stalled`")]
+    pub fn let_go(&self, now: quorate_engine::io::Mono) {
+        self.expire_stalled(now)
+    }
+}
+
+impl crate::member::WatchStream {
+    #[doc(hidden)]
+    #[deprecated(note = "use `take_ready`")]
+    pub fn said(&self) -> Vec<crate::kv::mvcc::watch::WatchOut> {
+        self.take_ready()
+    }
+}
+
+impl crate::kv::compactor::Compactor {
+    #[doc(hidden)]
+    #[deprecated(note = "use `poll`")]
+    pub fn look(
+        &mut self,
+        now_ms: u64,
+        revision: i64,
+        compacted: i64,
+        leads: bool,
+    ) -> Option<Progress> {
+        self.poll(now_ms, revision, compacted, leads)
+    }
+}
+
+impl crate::kv::lessor::Lessor {
+    #[doc(hidden)]
+    #[deprecated(note = "use `release_lost_revocations`")]
+    pub fn settle(
+        &mut self,
+        applied: crate::kv::types::LogIndex,
+        last: crate::kv::types::LogIndex,
+        is_open: impl Fn(u64) -> bool,
+    ) {
+        self.release_lost_revocations(applied, last, is_open)
+    }
+}
+
+impl crate::kv::mvcc::KeyspaceView {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_fully_restored`")]
+    pub fn is_whole(&self, was_made_to_load: bool) -> bool {
+        self.is_fully_restored(was_made_to_load)
+    }
+}
+
+impl crate::telemetry::metrics::Metrics {
+    #[doc(hidden)]
+    #[deprecated(note = "use `write_to`")]
+    pub fn tell(
+        &self,
+        page: &mut crate::telemetry::metrics::Page,
+        local: crate::kv::types::NodeId,
+        now: &std::collections::BTreeMap<
+            crate::kv::types::NodeId,
+            quorate_engine::runtime::peers::PeerNow,
+        >,
+        lanes: &crate::member::long_reads::LongReadQueue,
+    ) {
+        self.write_to(page, local, now, lanes)
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `count_checkpoint_bytes`")]
+    pub fn saved(&self, written: quorate_engine::apply::checkpoint::Causes) {
+        self.count_checkpoint_bytes(written)
+    }
+}
+
+impl crate::telemetry::logger::EventLogger {
+    #[doc(hidden)]
+    #[deprecated(note = "use `defragment_started`")]
+    pub fn defragments(&self, path: &std::path::Path, sizes: quorate_storage::btree::Sizes) {
+        self.defragment_started(path, sizes)
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "use `raft_event`")]
+    pub fn note(&self, group: crate::kv::types::GroupId, note: &quorate_raft::Note) {
+        self.raft_event(group, note)
+    }
+}
+
+impl crate::api::routing::rpc_table::Rpc {
+    #[doc(hidden)]
+    #[deprecated(note = "use `is_rate_limited`")]
+    pub fn is_paced(&self) -> bool {
+        self.is_rate_limited()
+    }
+}
+
+impl crate::api::routing::rpc_table::Counters {
+    #[doc(hidden)]
+    #[deprecated(note = "use `count_client_version`")]
+    pub fn client(&self, rpc: usize, version: Option<&tonic::codegen::http::HeaderValue>) {
+        self.count_client_version(rpc, version)
+    }
+}
+
+impl crate::api::routing::dispatch::Front {
+    #[doc(hidden)]
+    #[deprecated(note = "use `metrics_permit`")]
+    pub async fn metrics_turn(&self) -> tokio::sync::SemaphorePermit<'_> {
+        self.metrics_permit().await
+    }
+}
+
+impl crate::api::connection::server::Serves {
+    #[doc(hidden)]
+    #[deprecated(note = "use `serves_path`")]
+    pub fn page(self, path: &str) -> bool {
+        self.serves_path(path)
     }
 }
 

@@ -34,7 +34,7 @@ pub struct LoadChunks<'a> {
 impl Snapshot {
     /// Returns the chunks of `group`'s history up to revision `until`. Leases and users are
     /// included as they were when the snapshot was taken.
-    pub fn pieces(
+    pub fn chunks(
         &self,
         group: GroupId,
         until: Option<i64>,
@@ -49,7 +49,7 @@ impl Snapshot {
             return Err(RestoreError::NoSource(why));
         }
         let bucket = bucket_of(group, "key");
-        let mut pieces = LoadChunks {
+        let mut chunks = LoadChunks {
             snapshot: self,
             cursor: self.reader.bucket(bucket.as_bytes()).map_err(damaged)?,
             bucket,
@@ -60,9 +60,9 @@ impl Snapshot {
             end: Some(End { compact_revision, skip_revisions, users: self.users(group)?.rows() }),
             number: 0,
         };
-        pieces.leases.extend(self.leases(group)?.iter().map(|lease| (lease.id, lease.ttl_seconds)));
-        pieces.read_version()?;
-        Ok(pieces)
+        chunks.leases.extend(self.leases(group)?.iter().map(|lease| (lease.id, lease.ttl_seconds)));
+        chunks.read_version()?;
+        Ok(chunks)
     }
 }
 

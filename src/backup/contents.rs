@@ -156,7 +156,7 @@ impl Contents {
             removed = root.removed.iter().copied().collect();
             for &group in listed.keys() {
                 let view = view(&node.of_group(group).ok_or(ApiError::KeyspaceElsewhere)?)?;
-                if !view.is_whole(root.catalogue.groups[&group].load.is_some()) {
+                if !view.is_fully_restored(root.catalogue.groups[&group].load.is_some()) {
                     return Err(ApiError::KeyspaceLoading);
                 }
                 groups.push((group, view));

@@ -182,7 +182,7 @@ impl Snapshot {
         &self,
         group: GroupId,
         store: &Store,
-        after: After<'_>,
+        after: LaterChanges<'_>,
     ) -> Result<Keyspace, RestoreError> {
         let bucket = |name: &str| bucket_of(group, name);
         let (compact_revision, compaction_pending) = self.compaction(group)?;
@@ -335,12 +335,12 @@ impl RestoreSource for Snapshot {
 
 /// The batches of changes after a snapshot. They are read lazily, because together they may be far
 /// larger than memory.
-pub type After<'a> = Box<dyn Iterator<Item = Result<Changes, RestoreError>> + 'a>;
+pub type LaterChanges<'a> = Box<dyn Iterator<Item = Result<Changes, RestoreError>> + 'a>;
 
 /// A snapshot plus later changes, which restores to the revision of the last change.
 pub struct Series<'a> {
     pub base: Snapshot,
-    pub after: After<'a>,
+    pub after: LaterChanges<'a>,
 }
 
 impl RestoreSource for Series<'_> {

@@ -213,7 +213,7 @@ impl Follower<'_> {
         }
     }
 
-    fn liveness(&self, change: impl FnOnce(&mut super::journal::Liveness)) {
+    fn liveness(&self, change: impl FnOnce(&mut super::journal::FollowerStatus)) {
         self.shared.journal(|journal, _| journal.liveness.get_mut(&self.id).map(change));
     }
 

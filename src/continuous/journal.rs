@@ -58,7 +58,7 @@ pub struct KeyspaceStatus {
 
 /// In-memory status of the task that backs up one keyspace. It is not written to the backup.
 #[derive(Debug, Default)]
-pub struct Liveness {
+pub struct FollowerStatus {
     /// Start time of the last probe (a poll of the server's revision) that the backup has caught up
     /// with.
     pub probed: Mono,
@@ -95,7 +95,7 @@ pub struct Journal {
     pub cluster_id: u64,
     /// The current state, with all pending records applied.
     pub state: State,
-    pub liveness: BTreeMap<u64, Liveness>,
+    pub liveness: BTreeMap<u64, FollowerStatus>,
     /// Sequence number of the segment that will hold the pending records.
     pub sequence: u64,
     pub pending_bytes: usize,
@@ -137,7 +137,7 @@ impl Journal {
         Journal {
             history,
             cluster_id,
-            liveness: state.keyspaces.keys().map(|id| (*id, Liveness::default())).collect(),
+            liveness: state.keyspaces.keys().map(|id| (*id, FollowerStatus::default())).collect(),
             checkpoint: Some(state.clone()),
             state,
             sequence,
@@ -214,7 +214,11 @@ impl Journal {
             self.record(id, Entry::Settings(settings), now);
             if !self.liveness.contains_key(&id) {
                 let confirmed_ms = self.stamp(now).saturating_sub(1);
-                let new = Liveness { probed: listed_before, confirmed_ms, ..Liveness::default() };
+                let new = FollowerStatus {
+                    probed: listed_before,
+                    confirmed_ms,
+                    ..FollowerStatus::default()
+                };
                 self.liveness.insert(id, new);
                 if !was_covered {
                     let reason = "the keyspace has no base snapshot yet".to_string();
@@ -236,7 +240,7 @@ impl Journal {
         }
         let had_failed =
             liveness.failures > 0 || liveness.confirmed_ms > 0 && liveness.problem.is_some();
-        *liveness = Liveness { probed, confirmed_ms: time_ms, ..Liveness::default() };
+        *liveness = FollowerStatus { probed, confirmed_ms: time_ms, ..FollowerStatus::default() };
         let keyspace = &self.state.keyspaces[&id];
         if let Some(stall) = &keyspace.stall {
             if had_failed && stall.since_ms > 0 {
@@ -287,7 +291,7 @@ impl Journal {
     /// Marks as stalled every keyspace whose backup has not been confirmed as up to date within
     /// `TOLERANCE`.
     pub fn expire(&mut self, now: Now) {
-        let is_expired = |it: &Liveness| now.mono - it.probed > TOLERANCE;
+        let is_expired = |it: &FollowerStatus| now.mono - it.probed > TOLERANCE;
         // When the whole cluster is unreachable, stall all keyspaces together, so that their last
         // states can be restored together.
         let is_unreachable = self.liveness.values().all(|it| it.failures > 0);
@@ -303,7 +307,7 @@ impl Journal {
         }
     }
 
-    pub fn stall(&mut self, is_stalled: impl Fn(&Liveness) -> bool, now: Now) {
+    pub fn stall(&mut self, is_stalled: impl Fn(&FollowerStatus) -> bool, now: Now) {
         let stalled = self.liveness.iter().filter(|(_, liveness)| is_stalled(liveness));
         for id in stalled.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.stall_one(id, now);

@@ -295,7 +295,7 @@ impl Source {
 
     /// Returns whether all revisions before `revision` have been compacted. Always false unless the
     /// protocol is `Protocol::Etcd`.
-    pub async fn is_oldest(&self, revision: i64) -> Result<bool, Status> {
+    pub async fn is_compact_revision(&self, revision: i64) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd || revision <= 1 {
             return Ok(false);
         }

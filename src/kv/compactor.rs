@@ -50,7 +50,7 @@ impl Compactor {
 
     /// Samples the newest revision, and returns the compaction to propose now, if any. `compacted`
     /// is the last compacted revision. Always returns `None` unless `leads` is set.
-    pub fn look(
+    pub fn poll(
         &mut self,
         now_ms: u64,
         revision: i64,
@@ -124,7 +124,7 @@ pub(super) fn compact_history(core: &mut Core, group: GroupId) {
     // When the retention changes, update the compactor instead of replacing it. It keeps its
     // revision samples, so a shorter retention can take effect without collecting new ones.
     compactor.retention = retention;
-    let Some(progress) = compactor.look(now, state.revision, state.compacted, leads) else {
+    let Some(progress) = compactor.poll(now, state.revision, state.compacted, leads) else {
         return;
     };
     core.emit(Effect::Extension(KvEffect::AutoCompaction(group, progress)));
@@ -145,7 +145,7 @@ mod tests {
         let mut compactor = Compactor::new(retention);
         let (mut compacted, mut all) = (-1, Vec::new());
         for now_ms in (0..=until_ms).step_by(step_ms as usize) {
-            let looked = compactor.look(now_ms, now_ms as i64, compacted, true);
+            let looked = compactor.poll(now_ms, now_ms as i64, compacted, true);
             if let Some(Progress { revision, .. }) = looked {
                 all.push((now_ms, revision));
                 compacted = revision;
@@ -181,17 +181,17 @@ mod tests {
     fn a_new_leader_goes_on_at_once_and_nothing_is_compacted_twice() {
         let mut compactor = Compactor::new(Retention::Time { ms: 1_000 });
         for now_ms in (0..5_000).step_by(100) {
-            assert_eq!(compactor.look(now_ms, 7, -1, false), None);
+            assert_eq!(compactor.poll(now_ms, 7, -1, false), None);
         }
         let retention = Retention::Time { ms: 1_000 };
         let started = Progress { retention, revision: 7, took_ms: None };
-        assert_eq!(compactor.look(5_000, 9, -1, true), Some(started));
+        assert_eq!(compactor.poll(5_000, 9, -1, true), Some(started));
         // The proposal is lost, so the compactor retries one interval later.
-        assert_eq!(compactor.look(5_900, 9, -1, true), None);
-        assert!(compactor.look(6_000, 9, -1, true).is_some());
+        assert_eq!(compactor.poll(5_900, 9, -1, true), None);
+        assert!(compactor.poll(6_000, 9, -1, true).is_some());
         assert_eq!(compactor.compacted(6_100, 3), None, "somebody else's");
         let completed = Progress { retention, revision: 9, took_ms: Some(200) };
         assert_eq!(compactor.compacted(6_200, 9), Some(completed));
-        assert_eq!(compactor.look(8_000, 9, 9, true), None, "nothing is new");
+        assert_eq!(compactor.poll(8_000, 9, 9, true), None, "nothing is new");
     }
 }

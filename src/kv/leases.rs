@@ -303,7 +303,7 @@ pub(super) fn expire(core: &mut Core, group: GroupId) {
     }
     // Move the lessor out of the core temporarily, so that the closure below can borrow the core.
     let mut lessor = std::mem::take(&mut leases(core, group).lessor);
-    lessor.settle(leader.applied, last, |seq| core.is_pending(seq));
+    lessor.release_lost_revocations(leader.applied, last, |seq| core.is_pending(seq));
     let ids = lessor.expired(core.now_ms());
     leases(core, group).lessor = lessor;
     if ids.is_empty() {

@@ -248,7 +248,12 @@ impl Lessor {
     /// Finds proposed revocations that were lost, so that `expired` returns their leases again.
     /// `is_open(seq)` says whether proposal `seq` may still reach the Raft log. `last` is the last
     /// log index, and `applied` is the last index whose lease changes this lessor has received.
-    pub fn settle(&mut self, applied: LogIndex, last: LogIndex, is_open: impl Fn(u64) -> bool) {
+    pub fn release_lost_revocations(
+        &mut self,
+        applied: LogIndex,
+        last: LogIndex,
+        is_open: impl Fn(u64) -> bool,
+    ) {
         let leases = &mut self.leases;
         self.revokes.retain_mut(|revoke| {
             if revoke.not_after.is_none() && !is_open(revoke.seq) {
@@ -296,7 +301,7 @@ mod tests {
         assert_eq!(lessor.renew(ID, 15_002), Renewal::Ending);
         assert!(lessor.expired(15_500).is_empty());
         // The request has ended without revoking the lease.
-        lessor.settle(LogIndex(4), LogIndex(4), |_| false);
+        lessor.release_lost_revocations(LogIndex(4), LogIndex(4), |_| false);
         assert_eq!(lessor.expired(18_001), [ID]);
         lessor.revoking(vec![ID], 2);
         lessor.changed(LeaseChange::Revoked { id: ID }, 18_002);
@@ -312,14 +317,14 @@ mod tests {
         lessor.revoking(vec![ID], 1);
         // Apply lags behind the log, which has the revocation at index 7 and a new grant at index
         // 8.
-        lessor.settle(LogIndex(3), LogIndex(7), |seq| seq == 1);
-        lessor.settle(LogIndex(3), LogIndex(9), |_| false);
+        lessor.release_lost_revocations(LogIndex(3), LogIndex(7), |seq| seq == 1);
+        lessor.release_lost_revocations(LogIndex(3), LogIndex(9), |_| false);
         assert!(lessor.expired(60_000).is_empty(), "the request is given up, the log has it");
-        lessor.settle(LogIndex(8), LogIndex(12), |_| false);
+        lessor.release_lost_revocations(LogIndex(8), LogIndex(12), |_| false);
         assert!(lessor.expired(60_500).is_empty(), "nor while the log is applied");
         lessor.changed(LeaseChange::Revoked { id: ID }, 61_000);
         granted(&mut lessor, 61_000);
-        lessor.settle(LogIndex(9), LogIndex(12), |_| false);
+        lessor.release_lost_revocations(LogIndex(9), LogIndex(12), |_| false);
         assert!(lessor.expired(71_000).is_empty());
         assert_eq!(lessor.expired(71_001), [ID]);
     }

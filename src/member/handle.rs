@@ -83,8 +83,8 @@ impl NodeHandle {
         NodeHandle { shared, slot, wake_queue: None }
     }
     /// Returns a handle with its own wake-up queue, so that one client thread's requests and watch
-    /// streams are woken in batches. That thread must run `attend`.
-    pub fn of_thread(&self) -> NodeHandle {
+    /// streams are woken in batches. That thread must run `run_wake_queue`.
+    pub fn with_wake_queue(&self) -> NodeHandle {
         NodeHandle { wake_queue: Some(Arc::default()), ..self.clone() }
     }
     /// Returns a handle to another keyspace, or `None` if that keyspace is evicted from memory or
@@ -112,11 +112,11 @@ impl NodeHandle {
     pub fn eviction_counts(&self) -> (usize, u64) {
         (self.shared.slots().len(), self.shared.frontend.metrics.folds.load(Ordering::Relaxed))
     }
-    pub(super) fn share(&self) -> Option<&KeyspaceLimiter> {
+    pub(super) fn limiter(&self) -> Option<&KeyspaceLimiter> {
         self.slot.frontend.limiter.as_ref()
     }
     /// Returns the bytes of the store file that no keyspace uses.
-    pub fn spare_bytes(&self) -> u64 {
+    pub fn unused_file_bytes(&self) -> u64 {
         let pressure = *lock(&self.shared.pressure);
         pressure.file_bytes.saturating_sub(pressure.in_use_bytes)
     }
@@ -146,7 +146,7 @@ impl NodeHandle {
         if !self.has_state() {
             return Err(ApiError::KeyspaceElsewhere);
         }
-        if !self.view().is_whole(listed.load.is_some()) {
+        if !self.view().is_fully_restored(listed.load.is_some()) {
             return Err(ApiError::KeyspaceLoading);
         }
         self.slot.frontend.is_loaded.store(true, Ordering::Release);
@@ -182,10 +182,12 @@ impl NodeHandle {
         self.peers()?.tunnels()
     }
     /// Runs forever, and delivers queued wake-ups to the requests and watch streams on this
-    /// handle's thread. Panics unless the handle comes from `of_thread`.
-    pub async fn attend(&self) {
-        wake_queue::attend(self.wake_queue.as_ref().expect("the handle comes from `of_thread`"))
-            .await;
+    /// handle's thread. Panics unless the handle comes from `with_wake_queue`.
+    pub async fn run_wake_queue(&self) {
+        wake_queue::attend(
+            self.wake_queue.as_ref().expect("the handle comes from `with_wake_queue`"),
+        )
+        .await;
     }
     /// Returns the configured limits on client requests.
     pub fn limits(&self) -> RequestLimits {
@@ -208,7 +210,7 @@ impl NodeHandle {
         self.slot.term().0
     }
     /// Returns the number of iterations of the core's loop. It stops growing if the core is stuck.
-    pub fn turns(&self) -> u64 {
+    pub fn core_iterations(&self) -> u64 {
         self.shared.turns.load(Ordering::Relaxed)
     }
     /// Returns whether this member knows a leader of the group.
@@ -259,7 +261,7 @@ impl NodeHandle {
     /// Adds the member's metrics to `page`.
     pub fn metrics(&self, page: &mut Page) {
         let peers = self.shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
-        self.shared.frontend.metrics.tell(
+        self.shared.frontend.metrics.write_to(
             page,
             self.shared.node,
             &peers,
@@ -276,13 +278,13 @@ impl NodeHandle {
     }
 
     /// Queues `action` and waits for the response. Fails immediately if the queue is full.
-    async fn ask(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
-        let _place = match self.share() {
-            Some(share) => Some(
-                share
+    async fn request(&self, action: impl FnOnce(Token) -> Action) -> Result<Answer, ApiError> {
+        let _place = match self.limiter() {
+            Some(limiter) => Some(
+                limiter
                     .request_permits
                     .try_acquire()
-                    .map_err(|_| share.refuse(ApiError::TooManyRequests))?,
+                    .map_err(|_| limiter.refuse(ApiError::TooManyRequests))?,
             ),
             None => None,
         };
@@ -301,15 +303,15 @@ impl NodeHandle {
         caller: Option<Caller>,
         command: Command,
     ) -> Result<Committed, ApiError> {
-        let _writing = match self.share() {
-            Some(share) => {
-                Some(Box::pin(self.admit_command(share, caller.is_some(), &command)).await?)
+        let _writing = match self.limiter() {
+            Some(limiter) => {
+                Some(Box::pin(self.admit_command(limiter, caller.is_some(), &command)).await?)
             }
             None => None,
         };
         let group = self.slot.group;
         let action = |token| Action::Propose { group, token, command: Request { caller, command } };
-        match self.ask(action).await {
+        match self.request(action).await {
             Ok(Answer::Applied { response, .. }) => Ok(response),
             Ok(other) => unreachable!("a proposal was answered with {other:?}"),
             Err(error) => {
@@ -321,7 +323,7 @@ impl NodeHandle {
 
     /// Proposes a command to the root group and waits until this member has applied it.
     pub async fn propose_cluster(&self, command: ClusterCommand) -> Result<ClusterReply, ApiError> {
-        match self.ask(|token| Action::ProposeCluster { token, command }).await? {
+        match self.request(|token| Action::ProposeCluster { token, command }).await? {
             Answer::Root { reply, .. } => Ok(reply),
             other => unreachable!("a proposal to the root was answered with {other:?}"),
         }
@@ -346,7 +348,7 @@ impl NodeHandle {
         }
         let clock = &self.shared.io.clock;
         let began = clock.now();
-        let outcome = self.ask(|token| Action::Read { group, token }).await.map(drop);
+        let outcome = self.request(|token| Action::Read { group, token }).await.map(drop);
         self.shared.frontend.metrics.read_index(clock.now() - began, outcome.is_ok());
         outcome
     }
@@ -355,7 +357,7 @@ impl NodeHandle {
     /// administrative operations.
     pub async fn read_barrier_in_any_phase(&self) -> Result<(), ApiError> {
         let group = self.slot.group;
-        self.ask(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
+        self.request(|token| Action::ReadInAnyPhase { group, token }).await.map(drop)
     }
 
     /// Returns a read-only snapshot of the keyspace's newest applied state.
@@ -450,7 +452,9 @@ impl NodeHandle {
     pub async fn keep_alive(&self, lease: LeaseId) -> Result<i64, ApiError> {
         let group = self.slot.group;
         match self
-            .ask(|token| Action::Extension(KvAction::Lease { group, token, lease, renew: true }))
+            .request(|token| {
+                Action::Extension(KvAction::Lease { group, token, lease, renew: true })
+            })
             .await?
         {
             Answer::Extension(KvAnswer::KeptAlive { ttl_seconds }) => {
@@ -467,7 +471,9 @@ impl NodeHandle {
     pub async fn lease_time_to_live(&self, lease: LeaseId) -> Result<LeaseTtl, ApiError> {
         let group = self.slot.group;
         match self
-            .ask(|token| Action::Extension(KvAction::Lease { group, token, lease, renew: false }))
+            .request(|token| {
+                Action::Extension(KvAction::Lease { group, token, lease, renew: false })
+            })
             .await?
         {
             Answer::Extension(KvAnswer::LeaseTtl { granted_seconds, remaining_seconds }) => {
@@ -499,7 +505,7 @@ impl NodeHandle {
         &self,
         change: MembershipChange,
     ) -> Result<(Option<Member>, Vec<Member>), ApiError> {
-        match self.ask(|token| Action::Membership { token, change }).await? {
+        match self.request(|token| Action::Membership { token, change }).await? {
             Answer::Members { member, members } => Ok((member, members)),
             other => unreachable!("a change of the membership was answered with {other:?}"),
         }
@@ -529,7 +535,7 @@ impl NodeHandle {
         &self,
         action: fn(Token) -> Action,
     ) -> Result<UpgradeStatus, ApiError> {
-        match self.ask(action).await? {
+        match self.request(action).await? {
             Answer::Upgrade(status) => Ok(*status),
             other => unreachable!("a question about the upgrade was answered with {other:?}"),
         }
@@ -538,13 +544,13 @@ impl NodeHandle {
     /// Transfers the group's leadership to `target`. This member must be the leader.
     pub async fn move_leader(&self, target: NodeId) -> Result<(), ApiError> {
         let group = self.slot.group;
-        self.ask(|token| Action::Transfer { group, token, to: target }).await.map(drop)
+        self.request(|token| Action::Transfer { group, token, to: target }).await.map(drop)
     }
 
     /// Returns the store file's free pages to the file system, and waits until that is done.
     /// Returns `false` without doing anything if a defragmentation is already running.
     pub async fn defragment(&self) -> Result<bool, ApiError> {
-        match self.ask(|token| Action::Defragment { token }).await? {
+        match self.request(|token| Action::Defragment { token }).await? {
             Answer::Defragmented { began } => Ok(began),
             other => unreachable!("a defragmentation was answered with {other:?}"),
         }

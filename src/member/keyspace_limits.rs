@@ -151,10 +151,10 @@ impl TokenBucket {
 impl NodeHandle {
     /// Waits until the keyspace's rates allow one more request.
     pub async fn pace_request(&self) -> Result<(), ApiError> {
-        let Some(share) = self.share() else { return Ok(()) };
+        let Some(limiter) = self.limiter() else { return Ok(()) };
         let now = self.now();
-        let at = lock(&share.rates).request(now);
-        let at = at.ok_or_else(|| share.refuse(ApiError::TooManyRequests))?;
+        let at = lock(&limiter.rates).request(now);
+        let at = at.ok_or_else(|| limiter.refuse(ApiError::TooManyRequests))?;
         if at > now {
             self.sleep_until(at).await;
         }
@@ -164,16 +164,16 @@ impl NodeHandle {
     /// Charges `bytes` to the keyspace's rate limit. Returns the time until which the caller must
     /// wait, if it must.
     pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
-        let share = self.share()?;
+        let limiter = self.limiter()?;
         let now = self.now();
-        Some(lock(&share.rates).bytes(now, bytes)).filter(|at| *at > now)
+        Some(lock(&limiter.rates).bytes(now, bytes)).filter(|at| *at > now)
     }
 
     /// Enforces the key, lease and metadata limits on a command, then waits for the byte rate limit
     /// and for write permits.
     pub(super) async fn admit_command<'a>(
         &self,
-        share: &'a KeyspaceLimiter,
+        limiter: &'a KeyspaceLimiter,
         has_caller: bool,
         command: &Command,
     ) -> Result<SemaphorePermit<'a>, ApiError> {
@@ -181,20 +181,20 @@ impl NodeHandle {
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
         // Reject an unauthenticated write now. Apply would reject it with the same error, but by
         // then it would have used the keyspace's rate limit and the member's shared resources.
-        if is_write && !has_caller && self.auth_enabled() && share.is_limited() {
+        if is_write && !has_caller && self.auth_enabled() && limiter.is_limited() {
             return Err(ApiError::UserEmpty);
         }
         if let Command::LeaseGrant { .. } = command
-            && share.is_reached(Limit::Leases, || self.view().lease_count())
+            && limiter.is_reached(Limit::Leases, || self.view().lease_count())
         {
-            return Err(share.refuse(ApiError::TooManyLeases));
+            return Err(limiter.refuse(ApiError::TooManyLeases));
         }
-        let limits = lock(&share.rates).limits.clone();
+        let limits = lock(&limiter.rates).limits.clone();
         if let Some(most) = limits.of(Limit::Keys) {
             let view = self.view();
             let new = view.new_keys(command).map_err(|error| self.read_failed(error.into()))?;
             if new > 0 && view.live_keys() + new > most {
-                return Err(share.refuse(ApiError::TooManyKeys));
+                return Err(limiter.refuse(ApiError::TooManyKeys));
             }
         }
         let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
@@ -207,9 +207,9 @@ impl NodeHandle {
             encode_command(command, &mut encoded);
             cost = cost.max(encoded.len() as u64);
         }
-        let too_many = || share.refuse(ApiError::TooManyRequests);
+        let too_many = || limiter.refuse(ApiError::TooManyRequests);
         if cost > 0 {
-            let at = lock(&share.rates).write(now, cost).ok_or_else(too_many)?;
+            let at = lock(&limiter.rates).write(now, cost).ok_or_else(too_many)?;
             if at > now {
                 self.sleep_until(at).await;
             }
@@ -218,17 +218,17 @@ impl NodeHandle {
         // few, a command that adds users, roles or alarms takes a large share of the write permits.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
-        let permit = match share.write_permits.try_acquire_many(bytes) {
+        let permit = match limiter.write_permits.try_acquire_many(bytes) {
             Ok(permit) => permit,
             Err(_) => {
                 let (clock, permit) =
-                    (&*self.shared.io.clock, share.write_permits.acquire_many(bytes));
+                    (&*self.shared.io.clock, limiter.write_permits.acquire_many(bytes));
                 let permit = until(clock, self.now() + WRITING_WAIT_MAX, permit).await;
                 permit.and_then(Result::ok).ok_or_else(too_many)?
             }
         };
         if adds_meta && self.view().meta_bytes() + cost > META_BYTES_MAX {
-            return Err(share.refuse(ApiError::TooManyUsers));
+            return Err(limiter.refuse(ApiError::TooManyUsers));
         }
         Ok(permit)
     }
@@ -236,8 +236,8 @@ impl NodeHandle {
     /// Fails if the keyspace has reached its watcher limit on this member.
     pub fn check_watchers(&self) -> Result<(), ApiError> {
         let watchers = || lock(&self.slot.frontend.watches).limited_watcher_count() as u64;
-        let full = self.share().filter(|share| share.is_reached(Limit::Watchers, watchers));
-        full.map_or(Ok(()), |share| Err(share.refuse(ApiError::TooManyWatchers)))
+        let full = self.limiter().filter(|limiter| limiter.is_reached(Limit::Watchers, watchers));
+        full.map_or(Ok(()), |limiter| Err(limiter.refuse(ApiError::TooManyWatchers)))
     }
 }
 

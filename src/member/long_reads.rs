@@ -13,7 +13,7 @@
 //!
 //! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
 //! `PERMIT_WAIT` for a permit. Others fail with "too many requests". If a client stalls or takes
-//! too long (`Patience`), its read releases the permit and the pinned pages. The read is suspended
+//! too long (`ResponseTimeouts`), its read releases the permit and the pinned pages. The read is suspended
 //! if it can resume in a later view, and aborted otherwise. In-memory sorts share a budget of
 //! `ORDER_BYTES_MAX`.
 //!
@@ -35,14 +35,14 @@ use std::time::Duration;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, oneshot};
 
 /// Number of steps in one time slice. A step takes about 0.5 µs.
-pub const TURN_STEPS: usize = 1_000;
+pub const SLICE_STEPS: usize = 1_000;
 /// Maximum time that a long read waits for a permit.
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 
 /// Timeouts for a slow client of a streamed response. Until they expire, the response holds a read
 /// snapshot, which pins pages of the store.
 #[derive(Clone, Copy, Debug)]
-pub struct Patience {
+pub struct ResponseTimeouts {
     /// Maximum time without the client reading anything.
     idle: Duration,
     /// The idle timeout that applies instead of `idle` while other long reads are waiting to start.
@@ -52,16 +52,16 @@ pub struct Patience {
     total: Duration,
 }
 
-impl Patience {
+impl ResponseTimeouts {
     /// Timeouts for ordinary responses.
-    pub const ANSWER: Patience = Patience {
+    pub const ANSWER: ResponseTimeouts = ResponseTimeouts {
         idle: Duration::from_secs(60),
         idle_while_contended: Duration::from_secs(2),
         total: Duration::from_secs(10 * 60),
     };
     /// Longer timeouts for backups, because the client may have a slow disk and must start over if
     /// the stream is cut.
-    pub const BACKUP: Patience = Patience {
+    pub const BACKUP: ResponseTimeouts = ResponseTimeouts {
         idle: Duration::from_secs(60),
         idle_while_contended: Duration::from_secs(30),
         total: Duration::from_secs(6 * 60 * 60),
@@ -105,13 +105,13 @@ pub struct LongReadQueue {
     permits: Arc<Semaphore>,
     waiting: AtomicUsize,
     order_bytes: AtomicUsize,
-    lent: Mutex<Vec<Weak<dyn Expire>>>,
-    pub counters: LaneCounters,
+    held: Mutex<Vec<Weak<dyn Expire>>>,
+    pub counters: LongReadCounters,
 }
 
 /// Monotonic counters of the long-read worker, for metrics.
 #[derive(Debug, Default)]
-pub struct LaneCounters {
+pub struct LongReadCounters {
     pub turns: AtomicU64,
     pub refused: AtomicU64,
     /// Number of responses aborted because the client did not read them in time.
@@ -126,8 +126,8 @@ impl Default for LongReadQueue {
             permits: Arc::new(Semaphore::new(LONG_READS_MAX)),
             waiting: AtomicUsize::new(0),
             order_bytes: AtomicUsize::new(0),
-            lent: Mutex::default(),
-            counters: LaneCounters::default(),
+            held: Mutex::default(),
+            counters: LongReadCounters::default(),
         }
     }
 }
@@ -150,46 +150,46 @@ impl LongReadQueue {
     }
 
     /// Returns whether any streamed response is being checked for timeouts (see
-    /// `NodeHandle::lend`). A finished response still counts until the next `let_go`.
-    pub fn has_lent(&self) -> bool {
-        !lock(&self.lent).is_empty()
+    /// `NodeHandle::hold_response`). A finished response still counts until the next `expire_stalled`.
+    pub fn has_held_responses(&self) -> bool {
+        !lock(&self.held).is_empty()
     }
 
     /// Suspends or aborts the responses whose clients have exceeded their timeouts. Called
     /// periodically.
-    pub fn let_go(&self, now: Mono) {
-        let lent: Vec<_> = {
-            let mut lent = lock(&self.lent);
-            lent.retain(|lent| lent.strong_count() > 0);
-            lent.iter().filter_map(Weak::upgrade).collect()
+    pub fn expire_stalled(&self, now: Mono) {
+        let held: Vec<_> = {
+            let mut held = lock(&self.held);
+            held.retain(|held| held.strong_count() > 0);
+            held.iter().filter_map(Weak::upgrade).collect()
         };
         let is_contended = self.waiting.load(Ordering::Relaxed) > 0;
-        let abandoned = lent.iter().filter(|lent| lent.let_go(now, is_contended)).count();
+        let abandoned = held.iter().filter(|held| held.expire_stalled(now, is_contended)).count();
         self.counters.abandoned.fetch_add(abandoned as u64, Ordering::Relaxed);
     }
 }
 
 /// Runs the jobs round-robin, one time slice each, until the member stops.
 pub async fn run(shared: Arc<Shared>) {
-    let lanes = &shared.frontend.long_reads;
+    let reads = &shared.frontend.long_reads;
     while !shared.is_stopping() {
-        let job = lock(&lanes.queue).pop();
+        let job = lock(&reads.queue).pop();
         let Some((group, mut job)) = job else {
             biased_select! {
                 () = shared.stopping() => {},
-                () = lanes.filled.notified() => {},
+                () = reads.filled.notified() => {},
             }
             continue;
         };
-        lanes.counters.turns.fetch_add(1, Ordering::Relaxed);
+        reads.counters.turns.fetch_add(1, Ordering::Relaxed);
         if !job() {
-            lock(&lanes.queue).push(group, job);
+            lock(&reads.queue).push(group, job);
         }
         // Yield, because in the simulator all tasks share this thread.
         yield_now().await;
     }
     let jobs = {
-        let mut queue = lock(&lanes.queue);
+        let mut queue = lock(&reads.queue);
         queue.is_closed = true;
         std::mem::take(&mut queue.jobs)
     };
@@ -198,34 +198,34 @@ pub async fn run(shared: Arc<Shared>) {
 }
 
 /// A permit to run one long read. Dropping it releases the permit.
-pub struct Place {
+pub struct ReadPermit {
     shared: Arc<Shared>,
     /// The member-wide permit and, for a named keyspace, the keyspace's own.
     _permits: (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>),
     order_bytes: usize,
 }
 
-impl Place {
+impl ReadPermit {
     /// Records how much memory this read uses for sorting. Fails if all reads together then exceed
     /// `ORDER_BYTES_MAX`.
     pub fn set_order_bytes(&mut self, bytes: usize) -> Result<(), ApiError> {
         if bytes == self.order_bytes {
             return Ok(());
         }
-        let lanes = &self.shared.frontend.long_reads;
-        lanes.order_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let before = lanes.order_bytes.fetch_sub(self.order_bytes, Ordering::Relaxed);
+        let reads = &self.shared.frontend.long_reads;
+        reads.order_bytes.fetch_add(bytes, Ordering::Relaxed);
+        let before = reads.order_bytes.fetch_sub(self.order_bytes, Ordering::Relaxed);
         let all = before - self.order_bytes;
         self.order_bytes = bytes;
         if all > ORDER_BYTES_MAX {
-            lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
+            reads.counters.refused.fetch_add(1, Ordering::Relaxed);
             return Err(ApiError::TooManyRequests);
         }
         Ok(())
     }
 }
 
-impl Drop for Place {
+impl Drop for ReadPermit {
     fn drop(&mut self) {
         self.shared.frontend.long_reads.order_bytes.fetch_sub(self.order_bytes, Ordering::Relaxed);
     }
@@ -233,25 +233,28 @@ impl Drop for Place {
 
 impl NodeHandle {
     /// Waits for a permit to run a long read. Permits are granted in FIFO order.
-    pub async fn place(&self) -> Result<Place, ApiError> {
-        let lanes = &self.shared.frontend.long_reads;
+    pub async fn acquire_read_permit(&self) -> Result<ReadPermit, ApiError> {
+        let reads = &self.shared.frontend.long_reads;
         let refused = || {
-            lanes.counters.refused.fetch_add(1, Ordering::Relaxed);
+            reads.counters.refused.fetch_add(1, Ordering::Relaxed);
             ApiError::TooManyRequests
         };
         let own = self.keyspace_permit().await?;
-        let place =
-            |permit| Place { shared: self.shared.clone(), _permits: (permit, own), order_bytes: 0 };
-        if let Ok(permit) = lanes.permits.clone().try_acquire_owned() {
+        let place = |permit| ReadPermit {
+            shared: self.shared.clone(),
+            _permits: (permit, own),
+            order_bytes: 0,
+        };
+        if let Ok(permit) = reads.permits.clone().try_acquire_owned() {
             return Ok(place(permit));
         }
-        lanes.waiting.fetch_add(1, Ordering::Relaxed);
-        let _waiting = WaitingGuard(&lanes.waiting);
-        if lanes.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
+        reads.waiting.fetch_add(1, Ordering::Relaxed);
+        let _waiting = WaitingGuard(&reads.waiting);
+        if reads.waiting.load(Ordering::Relaxed) > LONG_READS_WAITING_MAX {
             return Err(refused());
         }
         let clock = &self.shared.io.clock;
-        let permit = lanes.permits.clone().acquire_owned();
+        let permit = reads.permits.clone().acquire_owned();
         match until(&**clock, clock.now() + PERMIT_WAIT, permit).await {
             Some(Ok(permit)) => Ok(place(permit)),
             Some(Err(_)) => Err(ApiError::Stopped),
@@ -262,14 +265,14 @@ impl NodeHandle {
     /// Waits for one of a named keyspace's own long-read permits. Returns `None` for the default
     /// keyspace.
     async fn keyspace_permit(&self) -> Result<Option<OwnedSemaphorePermit>, ApiError> {
-        let Some(share) = self.share() else { return Ok(None) };
-        let refused = || share.refuse(ApiError::TooManyRequests);
-        let _waiting = share.read_queue_permits.try_acquire().map_err(|_| refused())?;
-        let (clock, permit) = (&self.shared.io.clock, share.read_permits.clone().acquire_owned());
+        let Some(limiter) = self.limiter() else { return Ok(None) };
+        let refused = || limiter.refuse(ApiError::TooManyRequests);
+        let _waiting = limiter.read_queue_permits.try_acquire().map_err(|_| refused())?;
+        let (clock, permit) = (&self.shared.io.clock, limiter.read_permits.clone().acquire_owned());
         until(&**clock, clock.now() + PERMIT_WAIT, permit).await.map(Result::ok).ok_or_else(refused)
     }
 
-    /// Returns the member's disk, for work that runs on the long-read worker (`in_turns`).
+    /// Returns the member's disk, for work that runs on the long-read worker (`run_in_slices`).
     pub fn disk(&self) -> Arc<dyn Disk> {
         self.shared.io.disk.clone()
     }
@@ -277,10 +280,10 @@ impl NodeHandle {
     /// Calls `work` on the long-read worker, once per time slice, until it returns a value. The
     /// work starts without the future being polled, and dropping the future cancels it before the
     /// next slice.
-    pub fn in_turns<T: Send + 'static>(
+    pub fn run_in_slices<T: Send + 'static>(
         &self,
         mut work: impl FnMut() -> Option<T> + Send + 'static,
-    ) -> InTurns<T> {
+    ) -> SlicedWork<T> {
         let (sender, receiver) = oneshot::channel();
         let mut sender = Some(sender);
         self.shared.frontend.long_reads.add(
@@ -296,39 +299,43 @@ impl NodeHandle {
                 true
             }),
         );
-        InTurns(receiver)
+        SlicedWork(receiver)
     }
 
-    /// Stores `what`, the state of a streamed response, while the response waits for its client to
-    /// read the next chunk. Drops that state if the client exceeds a timeout in `patience`.
-    pub fn lend<T: Send + 'static>(&self, what: T, patience: Patience) -> Lent<T> {
-        self.lend_suspendable(what, patience, |_| None)
-    }
-
-    /// Like `lend`, but on a timeout `suspend` converts the value to a form that pins no pages of
-    /// the store, which is then kept indefinitely.
-    pub fn lend_suspendable<T: Send + 'static>(
+    /// Stores `state`, the state of a streamed response, while the response waits for its client to
+    /// read the next chunk. Drops that state if the client exceeds a timeout in `timeouts`.
+    pub fn hold_response<T: Send + 'static>(
         &self,
-        what: T,
-        patience: Patience,
+        state: T,
+        timeouts: ResponseTimeouts,
+    ) -> HeldResponse<T> {
+        self.hold_suspendable_response(state, timeouts, |_| None)
+    }
+
+    /// Like `hold_response`, but on a timeout `suspend` converts the value to a form that pins no pages of
+    /// the store, which is then kept indefinitely.
+    pub fn hold_suspendable_response<T: Send + 'static>(
+        &self,
+        state: T,
+        timeouts: ResponseTimeouts,
         suspend: fn(T) -> Option<T>,
-    ) -> Lent<T> {
+    ) -> HeldResponse<T> {
         let now = self.now();
-        let queue = self.share().map(|share| share.read_queue_permits.clone());
+        let queue = self.limiter().map(|limiter| limiter.read_queue_permits.clone());
         let kept =
-            Kept { what: Some(what), patience, suspend, queue, began: Some(now), touched: now };
-        let lent = Arc::new(Mutex::new(kept));
-        let weak: Weak<Mutex<Kept<T>>> = Arc::downgrade(&lent);
-        lock(&self.shared.frontend.long_reads.lent).push(weak);
+            Kept { state: Some(state), timeouts, suspend, queue, began: Some(now), touched: now };
+        let held = Arc::new(Mutex::new(kept));
+        let weak: Weak<Mutex<Kept<T>>> = Arc::downgrade(&held);
+        lock(&self.shared.frontend.long_reads.held).push(weak);
         self.shared.frontend.upkeep.notify_one();
-        Lent(lent)
+        HeldResponse(held)
     }
 }
 
-/// The future result of `NodeHandle::in_turns`.
-pub struct InTurns<T>(oneshot::Receiver<T>);
+/// The future result of `NodeHandle::run_in_slices`.
+pub struct SlicedWork<T>(oneshot::Receiver<T>);
 
-impl<T> Future for InTurns<T> {
+impl<T> Future for SlicedWork<T> {
     type Output = Result<T, ApiError>;
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         Pin::new(&mut self.0).poll(context).map_err(|_| ApiError::Stopped)
@@ -345,31 +352,31 @@ impl Drop for WaitingGuard<'_> {
 }
 
 /// The state of a streamed response, held for as long as the client keeps reading.
-pub struct Lent<T>(Arc<Mutex<Kept<T>>>);
+pub struct HeldResponse<T>(Arc<Mutex<Kept<T>>>);
 
 struct Kept<T> {
-    what: Option<T>,
-    patience: Patience,
+    state: Option<T>,
+    timeouts: ResponseTimeouts,
     suspend: fn(T) -> Option<T>,
     /// A named keyspace's `read_queue_permits`, which show whether more of its reads are waiting to
     /// start. `None` for the default keyspace.
     queue: Option<Arc<Semaphore>>,
-    /// The time since which `what` has pinned pages of the store; `None` while it is suspended.
+    /// The time since which `state` has pinned pages of the store; `None` while it is suspended.
     began: Option<Mono>,
     touched: Mono,
 }
 
-impl<T> Lent<T> {
+impl<T> HeldResponse<T> {
     /// Takes the value out to produce the next chunk. Returns `None` if it was dropped after a
     /// timeout.
     pub fn take(&self) -> Option<T> {
-        lock(&self.0).what.take()
+        lock(&self.0).state.take()
     }
     /// Stores the response's state until the client asks for the next chunk, and restarts the idle
     /// timeout.
-    pub fn put(&self, what: T, now: Mono) {
+    pub fn put(&self, state: T, now: Mono) {
         let mut kept = lock(&self.0);
-        (kept.what, kept.touched) = (Some(what), now);
+        (kept.state, kept.touched) = (Some(state), now);
         kept.began.get_or_insert(now);
     }
 }
@@ -377,21 +384,21 @@ impl<T> Lent<T> {
 trait Expire: Send + Sync {
     /// Suspends a streamed response whose client has timed out, or aborts it if it cannot be
     /// suspended. Returns true if the response was aborted.
-    fn let_go(&self, now: Mono, is_contended: bool) -> bool;
+    fn expire_stalled(&self, now: Mono, is_contended: bool) -> bool;
 }
 
 impl<T: Send> Expire for Mutex<Kept<T>> {
-    fn let_go(&self, now: Mono, is_contended: bool) -> bool {
+    fn expire_stalled(&self, now: Mono, is_contended: bool) -> bool {
         let mut kept = lock(self);
         let Some(began) = kept.began else { return false };
-        let Patience { idle, idle_while_contended, total } = kept.patience;
+        let ResponseTimeouts { idle, idle_while_contended, total } = kept.timeouts;
         let has_queue =
             kept.queue.as_ref().is_some_and(|it| it.available_permits() < WAITING_READS_MAX);
         let idle = if is_contended || has_queue { idle_while_contended } else { idle };
         let is_expired = now.since(kept.touched) > idle || now.since(began) > total;
-        let Some(what) = kept.what.take_if(|_| is_expired) else { return false };
-        (kept.what, kept.began) = ((kept.suspend)(what), None);
-        kept.what.is_none()
+        let Some(state) = kept.state.take_if(|_| is_expired) else { return false };
+        (kept.state, kept.began) = ((kept.suspend)(state), None);
+        kept.state.is_none()
     }
 }
 

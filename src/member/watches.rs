@@ -276,7 +276,7 @@ impl WatchStream {
     }
 
     /// Takes the messages that are ready to send, in order, without waiting.
-    pub fn said(&self) -> Vec<WatchOut> {
+    pub fn take_ready(&self) -> Vec<WatchOut> {
         self.with_hub(|hub| hub.take(self.id, TAKE_BYTES))
     }
 
@@ -288,9 +288,9 @@ impl WatchStream {
                 return None;
             }
             // Waiting first is safe: the waker is notified whenever messages arrive, and again if
-            // some are still queued after `said` has taken a batch.
+            // some are still queued after `take_ready` has taken a batch.
             self.waker.notified().await;
-            let out = self.said();
+            let out = self.take_ready();
             if !out.is_empty() {
                 return Some(out);
             }
@@ -314,14 +314,14 @@ pub(super) async fn watch_upkeep(shared: Arc<Shared>) {
     let clock = shared.io.clock.clone();
     while !shared.is_stopping() {
         lock(&shared.frontend.watched).retain(|_, slot| lock(&slot.frontend.watches).has_streams());
-        let is_idle =
-            !shared.frontend.long_reads.has_lent() && lock(&shared.frontend.watched).is_empty();
+        let is_idle = !shared.frontend.long_reads.has_held_responses()
+            && lock(&shared.frontend.watched).is_empty();
         biased_select! {
             () = shared.stopping() => return,
             () = shared.frontend.upkeep.notified(), if is_idle => {},
             () = clock.sleep_until(clock.now() + WATCH_UPKEEP), if !is_idle => {},
         }
-        shared.frontend.long_reads.let_go(clock.now());
+        shared.frontend.long_reads.expire_stalled(clock.now());
         let watched: Vec<_> = lock(&shared.frontend.watched).values().cloned().collect();
         for slot in watched {
             catch_up(&shared, slot);

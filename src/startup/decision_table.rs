@@ -117,7 +117,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
             format!("{dir} is an etcd data directory without member/snap/db"),
             format!("put the missing database file back; if the file is lost, {REPLACE}"),
         ),
-        (StoreFile::OneLevelUp, _) => refuse(
+        (StoreFile::DataDirIsMemberDir, _) => refuse(
             RefusalKind::WrongLevel,
             format!(
                 "--data-dir is one level too deep: there is no {dir}/member/snap/db, but there is \

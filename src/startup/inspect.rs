@@ -55,7 +55,7 @@ pub(super) enum StoreFile {
     EtcdSnapshotsOnly,
     /// There is no store, but the data directory itself looks like a `member` directory, so
     /// `--data-dir` should name its parent.
-    OneLevelUp,
+    DataDirIsMemberDir,
     /// A restore, or a conversion of etcd's files, has not completed.
     Restoring,
     Quorate,
@@ -201,7 +201,7 @@ fn store_file(
         {
             StoreFile::EtcdSnapshotsOnly
         } else if disk.exists(&data_dir.join("snap/db")).unwrap_or(false) {
-            StoreFile::OneLevelUp
+            StoreFile::DataDirIsMemberDir
         } else {
             StoreFile::Absent
         };

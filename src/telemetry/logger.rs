@@ -227,7 +227,7 @@ impl EventLogger {
 
     /// Logs a Raft event. Events that explain leader changes or need attention are logged at *info*
     /// or above, and the others at *debug*.
-    pub fn note(&self, group: GroupId, note: &Note) {
+    pub fn raft_event(&self, group: GroupId, note: &Note) {
         let me = self.node;
         match note {
             Note::Campaign { term, pre: true } => {
@@ -498,7 +498,7 @@ impl EventLogger {
     }
 
     /// Logs the start of a defragmentation.
-    pub fn defragments(&self, path: &Path, sizes: Sizes) {
+    pub fn defragment_started(&self, path: &Path, sizes: Sizes) {
         tracing::info!(
             path = %path.display(),
             "current-db-size-bytes" = sizes.file_bytes,

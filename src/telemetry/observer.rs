@@ -51,7 +51,7 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
 fn report_event(shared: &Shared, event: LogEvent) {
     let (metrics, logger) = (&shared.frontend.metrics, &shared.frontend.logger);
     match event {
-        LogEvent::Note(group, note) => logger.note(group, &note),
+        LogEvent::Note(group, note) => logger.raft_event(group, &note),
         LogEvent::Difference(group, found) => logger.difference(group, &found),
         LogEvent::Cluster(news) => logger.cluster_event(&news),
 
@@ -82,7 +82,7 @@ fn report_event(shared: &Shared, event: LogEvent) {
         }
         LogEvent::Installed { group, meta } => logger.snapshot_applied(group, &meta),
         LogEvent::Saved(written) => {
-            metrics.saved(written);
+            metrics.count_checkpoint_bytes(written);
             tracing::debug!(?written, "checkpoint completed");
         }
         LogEvent::Compacted(done) => {
@@ -93,7 +93,7 @@ fn report_event(shared: &Shared, event: LogEvent) {
         }
         LogEvent::Defragments { path, sizes } => {
             metrics.defragments.store(1, Ordering::Relaxed);
-            logger.defragments(&path, sizes);
+            logger.defragment_started(&path, sizes);
         }
         LogEvent::Defragmented { path, done, took_ms } => {
             let took = Duration::from_millis(took_ms);

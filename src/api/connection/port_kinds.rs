@@ -24,7 +24,7 @@ impl Serves {
 
     /// Returns whether this kind of port serves the HTTP path. On a peer port, `peer_port_response`
     /// handles its own paths first.
-    pub fn page(self, path: &str) -> bool {
+    pub fn serves_path(self, path: &str) -> bool {
         let status = path.starts_with("/health")
             || path.starts_with("/livez")
             || path.starts_with("/readyz")
@@ -181,8 +181,16 @@ mod tests {
     #[test]
     fn a_port_serves_what_it_is_for() {
         assert!(Serves::Everything.grpc() && !Serves::Status.grpc() && !Serves::Http.grpc());
-        assert!(Serves::Status.page("/health") && Serves::Status.page("/readyz/data_corruption"));
-        assert!(!Serves::Status.page("/v3/kv/range") && !Serves::Grpc.page("/health"));
-        assert!(Serves::Strangers.page("/version") && !Serves::Strangers.page("/v3/kv/put"));
+        assert!(
+            Serves::Status.serves_path("/health")
+                && Serves::Status.serves_path("/readyz/data_corruption")
+        );
+        assert!(
+            !Serves::Status.serves_path("/v3/kv/range") && !Serves::Grpc.serves_path("/health")
+        );
+        assert!(
+            Serves::Strangers.serves_path("/version")
+                && !Serves::Strangers.serves_path("/v3/kv/put")
+        );
     }
 }

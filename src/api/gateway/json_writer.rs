@@ -225,7 +225,7 @@ mod tests {
 
     /// Checks that the writer supports every field of every response type.
     #[test]
-    fn answers_have_no_field_of_another_kind() {
+    fn writer_supports_every_response_field() {
         let mut left: Vec<_> = routes::all().map(|route| route.output.clone()).collect();
         let mut seen = std::collections::BTreeSet::new();
         while let Some(kind) = left.pop() {

@@ -337,7 +337,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
             page.value(name, &[("grpc_code", *code_name), method, service, kind], count);
         }
     }
-    handling(page, shards);
+    latency_histograms(page, shards);
     clients(page, shards);
     let succeeded = |path: &str| -> u64 {
         let rpc = rpc_table::find(path).expect("an RPC of the table");
@@ -391,7 +391,7 @@ pub fn grpc(page: &mut Page, shards: &[Arc<Counters>]) {
 }
 
 /// Writes the RPC latency histograms, if timing is enabled.
-fn handling(page: &mut Page, shards: &[Arc<Counters>]) {
+fn latency_histograms(page: &mut Page, shards: &[Arc<Counters>]) {
     let threads = || shards.iter().filter_map(|shard| shard.timing());
     if threads().next().is_none() {
         return;

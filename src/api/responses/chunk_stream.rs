@@ -5,7 +5,7 @@
 
 use super::step_stream::unfold;
 use crate::member::NodeHandle;
-use crate::member::long_reads::{Lent, Patience};
+use crate::member::long_reads::{HeldResponse, ResponseTimeouts};
 use std::future::Future;
 use tonic::Status;
 use tonic::codegen::BoxStream;
@@ -17,7 +17,7 @@ pub type NextChunk<P, R> = Result<Option<(P, R)>, Status>;
 pub fn chunk_stream<P, R, F, Fut>(
     node: &NodeHandle,
     state: R,
-    timeouts: Patience,
+    timeouts: ResponseTimeouts,
     make: F,
 ) -> BoxStream<P>
 where
@@ -34,7 +34,7 @@ where
 pub fn suspendable_chunk_stream<P, R, F, Fut>(
     node: &NodeHandle,
     state: R,
-    timeouts: Patience,
+    timeouts: ResponseTimeouts,
     suspend: fn(R) -> Option<R>,
     make: F,
 ) -> BoxStream<P>
@@ -44,9 +44,9 @@ where
     F: Fn(NodeHandle, R) -> Fut + Copy + Send + Unpin + 'static,
     Fut: Future<Output = NextChunk<P, R>> + Send + 'static,
 {
-    let lent = node.lend_suspendable(state, timeouts, suspend);
+    let lent = node.hold_suspendable_response(state, timeouts, suspend);
     let node = node.clone();
-    let step = move |lent: Option<Lent<R>>| {
+    let step = move |lent: Option<HeldResponse<R>>| {
         let node = node.clone();
         async move {
             let lent = lent?;

@@ -18,7 +18,7 @@ use crate::api::proto::etcdserverpb as pb;
 use crate::kv::mvcc::RangeRead;
 use crate::kv::types::reply::{ReplyOp, TxnReply};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{Patience, Place, TURN_STEPS};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS};
 use bytes::{BufMut, Bytes, BytesMut};
 use http_body::{Body, Frame};
 use prost::Message;
@@ -130,7 +130,7 @@ impl ResponsePlan {
     pub fn respond<T: Default>(
         mut self,
         node: &NodeHandle,
-        place: Place,
+        permit: ReadPermit,
     ) -> Result<Response<T>, Status> {
         let Ok(len) = u32::try_from(self.len) else {
             return Err(Status::resource_exhausted(format!(
@@ -142,11 +142,11 @@ impl ResponsePlan {
         prefix.put_u8(0);
         prefix.put_u32(len);
         self.parts.push_front(Part::Bytes(prefix.freeze()));
-        let remaining = Remaining { parts: self.parts, place: Some(place) };
+        let remaining = Remaining { parts: self.parts, permit: Some(permit) };
         let chunks = suspendable_chunk_stream(
             node,
             remaining,
-            Patience::ANSWER,
+            ResponseTimeouts::ANSWER,
             Remaining::suspend,
             next_chunk,
         );
@@ -172,7 +172,7 @@ struct Remaining {
     parts: VecDeque<Part>,
     /// The permit that counts this response against the limit on concurrent long reads. It is
     /// `None` while the response is suspended.
-    place: Option<Place>,
+    permit: Option<ReadPermit>,
 }
 
 impl Remaining {
@@ -181,7 +181,7 @@ impl Remaining {
             Part::Entries(tag, read) => Some(Part::Entries(tag, read.suspend()?)),
             bytes => Some(bytes),
         });
-        Some(Remaining { parts: parts.collect::<Option<_>>()?, place: None })
+        Some(Remaining { parts: parts.collect::<Option<_>>()?, permit: None })
     }
 }
 
@@ -197,13 +197,13 @@ async fn next_chunk(node: NodeHandle, mut remaining: Remaining) -> NextChunk<Byt
             Some(Part::Bytes(bytes)) => return Ok(Some((bytes, remaining))),
             Some(Part::Entries(tag, read)) => (tag, read),
         };
-        if remaining.place.is_none() {
-            remaining.place = Some(node.place().await?);
+        if remaining.permit.is_none() {
+            remaining.permit = Some(node.acquire_read_permit().await?);
         }
         let read = read.resume(&node)?;
         let (mut read, mut out) = (Some(read), BytesMut::with_capacity(CHUNK_BYTES + 4096));
-        let encoded = node.in_turns(move || {
-            let totals = read.as_mut()?.advance(&mut { TURN_STEPS }, &mut |found| {
+        let encoded = node.run_in_slices(move || {
+            let totals = read.as_mut()?.advance(&mut { SLICE_STEPS }, &mut |found| {
                 put_entry(tag, &found.key_value()?, &mut out);
                 Ok(if out.len() < CHUNK_BYTES { 1 } else { usize::MAX })
             });

@@ -10,7 +10,7 @@ use crate::kv::mvcc::{RangeRead, ReadError, SuspendedRead, Totals, TxnRead};
 use crate::kv::types::reply::{KeyValue, RangeReply, TxnReply};
 use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{Place, TURN_STEPS};
+use crate::member::long_reads::{ReadPermit, SLICE_STEPS};
 
 /// A read's time slice is a budget of steps. Each key costs one step, plus one for every
 /// `STEP_BYTES` bytes of its value, which take about as long to copy.
@@ -56,7 +56,7 @@ impl Paused {
 pub enum Ranges {
     Buffered(Vec<RangeReply>),
     /// The ranges are too large to buffer, and must be streamed.
-    Streamed(Vec<Measured>, Place),
+    Streamed(Vec<Measured>, ReadPermit),
 }
 
 fn collect(
@@ -93,7 +93,7 @@ pub fn try_read_inline(
 /// Reads the ranges of one request, moving to the long-read worker if they take too long.
 pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
     let failed = |error| node.read_failed(error);
-    let mut steps = TURN_STEPS;
+    let mut steps = SLICE_STEPS;
     let mut replies = Vec::with_capacity(reads.len());
     for read in &mut reads {
         match try_read_inline(read, &mut steps).map_err(|error| failed(error.into()))? {
@@ -105,16 +105,17 @@ pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Rang
         return Ok(Ranges::Buffered(replies));
     }
     drop(replies);
-    let place = node.place().await?;
-    let mut measuring = Some(Measuring::new(reads, place));
-    let measured = node.in_turns(move || Measuring::advance(&mut measuring).transpose()).await?;
-    let (measured, place) = measured.map_err(failed)?;
+    let permit = node.acquire_read_permit().await?;
+    let mut measuring = Some(Measuring::new(reads, permit));
+    let measured =
+        node.run_in_slices(move || Measuring::advance(&mut measuring).transpose()).await?;
+    let (measured, permit) = measured.map_err(failed)?;
     if measured.iter().map(|range| range.bytes).sum::<usize>() > BUFFERED_BYTES_MAX {
-        return Ok(Ranges::Streamed(measured, place));
+        return Ok(Ranges::Streamed(measured, permit));
     }
     let mut collecting =
         Collecting { remaining: measured.into_iter(), current: None, replies: Vec::new() };
-    let replies = node.in_turns(move || collecting.advance().transpose()).await?;
+    let replies = node.run_in_slices(move || collecting.advance().transpose()).await?;
     replies.map(Ranges::Buffered).map_err(|error| failed(error.into()))
 }
 
@@ -125,11 +126,11 @@ pub async fn txn(
     mut txn: TxnRead,
 ) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
     let failed = |error| node.read_failed(error);
-    if let Some(read) = txn.advance(TURN_STEPS).map_err(failed)? {
+    if let Some(read) = txn.advance(SLICE_STEPS).map_err(failed)? {
         return Ok(read);
     }
-    let _place = node.place().await?;
-    node.in_turns(move || txn.advance(TURN_STEPS).transpose()).await?.map_err(failed)
+    let _place = node.acquire_read_permit().await?;
+    node.run_in_slices(move || txn.advance(SLICE_STEPS).transpose()).await?.map_err(failed)
 }
 
 /// Like `ranges`, for callers whose results are known to be small.
@@ -145,7 +146,7 @@ pub async fn small_ranges(
 
 /// Measures the encoded size of ranges, one time slice at a time.
 struct Measuring {
-    place: Place,
+    permit: ReadPermit,
     remaining: std::vec::IntoIter<RangeRead>,
     /// The range being measured, and its encoded size so far.
     current: Option<(RangeRead, usize)>,
@@ -155,10 +156,10 @@ struct Measuring {
 }
 
 impl Measuring {
-    fn new(mut reads: Vec<RangeRead>, place: Place) -> Measuring {
+    fn new(mut reads: Vec<RangeRead>, permit: ReadPermit) -> Measuring {
         reads.iter_mut().for_each(RangeRead::rewind);
         Measuring {
-            place,
+            permit,
             remaining: reads.into_iter(),
             current: None,
             sorted_bytes: 0,
@@ -166,18 +167,20 @@ impl Measuring {
         }
     }
 
-    fn advance(slot: &mut Option<Measuring>) -> Result<Option<(Vec<Measured>, Place)>, ReadError> {
+    fn advance(
+        slot: &mut Option<Measuring>,
+    ) -> Result<Option<(Vec<Measured>, ReadPermit)>, ReadError> {
         let Some(this) = slot else { return Ok(None) };
         let next = || this.remaining.next().map(|read| (read, 0));
         let Some((mut read, mut bytes)) = this.current.take().or_else(next) else {
-            return Ok(slot.take().map(|this| (this.done, this.place)));
+            return Ok(slot.take().map(|this| (this.done, this.permit)));
         };
-        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
+        let totals = read.advance(&mut { SLICE_STEPS }, &mut |found| {
             let (kv, value_len) = found.without_value()?;
             bytes += entry_len(&kv, value_len);
             Ok(1)
         })?;
-        this.place.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
+        this.permit.set_order_bytes(this.sorted_bytes + read.held_bytes())?;
         match totals {
             None => this.current = Some((read, bytes)),
             Some(totals) => {
@@ -203,7 +206,7 @@ impl Collecting {
         let Some((mut read, mut kvs)) = self.current.take().or_else(next) else {
             return Ok(Some(std::mem::take(&mut self.replies)));
         };
-        match collect(&mut read, &mut { TURN_STEPS }, &mut kvs)? {
+        match collect(&mut read, &mut { SLICE_STEPS }, &mut kvs)? {
             None => self.current = Some((read, kvs)),
             Some(totals) => self.replies.push(reply(kvs, totals)),
         }

@@ -61,7 +61,7 @@ struct Services {
 impl Front {
     /// Creates the services of the default keyspace. Call it once per client thread.
     pub fn new(node: &NodeHandle, setup: Setup) -> Front {
-        Front::of(node.of_thread(), None, setup)
+        Front::of(node.with_wake_queue(), None, setup)
     }
 
     /// Calls `Server::start` with `Front` as the handler. `Server::start` is generic, so it is
@@ -109,7 +109,7 @@ impl Front {
         &self.0.setup.http
     }
     /// Waits until the caller may render `/metrics`. Each thread renders one page at a time.
-    pub async fn metrics_turn(&self) -> SemaphorePermit<'_> {
+    pub async fn metrics_permit(&self) -> SemaphorePermit<'_> {
         let turn =
             self.0.setup.metrics_turn.acquire().await.expect("the semaphore is never closed");
         yield_to_other_connections().await;

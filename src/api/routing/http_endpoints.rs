@@ -56,7 +56,7 @@ pub async fn answer(
     let origin = options.origin(request.headers());
     let mut response = if request.method() == Method::OPTIONS {
         Response::new(Body::empty())
-    } else if !serves.page(request.uri().path()) {
+    } else if !serves.serves_path(request.uri().path()) {
         let mut response = Response::new(Body::new("404 page not found\n".to_string()));
         *response.status_mut() = StatusCode::NOT_FOUND;
         response
@@ -101,7 +101,7 @@ async fn page(front: &Front, method: &Method, uri: &Uri) -> Response<Body> {
         ("/debug/vars", _) => (200, "application/json; charset=utf-8", vars(node)),
         ("/health", _) => plain(health_checks::health(node, query, front.checks()).await),
         ("/metrics", _) => {
-            let _permit = front.metrics_turn().await;
+            let _permit = front.metrics_permit().await;
             let mut page = Page::new();
             metrics::keyspaces(&mut page, node);
             // Only the default keyspace exposes member-wide metrics.

@@ -64,7 +64,7 @@ impl Rpc {
     /// authentication are exempt, and so are LeaseKeepAlive and Watch, the bidirectional streams. A
     /// client should not lose its leases because it reads too much, and the Watch service
     /// rate-limits its own events.
-    pub fn is_paced(&self) -> bool {
+    pub fn is_rate_limited(&self) -> bool {
         self.access != Access::Open && self.kind != Kind::BidiStream
     }
     /// Returns whether the response depends on the applied state, which is true of all RPCs except
@@ -285,7 +285,7 @@ impl Counters {
         }
     }
     /// Counts a request under the API version that its client reports.
-    pub fn client(&self, rpc: usize, version: Option<&HeaderValue>) {
+    pub fn count_client_version(&self, rpc: usize, version: Option<&HeaderValue>) {
         let version = version.and_then(|version| version.to_str().ok());
         let version = version.filter(|version| version.len() <= VERSION_BYTES_MAX);
         let mut versions = self.versions();

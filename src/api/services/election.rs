@@ -93,7 +93,7 @@ impl Election for ElectionService {
             }
         }
         recipe.wait_for_older(&prefix, own_revision - 1).await?;
-        waiting.keep();
+        waiting.disarm();
         let leader = pb::LeaderKey { name: request.name, key, rev: own_revision, lease: lease.0 };
         let header = recipe.header(revision);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))

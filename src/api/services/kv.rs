@@ -18,7 +18,7 @@ use crate::kv::types::command::{Command, RangeRequest, RequestOp, TxnRequest};
 use crate::kv::types::reply::Reply;
 use crate::kv::types::summary;
 use crate::member::NodeHandle;
-use crate::member::long_reads::TURN_STEPS;
+use crate::member::long_reads::SLICE_STEPS;
 use quorate_engine::io::Mono;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -80,7 +80,7 @@ impl Kv for KvService {
         view.auth().check_read(caller.as_ref(), &request)?;
         let header = Some(header(&self.node, view.revision()));
         let mut read = view.read(request)?;
-        let reply = range_reads::try_read_inline(&mut read, &mut { TURN_STEPS });
+        let reply = range_reads::try_read_inline(&mut read, &mut { SLICE_STEPS });
         if let Some(reply) = reply.map_err(|error| self.node.read_failed(error.into()))? {
             return Ok(Response::new(convert::range_reply_to_proto(header, reply)));
         }

@@ -16,7 +16,7 @@ use crate::kv::types::command::Command;
 use crate::kv::types::reply::Reply;
 use crate::kv::types::{ApiError, LeaseId, StorageError};
 use crate::member::NodeHandle;
-use crate::member::long_reads::TURN_STEPS;
+use crate::member::long_reads::SLICE_STEPS;
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
 use std::sync::Arc;
@@ -111,11 +111,11 @@ impl Lease for LeaseService {
     ) -> Result<Response<pb::LeaseLeasesResponse>, Status> {
         // As in etcd, this reads the member's applied state without a read barrier.
         let view = self.node.view();
-        let leases = if view.lease_count() <= TURN_STEPS as u64 {
+        let leases = if view.lease_count() <= SLICE_STEPS as u64 {
             view.leases()
         } else {
             let view = view.clone();
-            self.node.in_turns(move || Some(view.leases())).await?
+            self.node.run_in_slices(move || Some(view.leases())).await?
         };
         let leases = leases.map_err(|error| self.node.read_failed(error.into()))?;
         let caller = caller_of(&request);
@@ -212,9 +212,9 @@ async fn keys_of(
 ) -> Result<Vec<Bytes>, ApiError> {
     let failed = |error: StorageError| node.read_failed(error.into());
     let mut read = view.read_lease_keys(lease).map_err(failed)?;
-    if let Some(keys) = read.advance(TURN_STEPS).map_err(failed)? {
+    if let Some(keys) = read.advance(SLICE_STEPS).map_err(failed)? {
         return Ok(keys);
     }
-    let _place = node.place().await?;
-    node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?.map_err(failed)
+    let _place = node.acquire_read_permit().await?;
+    node.run_in_slices(move || read.advance(SLICE_STEPS).transpose()).await?.map_err(failed)
 }

@@ -63,7 +63,7 @@ impl Lock for LockService {
             // The lease expired while the caller was waiting.
             return Err(Status::unknown("mutex: session is expired"));
         }
-        waiting.keep();
+        waiting.disarm();
         Ok(Response::new(pb::LockResponse { header: recipe.header(revision), key }))
     }
 

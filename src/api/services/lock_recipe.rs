@@ -180,7 +180,7 @@ impl Undo {
         Undo::new(recipe, delete(key))
     }
     /// Disarms the guard, so that the step is not undone.
-    pub fn keep(mut self) {
+    pub fn disarm(mut self) {
         self.undo = None;
     }
 }

@@ -211,7 +211,7 @@ impl Session {
     /// order, so the hub's responses to earlier requests are queued first.
     fn refuse(&mut self, refused: WatchFrame) {
         loop {
-            let said = self.hub.said();
+            let said = self.hub.take_ready();
             if said.is_empty() {
                 break;
             }

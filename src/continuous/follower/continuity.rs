@@ -168,10 +168,11 @@ impl Follower<'_> {
             drop(permit);
             // If `revision` is etcd's compact revision, HashKV returns a cached result that still
             // reports the previous compact revision. Detect that case with a separate request.
-            let is_oldest = self.source.is_oldest(revision).await?;
+            let is_compact_revision = self.source.is_compact_revision(revision).await?;
             self.update(|progress| {
                 if let Some((hash, compact_revision)) = hash {
-                    progress.compact_revision = if is_oldest { revision } else { compact_revision };
+                    progress.compact_revision =
+                        if is_compact_revision { revision } else { compact_revision };
                     progress.anchor = Some(Anchor { revision, compact_revision, hash, digest });
                 }
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;

@@ -2,7 +2,7 @@
 
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::{NewRecord, Record, VarintReader, put_varint, zigzag};
-use super::state_hash::HashRing;
+use super::state_hash::StateHashHistory;
 use super::view::KeyspaceView;
 use super::{Alarms, Keyspace};
 use crate::kv::auth::AuthState;
@@ -49,7 +49,7 @@ pub(super) struct State {
     /// The last applied entry.
     pub applied: LogIndex,
     pub applied_term: Term,
-    pub hashes: HashRing,
+    pub hashes: StateHashHistory,
 }
 
 impl State {
@@ -61,7 +61,7 @@ impl State {
             compact_scan: Revision::new(0, 0),
             applied: LogIndex::ZERO,
             applied_term: Term::ZERO,
-            hashes: HashRing::default(),
+            hashes: StateHashHistory::default(),
         }
     }
 
@@ -95,7 +95,7 @@ impl State {
             compact_scan: Revision::new(scan.signed()?, scan.signed()?),
             applied: LogIndex(scan.varint()?),
             applied_term: Term(scan.varint()?),
-            hashes: HashRing::decode(&mut scan)?,
+            hashes: StateHashHistory::decode(&mut scan)?,
         };
         state.is_valid().then_some(state)
     }

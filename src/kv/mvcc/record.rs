@@ -198,12 +198,12 @@ impl Record {
     fn parse(key: Option<Bytes>, raw: Bytes) -> Option<Record> {
         let mut reader = VarintReader { bytes: &raw, at: 1 };
         let flags = *raw.first()?;
-        let main = reader.positive()?;
-        let sub = reader.positive()?;
+        let main = reader.non_negative()?;
+        let sub = reader.non_negative()?;
         let (mut create, mut version, mut lease) = (0, 0, LeaseId::NONE);
         if flags & TOMBSTONE == 0 {
-            create = reader.positive()?;
-            version = reader.positive()?;
+            create = reader.non_negative()?;
+            version = reader.non_negative()?;
             if flags & LEASED != 0 {
                 lease = LeaseId(unzigzag(reader.varint()?));
             }
@@ -215,10 +215,10 @@ impl Record {
         }
         let ancestors = (reader.at, count as usize);
         for _ in 0..count {
-            if reader.positive()? > main {
+            if reader.non_negative()? > main {
                 return None;
             }
-            reader.positive()?;
+            reader.non_negative()?;
         }
         let metadata_end = reader.at;
         let key = if flags & KEY_APART != 0 {
@@ -281,8 +281,8 @@ impl Record {
     pub fn ancestors(&self) -> impl Iterator<Item = Revision> + '_ {
         let mut reader = VarintReader { bytes: &self.raw, at: self.parts.ancestors.0 };
         (0..self.parts.ancestors.1).map_while(move |_| {
-            let main = self.revision.main - reader.positive()?;
-            Some(Revision::new(main, reader.positive()?))
+            let main = self.revision.main - reader.non_negative()?;
+            Some(Revision::new(main, reader.non_negative()?))
         })
     }
     /// Returns the by-key index entry for this full record.
@@ -313,7 +313,7 @@ pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), Storage
         }
         let mut scan = VarintReader { bytes: raw, at: 1 };
         for _ in ["main", "sub", "create", "version"] {
-            scan.positive()?;
+            scan.non_negative()?;
         }
         Some((false, LeaseId(scan.signed()?)))
     };
@@ -363,7 +363,7 @@ impl VarintReader<'_> {
         None
     }
     /// Reads a varint that fits in a non-negative `i64`.
-    pub fn positive(&mut self) -> Option<i64> {
+    pub fn non_negative(&mut self) -> Option<i64> {
         i64::try_from(self.varint()?).ok()
     }
     pub fn signed(&mut self) -> Option<i64> {

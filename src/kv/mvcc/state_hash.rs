@@ -22,12 +22,12 @@ const SPANS_MAX: usize = 64;
 
 /// State hashes at recent and sampled log indexes, so that a lagging replica can still be compared.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct HashRing {
+pub(super) struct StateHashHistory {
     recent: VecDeque<(LogIndex, u64)>,
     sampled: VecDeque<(LogIndex, u64)>,
 }
 
-impl HashRing {
+impl StateHashHistory {
     pub fn current(&self) -> u64 {
         self.recent.back().map_or(0, |pair| pair.1)
     }
@@ -78,7 +78,7 @@ impl HashRing {
         }
     }
 
-    pub fn decode(scan: &mut VarintReader<'_>) -> Option<HashRing> {
+    pub fn decode(scan: &mut VarintReader<'_>) -> Option<StateHashHistory> {
         let mut rings = [const { VecDeque::new() }; 2];
         for (ring, max) in rings.iter_mut().zip([RECENT_MAX, SPANS_MAX]) {
             let count = usize::try_from(scan.varint()?).ok()?;
@@ -93,7 +93,7 @@ impl HashRing {
             }
         }
         let [recent, sampled] = rings;
-        Some(HashRing { recent, sampled })
+        Some(StateHashHistory { recent, sampled })
     }
 }
 

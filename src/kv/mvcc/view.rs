@@ -141,9 +141,9 @@ impl KeyspaceView {
 
     /// Whether the view is complete enough to serve to clients. False while a backup is partly
     /// restored. Also false before a restore starts, if the keyspace was created for one
-    /// (`was_made_to_load`).
-    pub fn is_whole(&self, was_made_to_load: bool) -> bool {
-        self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !was_made_to_load
+    /// (`is_restore_target`).
+    pub fn is_fully_restored(&self, is_restore_target: bool) -> bool {
+        self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !is_restore_target
     }
 
     /// Returns an upper bound on the number of keys that `command` creates.

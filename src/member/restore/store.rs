@@ -202,8 +202,8 @@ impl StoreSource {
         }
         let root = self.applier.root();
         let listed = root.catalogue.groups.get(&group)?;
-        let is_loaded =
-            listed.keyspace.phase != Phase::Loading && view.is_whole(listed.load.is_some());
+        let is_loaded = listed.keyspace.phase != Phase::Loading
+            && view.is_fully_restored(listed.load.is_some());
         (is_loaded && !self.meta(group).is_empty()).then_some(view)
     }
 

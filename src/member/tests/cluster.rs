@@ -249,7 +249,7 @@ impl Cluster {
             }
             let effects = member.core.end_iteration();
             self.act(id, &mut member, effects);
-            self.lanes(id, &mut member);
+            self.step_workers(id, &mut member);
             self.nodes.get_mut(&id).expect("known").member = Some(member);
         }
     }
@@ -295,7 +295,7 @@ impl Cluster {
     /// Steps the workers for one iteration. The WAL worker does one write or sync and any reads
     /// that follow. The apply worker runs all of its jobs and one maintenance step. The store
     /// worker runs its jobs up to the next checkpoint step.
-    fn lanes(&mut self, id: NodeId, member: &mut Engine) {
+    fn step_workers(&mut self, id: NodeId, member: &mut Engine) {
         let now_ms = self.now_ms;
         let is_read = |member: &Engine| matches!(member.log.next(), Some(WalJob::Read(_)));
         let mut is_first = true;

@@ -181,7 +181,7 @@ const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 impl Metrics {
     /// Adds the bytes that a checkpoint wrote to the totals for requests, compaction and
     /// defragmentation.
-    pub fn saved(&self, written: Causes) {
+    pub fn count_checkpoint_bytes(&self, written: Causes) {
         let mut totals = lock(&self.saved);
         totals.requests += written.requests;
         totals.compaction += written.compaction;

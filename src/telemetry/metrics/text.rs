@@ -31,9 +31,9 @@ fn histogram(page: &mut Page, name: &str, help: &str, histogram: &Histogram) {
     page.histogram(name, &[], histogram);
 }
 
-fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
-    let (running, waiting) = lanes.now();
-    let counters = &lanes.counters;
+fn long_reads(page: &mut Page, queue: &LongReadQueue) {
+    let (running, waiting) = queue.now();
+    let counters = &queue.counters;
     let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
     for (name, kind, help, value) in [
         (
@@ -78,19 +78,19 @@ fn long_reads(page: &mut Page, lanes: &LongReadQueue) {
 impl Metrics {
     /// Writes all of the member's metrics, including the transport's counters, to `page`. `local`
     /// is this member's ID.
-    pub fn tell(
+    pub fn write_to(
         &self,
         page: &mut Page,
         local: NodeId,
         now: &BTreeMap<NodeId, PeerNow>,
-        lanes: &LongReadQueue,
+        queue: &LongReadQueue,
     ) {
         self.disk(page);
         self.disk_space(page);
         self.member(page);
         self.totals(page);
         self.peers(page, local, now);
-        long_reads(page, lanes);
+        long_reads(page, queue);
     }
 
     fn disk_space(&self, page: &mut Page) {

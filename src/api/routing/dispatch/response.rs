@@ -206,7 +206,7 @@ impl CountedBody {
                 Some(Ok(frame)) => self.count(frame),
                 end => return Poll::Ready(end),
             };
-            let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_paced());
+            let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_rate_limited());
             // Do not delay small responses, such as those to writes. A write has already passed the
             // rate limit before it ran.
             let paced =

@@ -86,7 +86,7 @@ impl RequestHandler for Front {
         let services = self.0.clone();
         async move {
             biased_select! {
-                () = services.node.attend() => {},
+                () = services.node.run_wake_queue() => {},
                 () = services.prune_routes() => {},
             }
         }

@@ -35,7 +35,7 @@ impl Front {
         let call = found.map(|rpc| {
             let counters = &services.setup.counters;
             counters.start(rpc);
-            counters.client(rpc, request.headers().get("client-api-version"));
+            counters.count_client_version(rpc, request.headers().get("client-api-version"));
             let tracer = services.setup.traces.as_ref();
             let span = tracer.and_then(|tracer| tracer.begin(&RPCS[rpc], request.headers()));
             let (front, began) = (self.clone(), services.node.now());
@@ -112,7 +112,7 @@ impl Services {
         rpc: &Rpc,
         mut request: http::Request<TonicBody>,
     ) -> http::Response<TonicBody> {
-        let mut is_paced = rpc.is_paced();
+        let mut is_paced = rpc.is_rate_limited();
         // Bidirectional streams authenticate each message themselves.
         let is_bidi = rpc.kind == rpc_table::Kind::BidiStream;
         if self.node.auth_enabled() && rpc.access != rpc_table::Access::Open && !is_bidi {

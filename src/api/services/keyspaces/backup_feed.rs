@@ -12,7 +12,7 @@ use crate::kv::mvcc::watch::{CreateRequest, WatchOut};
 use crate::kv::mvcc::{KeyspaceView, ReadError};
 use crate::kv::types::keyspace::keyspace_id;
 use crate::kv::types::{ApiError, GroupId, KeyRange, LeaseId, Phase, StorageError};
-use crate::member::long_reads::TURN_STEPS;
+use crate::member::long_reads::SLICE_STEPS;
 use crate::member::{NodeHandle, WatchStream};
 use bytes::Bytes;
 use quorate_engine::io::biased_select;
@@ -90,14 +90,15 @@ impl KeyspacesService {
         let failed = |error: StorageError| self.node.read_failed(error.into());
         if let Some(revision) = params.hash_revision {
             let mut read = view.read_hash(revision)?;
-            let _place = self.node.place().await?;
-            let hash = self.node.in_turns(move || read.advance(TURN_STEPS).transpose()).await?;
+            let _place = self.node.acquire_read_permit().await?;
+            let hash =
+                self.node.run_in_slices(move || read.advance(SLICE_STEPS).transpose()).await?;
             response.hash = hash.map_err(failed)?.hash;
         }
         if params.details || !params.lease_ids.is_empty() {
             let (params, mut response) = (request.into_inner(), Some(response));
             let read = move || Some(add_details(&view, &params, response.take()?));
-            return Ok(self.node.in_turns(read).await?.map_err(failed)?);
+            return Ok(self.node.run_in_slices(read).await?.map_err(failed)?);
         }
         Ok(response)
     }

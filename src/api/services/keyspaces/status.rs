@@ -53,7 +53,7 @@ impl KeyspacesService {
         if is_relayed(request) {
             keyspaces.retain(|group, _| self.node.host_of(*group).is_none());
         } else {
-            self.add_remote_figures(&observer, &mut keyspaces, request).await;
+            self.add_remote_stats(&observer, &mut keyspaces, request).await;
         }
         let mut keyspaces: Vec<_> = keyspaces.into_values().collect();
         keyspaces.sort_by(|a, b| a.name.cmp(&b.name));
@@ -62,7 +62,7 @@ impl KeyspacesService {
 
     /// Adds the statistics of the keyspaces that this member does not host, with one request to
     /// each reachable host.
-    async fn add_remote_figures(
+    async fn add_remote_stats(
         &self,
         observer: &Observer,
         keyspaces: &mut BTreeMap<GroupId, pb::Keyspace>,

@@ -11,7 +11,7 @@ use crate::kv::types::StorageError;
 use crate::kv::types::command::RangeRequest;
 use crate::kv::types::reply::{KeyValue, RangeReply};
 use crate::member::NodeHandle;
-use crate::member::long_reads::{Patience, Place, TURN_STEPS};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS};
 use tonic::Status;
 use tonic::codegen::BoxStream;
 
@@ -48,7 +48,7 @@ struct Chunker {
     header: Option<pb::ResponseHeader>,
     /// The permit that counts this stream against the limit on concurrent long reads. It is
     /// acquired once a chunk needs more than one time slice, and released on suspension.
-    place: Option<Place>,
+    permit: Option<ReadPermit>,
     /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,
     bytes: usize,
@@ -66,7 +66,7 @@ impl Chunker {
     /// - `Some(Some(totals))` if this is the last chunk.
     fn advance(&mut self, read: &mut RangeRead) -> Result<Option<Option<Totals>>, StorageError> {
         let Chunker { kvs, bytes, keys, bytes_max, .. } = self;
-        let totals = read.advance(&mut { TURN_STEPS }, &mut |found| {
+        let totals = read.advance(&mut { SLICE_STEPS }, &mut |found| {
             let is_enough = kvs.len() >= *keys || *bytes >= *bytes_max;
             let kv = found.key_value()?;
             *bytes += kv.key.len() + kv.value.len();
@@ -82,14 +82,14 @@ impl Chunker {
 pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamResponse> {
     let chunker = Chunker {
         header: Some(header(node, read.revision())),
-        place: None,
+        permit: None,
         kvs: Vec::new(),
         bytes: 0,
         keys: FIRST_CHUNK_KEYS,
         bytes_max: node.limits().request_bytes_max,
     };
     let read = Paused::Pinned(Box::new(read));
-    suspendable_chunk_stream(node, (Some(read), chunker), Patience::ANSWER, suspend, next)
+    suspendable_chunk_stream(node, (Some(read), chunker), ResponseTimeouts::ANSWER, suspend, next)
 }
 
 /// The paused read, which is `None` after the last chunk, and the stream's other state.
@@ -103,7 +103,7 @@ fn suspend((read, chunker): State) -> Option<State> {
         Some(read) => Some(read.suspend()?),
         None => None,
     };
-    Some((read, Chunker { place: None, ..chunker }))
+    Some((read, Chunker { permit: None, ..chunker }))
 }
 
 async fn next(
@@ -114,15 +114,15 @@ async fn next(
     let mut read = read.resume(&node)?;
     let failed = |error: StorageError| node.read_failed(error.into());
     let inline =
-        if chunker.place.is_none() { chunker.advance(&mut read).map_err(failed)? } else { None };
+        if chunker.permit.is_none() { chunker.advance(&mut read).map_err(failed)? } else { None };
     let totals = match inline {
         Some(totals) => totals,
         None => {
-            if chunker.place.is_none() {
-                chunker.place = Some(node.place().await?);
+            if chunker.permit.is_none() {
+                chunker.permit = Some(node.acquire_read_permit().await?);
             }
             let mut slot = Some((read, chunker));
-            let outcome = node.in_turns(move || {
+            let outcome = node.run_in_slices(move || {
                 let (read, chunker) = slot.as_mut()?;
                 let outcome = chunker.advance(read).transpose()?;
                 Some(outcome.map(|totals| (totals, slot.take())))

@@ -261,7 +261,7 @@ impl Gathering<'_> {
 fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
     // Take the view before checking `has_state`, because a removed replica's view is empty.
     let view = replica.view();
-    (replica.has_state() && view.is_whole(listed.load.is_some())).then_some(view)
+    (replica.has_state() && view.is_fully_restored(listed.load.is_some())).then_some(view)
 }
 
 /// Runs the futures concurrently, polling them in order.

@@ -18,7 +18,7 @@ use crate::backup::{Contents, Image, MissingKeyspace, Progress, SnapshotHasher, 
 use crate::kv::types::StorageError;
 use crate::kv::types::etcd_version::STORAGE_VERSION;
 use crate::member::NodeHandle;
-use crate::member::long_reads::{InTurns, Patience, Place, TURN_STEPS};
+use crate::member::long_reads::{ReadPermit, ResponseTimeouts, SLICE_STEPS, SlicedWork};
 use quorate_engine::io::biased_select;
 use std::future::Future;
 use std::sync::Arc;
@@ -36,20 +36,20 @@ const GROWTH_BYTES_MAX: u64 = 1 << 30;
 struct Download {
     /// The next chunk, which is produced while the previous one is sent. It is `None` once the
     /// checksum has been sent.
-    next: Option<InTurns<WriterStep>>,
+    next: Option<SlicedWork<WriterStep>>,
     sent_bytes: u64,
     sum: SnapshotHasher,
     /// Bytes of the store file that held no live data when the snapshot began.
-    spare_bytes: u64,
-    _place: Place,
+    free_bytes_at_start: u64,
+    _place: ReadPermit,
 }
 
 /// The writer's output, and the writer itself for producing the next chunk.
 type WriterStep = Result<(Progress, SnapshotWriter), StorageError>;
 
-fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> InTurns<WriterStep> {
+fn start_next_chunk(node: &NodeHandle, writer: SnapshotWriter) -> SlicedWork<WriterStep> {
     let mut writer = Some(writer);
-    node.in_turns(move || match writer.as_mut()?.advance(TURN_STEPS) {
+    node.run_in_slices(move || match writer.as_mut()?.advance(SLICE_STEPS) {
         Ok(Progress::Working) => None,
         Ok(progress) => Some(Ok((progress, writer.take()?))),
         Err(error) => Some(Err(error)),
@@ -74,7 +74,7 @@ pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
-    let place = node.place().await?;
+    let permit = node.acquire_read_permit().await?;
     let contents = if of.is_default() { Contents::of_default(of) } else { Contents::of_node(of)? };
     let mut image = Image::from(contents);
     if let Some(listed) = node.cluster_state().catalogue.groups.get(&of.group()) {
@@ -82,7 +82,7 @@ pub async fn stream(
     } else if of.is_default() {
         image.describe_default_export();
     }
-    Ok(send(node, image, place))
+    Ok(send(node, image, permit))
 }
 
 /// Streams a snapshot of every keyspace. `user` must already have been verified as an
@@ -92,10 +92,10 @@ pub async fn of_cluster(
     relay: Arc<Relay>,
     user: Option<String>,
 ) -> Result<Response<BoxStream<pb::SnapshotResponse>>, Status> {
-    let place = node.place().await?;
+    let permit = node.acquire_read_permit().await?;
     let image = gather::gather(node, remote::Fetcher::new(node, relay, user)).await?;
     let missing = image.missing();
-    let mut response = send(node, image, place);
+    let mut response = send(node, image, permit);
     if !missing.is_empty() {
         let named = &missing[..missing.len().min(MISSING_NAMES_MAX)];
         tracing::warn!(
@@ -115,16 +115,16 @@ pub async fn of_cluster(
 fn send(
     node: &NodeHandle,
     image: Image,
-    place: Place,
+    permit: ReadPermit,
 ) -> Response<BoxStream<pb::SnapshotResponse>> {
     let download = Download {
         next: Some(start_next_chunk(node, SnapshotWriter::of_image(image))),
         sent_bytes: 0,
         sum: SnapshotHasher::default(),
-        spare_bytes: node.spare_bytes(),
-        _place: place,
+        free_bytes_at_start: node.unused_file_bytes(),
+        _place: permit,
     };
-    Response::new(chunk_stream(node, download, Patience::BACKUP, next))
+    Response::new(chunk_stream(node, download, ResponseTimeouts::BACKUP, next))
 }
 
 async fn next(
@@ -133,7 +133,7 @@ async fn next(
 ) -> NextChunk<pb::SnapshotResponse, Download> {
     let Some(pending) = download.next.take() else { return Ok(None) };
     node.check_served()?;
-    let growth_bytes = node.spare_bytes().saturating_sub(download.spare_bytes);
+    let growth_bytes = node.unused_file_bytes().saturating_sub(download.free_bytes_at_start);
     if growth_bytes > GROWTH_BYTES_MAX {
         return Err(Status::resource_exhausted(format!(
             "quorate: snapshot aborted because the client read it too slowly, and the store grew \

@@ -105,7 +105,7 @@ impl Fetcher {
         work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let (spool, mut work) = (self.spool.clone(), Some(work));
-        let done = self.node.in_turns(move || {
+        let done = self.node.run_in_slices(move || {
             Some(work.take()?(&mut spool.lock().unwrap_or_else(PoisonError::into_inner)))
         });
         done.await.map_err(|_| "this member is stopping")?

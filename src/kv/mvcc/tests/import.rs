@@ -7,10 +7,10 @@ use quorate_raft::types::prng::Prng;
 
 /// Builds a keyspace from 300 random writes and compactions, with leases. The last compaction may
 /// be only partly complete.
-fn random_history(draws: &mut Prng) -> Kit {
-    let mut kit = Kit::new();
+fn random_history(draws: &mut Prng) -> Fixture {
+    let mut fixture = Fixture::new();
     for id in 1..4 {
-        kit.apply(&Command::LeaseGrant { id: LeaseId(id), ttl_seconds: 60 });
+        fixture.apply(&Command::LeaseGrant { id: LeaseId(id), ttl_seconds: 60 });
     }
     for _ in 0..300 {
         let key = Bytes::from(format!("key-{:02}", draws.below(25)));
@@ -24,8 +24,8 @@ fn random_history(draws: &mut Prng) -> Kit {
             range: KeyRange::new(key, Bytes::new()),
             prev_kv: false,
         };
-        let revision = kit.keyspace.revision();
-        kit.apply(&match draws.below(12) {
+        let revision = fixture.keyspace.revision();
+        fixture.apply(&match draws.below(12) {
             0..7 => Command::Put(put(key, draws)),
             7..10 => Command::DeleteRange(delete(key)),
             10 => {
@@ -39,11 +39,11 @@ fn random_history(draws: &mut Prng) -> Kit {
             }
         });
         if draws.chance(1, 9) {
-            while kit.keyspace.compact_step(20).unwrap() {}
+            while fixture.keyspace.compact_step(20).unwrap() {}
         }
     }
-    kit.keyspace.compact_step(draws.below(30) as usize).unwrap();
-    kit
+    fixture.keyspace.compact_step(draws.below(30) as usize).unwrap();
+    fixture
 }
 
 fn versions(of: &Keyspace) -> Vec<Version> {
@@ -75,8 +75,8 @@ fn load(chunk: &LoadChunk) -> Command {
     Command::Load(Box::new(chunk.clone()))
 }
 
-fn imported(kit: &Kit, run_bytes: usize) -> Keyspace {
-    let from = &kit.keyspace;
+fn imported(fixture: &Fixture, run_bytes: usize) -> Keyspace {
+    let from = &fixture.keyspace;
     let options = StoreOptions { cache_bytes: 1 << 20 };
     let disk: Arc<dyn Disk> = Arc::new(MemDisk::new(2));
     let store = Store::create(disk, Path::new(PATH), StoreIdentity::default(), options).unwrap();
@@ -111,13 +111,13 @@ fn assert_same(from: &Keyspace, to: &Keyspace) {
 fn an_imported_keyspace_is_the_same_and_lives_on() {
     for seed in 0..40 {
         let mut draws = Prng::stream(seed, "import");
-        let mut kit = random_history(&mut draws);
+        let mut fixture = random_history(&mut draws);
         for run_bytes in [usize::MAX, 4_000] {
-            assert_same(&kit.keyspace, &imported(&kit, run_bytes));
+            assert_same(&fixture.keyspace, &imported(&fixture, run_bytes));
         }
         // The imported keyspace must also finish the removal that was pending in the original.
-        let mut other = imported(&kit, 4_000);
-        let revision = kit.keyspace.revision();
+        let mut other = imported(&fixture, 4_000);
+        let revision = fixture.keyspace.revision();
         let at = |index| ApplyContext { index: LogIndex(index), term: Term(1) };
         for (n, command) in [
             Command::Compact(CompactRequest { revision: revision - 3, physical: false }),
@@ -127,13 +127,13 @@ fn an_imported_keyspace_is_the_same_and_lives_on() {
         .iter()
         .enumerate()
         {
-            kit.apply(command);
+            fixture.apply(command);
             other.apply(command, &at(n as u64 + 1)).unwrap();
         }
-        while kit.keyspace.compact_step(1000).unwrap() {}
+        while fixture.keyspace.compact_step(1000).unwrap() {}
         while other.compact_step(1000).unwrap() {}
-        assert_same(&kit.keyspace, &other);
-        assert_eq!(kit.keyspace.versions(), other.versions(), "nothing is left behind");
+        assert_same(&fixture.keyspace, &other);
+        assert_eq!(fixture.keyspace.versions(), other.versions(), "nothing is left behind");
     }
 }
 
@@ -141,9 +141,12 @@ fn an_imported_keyspace_is_the_same_and_lives_on() {
 fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
     for seed in 0..40 {
         let mut draws = Prng::stream(seed, "load");
-        let (mut from, mut to) = (random_history(&mut draws), Kit::new());
+        let (mut from, mut to) = (random_history(&mut draws), Fixture::new());
         let chunks = chunks(&from.keyspace);
-        assert!(to.keyspace.view().is_whole(false) && !to.keyspace.view().is_whole(true));
+        assert!(
+            to.keyspace.view().is_fully_restored(false)
+                && !to.keyspace.view().is_fully_restored(true)
+        );
         for (at, chunk) in chunks.iter().enumerate() {
             if let Some(early) = chunks.get(at + 1) {
                 assert_eq!(to.refused(load(early)), ApiError::BadPiece);
@@ -153,13 +156,13 @@ fn a_loaded_keyspace_is_the_same_whatever_comes_twice_or_early() {
                 to.reopen();
             }
             to.ok(load(&chunks[draws.below(at as u64 + 1) as usize]));
-            assert_eq!(to.keyspace.view().is_whole(false), chunk.end.is_some());
+            assert_eq!(to.keyspace.view().is_fully_restored(false), chunk.end.is_some());
         }
         assert_same(&from.keyspace, &to.keyspace);
-        for kit in [&mut from, &mut to] {
-            kit.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
-            kit.put("key-01", "since");
-            kit.compact_fully();
+        for fixture in [&mut from, &mut to] {
+            fixture.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
+            fixture.put("key-01", "since");
+            fixture.compact_fully();
         }
         chunks.iter().for_each(|late| drop(to.ok(load(late))));
         assert_same(&from.keyspace, &to.keyspace);
@@ -173,7 +176,7 @@ fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
     let mut draws = Prng::stream(1, "forged");
     let (genuine, mut taken) = (chunks(&random_history(&mut draws).keyspace), 0);
     for _ in 0..400 {
-        let (mut chunks, mut kit) = (genuine.clone(), Kit::new());
+        let (mut chunks, mut fixture) = (genuine.clone(), Fixture::new());
         let LoadChunk { versions, end, .. } =
             &mut chunks[draws.below(genuine.len() as u64) as usize];
         let number = [i64::MIN, -1, 0, 1, 2, 1 << 60, i64::MAX][draws.below(7) as usize];
@@ -189,18 +192,19 @@ fn a_forged_backup_is_refused_or_makes_a_keyspace_that_works() {
             (7, Some(end)) => end.skip_revisions = number,
             _ => it.value = None,
         }
-        if chunks.iter().all(|chunk| kit.apply(&load(chunk)).reply.is_ok()) {
+        if chunks.iter().all(|chunk| fixture.apply(&load(chunk)).reply.is_ok()) {
             taken += 1;
-            let (view, oldest) = (kit.keyspace.view(), kit.keyspace.compact_revision().max(1));
-            kit.keys_at(oldest);
+            let (view, oldest) =
+                (fixture.keyspace.view(), fixture.keyspace.compact_revision().max(1));
+            fixture.keys_at(oldest);
             view.feed(oldest, i64::MAX, usize::MAX, usize::MAX, true, &mut |_| true).unwrap();
             view.hash_kv(0).unwrap();
-            kit.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
-            kit.delete_range("\0", "\0");
-            kit.put("one", "more");
-            kit.compact(kit.keyspace.revision()).unwrap();
-            kit.compact_fully();
-            assert_eq!(kit.keys_at(0), ["one"]);
+            fixture.ok(Command::LeaseRevoke { ids: vec![LeaseId(2)], leader: None });
+            fixture.delete_range("\0", "\0");
+            fixture.put("one", "more");
+            fixture.compact(fixture.keyspace.revision()).unwrap();
+            fixture.compact_fully();
+            assert_eq!(fixture.keys_at(0), ["one"]);
         }
     }
     assert!((50..350).contains(&taken), "{taken}");

@@ -27,7 +27,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 /// A keyspace with its store on a simulated disk, and the log index of the last command.
-pub(super) struct Kit {
+pub(super) struct Fixture {
     disk: Arc<dyn Disk>,
     pub store: Store,
     pub keyspace: Keyspace,
@@ -38,13 +38,13 @@ const PATH: &str = "/db";
 /// A cache small enough that the random tests must read pages back from the disk.
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 64 << 10 };
 
-impl Kit {
-    pub fn new() -> Kit {
+impl Fixture {
+    pub fn new() -> Fixture {
         let disk: Arc<dyn Disk> = Arc::new(MemDisk::new(1));
         let identity =
             StoreIdentity { cluster: ClusterId(1), node: NodeId(1), incarnation: Incarnation(1) };
         let store = Store::create(Arc::clone(&disk), Path::new(PATH), identity, OPTIONS).unwrap();
-        Kit { keyspace: Kit::open(&store), disk, store, index: 0 }
+        Fixture { keyspace: Fixture::open(&store), disk, store, index: 0 }
     }
     /// Opens the keyspace with its overwrite buffer (`BY_KEY_BUFFER`) in use at any size. In
     /// production only a large keyspace uses it.
@@ -134,7 +134,7 @@ impl Kit {
     pub fn reopen(&mut self) {
         self.checkpoint();
         self.store = Store::open(Arc::clone(&self.disk), Path::new(PATH), OPTIONS).unwrap();
-        self.keyspace = Kit::open(&self.store);
+        self.keyspace = Fixture::open(&self.store);
         self.keyspace.verify().unwrap();
         assert_eq!(self.keyspace.applied().0, LogIndex(self.index));
     }

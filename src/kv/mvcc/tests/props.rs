@@ -199,8 +199,8 @@ fn command_of(step: &Step, newest: i64) -> Option<Command> {
     }
 }
 
-fn check_leases(kit: &Kit, model: &Model) {
-    let view = kit.keyspace.view();
+fn check_leases(fixture: &Fixture, model: &Model) {
+    let view = fixture.keyspace.view();
     let contents = model.contents(i64::MAX);
     let leases: Vec<LeaseInfo> = model
         .leases
@@ -221,8 +221,8 @@ fn check_leases(kit: &Kit, model: &Model) {
     assert_eq!(view.leases().unwrap(), listed);
 }
 
-fn check_reads(kit: &Kit, model: &Model, requests: &[RangeRequest]) {
-    let view = kit.keyspace.view();
+fn check_reads(fixture: &Fixture, model: &Model, requests: &[RangeRequest]) {
+    let view = fixture.keyspace.view();
     assert_eq!(view.live_keys(), model.contents(i64::MAX).len() as u64);
     for request in requests {
         let expected = model.range(request, model.revision);
@@ -261,28 +261,28 @@ proptest! {
 
     #[test]
     fn behaves_like_the_model(steps in steps(), requests in vec(range_strategy(), 12)) {
-        let mut kit = Kit::new();
+        let mut fixture = Fixture::new();
         let mut model = Model::new();
         for (n, step) in steps.iter().enumerate() {
             match step {
-                Step::RemoveOld(budget) => drop(kit.keyspace.compact_step(*budget).unwrap()),
-                Step::Checkpoint => kit.checkpoint(),
-                Step::Reopen => kit.reopen(),
+                Step::RemoveOld(budget) => drop(fixture.keyspace.compact_step(*budget).unwrap()),
+                Step::Checkpoint => fixture.checkpoint(),
+                Step::Reopen => fixture.reopen(),
                 Step::Command(_) | Step::CompactBack(_) => {}
             }
             let Some(command) = command_of(step, model.revision) else { continue };
-            let applied = kit.apply(&command);
+            let applied = fixture.apply(&command);
             let (reply, events) = model.apply(&command);
             prop_assert_eq!(&applied.reply, &reply, "{:?}", command);
             prop_assert_eq!(applied.revision, model.revision);
             prop_assert_eq!(&applied.events, &events, "{:?}", command);
             if n % 8 == 0 {
-                check_reads(&kit, &model, &requests);
+                check_reads(&fixture, &model, &requests);
             }
         }
-        check_reads(&kit, &model, &requests);
-        check_leases(&kit, &model);
-        prop_assert_eq!(kit.keyspace.view().alarms(None),
+        check_reads(&fixture, &model, &requests);
+        check_leases(&fixture, &model);
+        prop_assert_eq!(fixture.keyspace.view().alarms(None),
             model.alarms.iter().copied().collect::<Vec<_>>());
     }
 
@@ -290,8 +290,8 @@ proptest! {
     fn twins_agree(steps in steps()) {
         // `busy` compacts physically and restarts whenever the generated steps say so. `lazy`
         // compacts physically only at the end, and does not use `BY_KEY_BUFFER`.
-        let mut busy = Kit::new();
-        let mut lazy = Kit::new();
+        let mut busy = Fixture::new();
+        let mut lazy = Fixture::new();
         lazy.keyspace.set_buffer_bytes(u64::MAX);
         for step in &steps {
             match step {
@@ -324,8 +324,8 @@ proptest! {
         }
         // After full compaction, both keyspaces must store the same records.
         for kind in [BY_REV, BY_KEY, LEASES, LEASE_KEYS] {
-            let all = |kit: &mut Kit| {
-                let trees = kit.keyspace.trees_to_send().unwrap();
+            let all = |fixture: &mut Fixture| {
+                let trees = fixture.keyspace.trees_to_send().unwrap();
                 let view = trees.into_iter().find(|(k, _)| *k == kind).unwrap().1;
                 let mut cursor = view.cursor();
                 cursor.seek_first().unwrap();

@@ -8,10 +8,10 @@ fn compare(key: &str, end: &str, result: CompareResult, target: CompareTarget) -
     Compare { range: range(key, end), result, target }
 }
 
-fn holds(kit: &mut Kit, compares: Vec<Compare>) -> bool {
+fn holds(fixture: &mut Fixture, compares: Vec<Compare>) -> bool {
     let txn = TxnRequest { compare: compares, success: vec![], failure: vec![] };
-    let read = kit.keyspace.view().read_txn(txn.clone()).read_all().unwrap().succeeded;
-    assert_eq!(kit.txn(txn).succeeded, read);
+    let read = fixture.keyspace.view().read_txn(txn.clone()).read_all().unwrap().succeeded;
+    assert_eq!(fixture.txn(txn).succeeded, read);
     read
 }
 
@@ -19,10 +19,10 @@ fn holds(kit: &mut Kit, compares: Vec<Compare>) -> bool {
 fn compares() {
     use CompareResult::{Equal, Greater, Less, NotEqual};
     use CompareTarget::{Create, Lease, Mod, Unknown, Value, Version};
-    let mut kit = Kit::new();
-    kit.put("a", "1");
-    kit.put("b", "2");
-    kit.put("a", "3");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("b", "2");
+    fixture.put("a", "3");
     for (expected, key, end, result, target) in [
         (true, "a", "", Equal, Version(2)),
         (true, "a", "", Greater, Mod(3)),
@@ -45,19 +45,19 @@ fn compares() {
         (false, "x", "", NotEqual, Unknown),
     ] {
         let compare = compare(key, end, result, target);
-        assert_eq!(holds(&mut kit, vec![compare.clone()]), expected, "{compare:?}");
+        assert_eq!(holds(&mut fixture, vec![compare.clone()]), expected, "{compare:?}");
     }
     let yes = compare("a", "", Equal, Version(2));
     let no = compare("a", "", Equal, Version(3));
-    assert!(holds(&mut kit, vec![]));
-    assert!(!holds(&mut kit, vec![yes, no]));
+    assert!(holds(&mut fixture, vec![]));
+    assert!(!holds(&mut fixture, vec![yes, no]));
 }
 
 #[test]
 fn one_revision_with_numbered_changes() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
-    let applied = kit.apply(&Command::Txn(then(vec![
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    let applied = fixture.apply(&Command::Txn(then(vec![
         op_range("a", "", 0),
         op_put("b", "2"),
         op_range("a", "z", 0),
@@ -79,28 +79,28 @@ fn one_revision_with_numbered_changes() {
     assert!(matches!(reply.replies[3], ReplyOp::DeleteRange { revision: 3, .. }));
     assert!(matches!(reply.replies[4], ReplyOp::DeleteRange { revision: 3, .. }));
     assert_eq!(range_of(5), (3, vec!["a".to_string()]));
-    assert_eq!(kit.keys_at(0), ["b"]);
+    assert_eq!(fixture.keys_at(0), ["b"]);
 }
 
 #[test]
 fn nested_compares_see_the_state_before() {
-    let mut kit = Kit::new();
+    let mut fixture = Fixture::new();
     let nested = TxnRequest {
         compare: vec![compare("a", "", CompareResult::Equal, CompareTarget::Version(0))],
         success: vec![op_put("then", "")],
         failure: vec![op_put("else", "")],
     };
-    let reply = kit.txn(then(vec![op_put("a", "1"), RequestOp::Txn(nested)]));
+    let reply = fixture.txn(then(vec![op_put("a", "1"), RequestOp::Txn(nested)]));
     assert!(matches!(&reply.replies[1], ReplyOp::Txn(txn) if txn.succeeded));
-    assert_eq!(kit.keys_at(0), ["a", "then"]);
+    assert_eq!(fixture.keys_at(0), ["a", "then"]);
 }
 
 #[test]
 fn preflight_fails_as_a_whole_on_the_taken_path_only() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
-    kit.put("a", "2");
-    kit.compact(3).unwrap();
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
+    fixture.compact(3).unwrap();
     let leased = PutRequest { lease: LeaseId(9), ..put_request("b", "") };
     let ignoring = PutRequest { ignore_value: true, ..put_request("b", "") };
     for (op, error) in [
@@ -112,37 +112,37 @@ fn preflight_fails_as_a_whole_on_the_taken_path_only() {
     ] {
         let nested = RequestOp::Txn(then(vec![op.clone()]));
         let txn = then(vec![op_put("c", "1"), nested]);
-        assert_eq!(kit.refused(Command::Txn(txn)), error);
+        assert_eq!(fixture.refused(Command::Txn(txn)), error);
         let other_branch =
             TxnRequest { compare: vec![], success: vec![op_put("c", "1")], failure: vec![op] };
-        kit.txn(other_branch);
-        kit.delete("c");
+        fixture.txn(other_branch);
+        fixture.delete("c");
     }
 }
 
 #[test]
 fn the_revision_before_the_first_is_the_newest_until_the_first_compaction() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let write = |revision| then(vec![op_put("b", "1"), op_range("a", "", revision)]);
-    assert_eq!(kit.refused(Command::Txn(write(-2))), ApiError::Compacted);
-    let reply = kit.txn(write(-1));
+    assert_eq!(fixture.refused(Command::Txn(write(-2))), ApiError::Compacted);
+    let reply = fixture.txn(write(-1));
     let ReplyOp::Range { reply, .. } = &reply.replies[1] else { panic!("{reply:?}") };
     assert_eq!(reply.kvs.len(), 1);
-    kit.compact(2).unwrap();
-    assert_eq!(kit.refused(Command::Txn(write(-1))), ApiError::Compacted);
+    fixture.compact(2).unwrap();
+    assert_eq!(fixture.refused(Command::Txn(write(-1))), ApiError::Compacted);
 }
 
 #[test]
 fn a_key_changed_twice_in_one_revision() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
     let txn = then(vec![
         RequestOp::Txn(then(vec![op_put("a", "2")])),
         RequestOp::Txn(then(vec![op_delete("a", "")])),
     ]);
     check_txn(&txn, 128).unwrap();
-    let applied = kit.apply(&Command::Txn(txn));
+    let applied = fixture.apply(&Command::Txn(txn));
     assert_eq!(applied.revision, 3);
     // In both events, `prev_kv` is the version from before the txn, not the one that the txn put.
     let before = Some(kv("a", "1", 2, 2, 1));
@@ -150,65 +150,65 @@ fn a_key_changed_twice_in_one_revision() {
         applied.events.iter().map(|e| e.prev_kv.clone()).collect::<Vec<_>>(),
         [before.clone(), before]
     );
-    assert_eq!(kit.get("a"), None);
-    assert_eq!(kit.get_at("a", 2).unwrap().version, 1);
-    let feed = kit.keyspace.view().feed(3, 3, 10, 1000, true, &mut |_| true).unwrap();
+    assert_eq!(fixture.get("a"), None);
+    assert_eq!(fixture.get_at("a", 2).unwrap().version, 1);
+    let feed = fixture.keyspace.view().feed(3, 3, 10, 1000, true, &mut |_| true).unwrap();
     assert_eq!(feed.revisions[0].events.to_vec(), applied.events);
 }
 
 #[test]
 fn a_delete_of_everything_then_a_put() {
     // etcd's duplicate-key check takes the range end "\0" literally, and so accepts this txn.
-    let mut kit = Kit::new();
-    kit.put("b", "1");
+    let mut fixture = Fixture::new();
+    fixture.put("b", "1");
     let txn = then(vec![op_delete("a", "\0"), op_put("b", "2")]);
     check_txn(&txn, 128).unwrap();
-    let applied = kit.apply(&Command::Txn(txn));
-    assert_eq!(kit.get("b"), Some(kv("b", "2", 3, 3, 1)));
+    let applied = fixture.apply(&Command::Txn(txn));
+    assert_eq!(fixture.get("b"), Some(kv("b", "2", 3, 3, 1)));
     // A create event has no `prev_kv`, even if the key was deleted earlier in the same revision.
     let before = Some(kv("b", "1", 2, 2, 1));
     let prev_kvs: Vec<_> = applied.events.iter().map(|e| e.prev_kv.clone()).collect();
     assert_eq!(prev_kvs, [before, None]);
-    let feed = kit.keyspace.view().feed(3, 3, 10, 1000, true, &mut |_| true).unwrap();
+    let feed = fixture.keyspace.view().feed(3, 3, 10, 1000, true, &mut |_| true).unwrap();
     assert_eq!(feed.revisions[0].events.to_vec(), applied.events);
 }
 
 #[test]
 fn read_only_txns() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
-    kit.put("a", "2");
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("a", "2");
     let txn = then(vec![op_range("a", "", 0), op_range("a", "", 2)]);
     assert!(is_read_only(&txn));
     assert!(!is_read_only(&then(vec![op_delete("a", "")])));
     assert!(!is_read_only(&then(vec![RequestOp::Txn(TxnRequest::default())])));
-    let reply = kit.keyspace.view().read_txn(txn.clone()).read_all().unwrap();
-    assert_eq!(reply, kit.txn(txn));
+    let reply = fixture.keyspace.view().read_txn(txn.clone()).read_all().unwrap();
+    assert_eq!(reply, fixture.txn(txn));
     let late = then(vec![op_range("a", "", 9)]);
-    let error = kit.keyspace.view().read_txn(late).read_all().unwrap_err();
+    let error = fixture.keyspace.view().read_txn(late).read_all().unwrap_err();
     assert!(matches!(error, ReadError::Api(ApiError::FutureRevision)));
 }
 
 /// A deferred range returns the state that it saw in the txn, despite later writes and compaction.
 #[test]
 fn ranges_of_a_txn_are_read_later() {
-    let mut kit = Kit::new();
-    kit.put("a", "1");
-    kit.put("b", &"2".repeat(2000));
+    let mut fixture = Fixture::new();
+    fixture.put("a", "1");
+    fixture.put("b", &"2".repeat(2000));
     let nested = RequestOp::Txn(then(vec![op_range("a", "z", 0), op_range("a", "z", 2)]));
     let txn = then(vec![op_range("a", "z", 0), op_put("a", "3"), nested, op_delete("b", "")]);
-    kit.index += 1;
-    let at = ApplyContext { index: LogIndex(kit.index), term: Term(1) };
-    let applied = kit.keyspace.apply(&Command::Txn(txn), &at).unwrap();
+    fixture.index += 1;
+    let at = ApplyContext { index: LogIndex(fixture.index), term: Term(1) };
+    let applied = fixture.keyspace.apply(&Command::Txn(txn), &at).unwrap();
     let mut reply = applied.reply.unwrap();
     assert_eq!(applied.late.len(), 3);
     for n in 0..300 {
-        kit.put("a", &n.to_string());
-        kit.put(&format!("b{n}"), "");
+        fixture.put("a", &n.to_string());
+        fixture.put(&format!("b{n}"), "");
     }
-    kit.compact(200).unwrap();
-    kit.compact_fully();
-    kit.checkpoint();
+    fixture.compact(200).unwrap();
+    fixture.compact_fully();
+    fixture.checkpoint();
     complete(&mut reply, applied.late).unwrap();
     let Reply::Txn(reply) = reply else { panic!("{reply:?}") };
     let seen = |op: &ReplyOp| match op {

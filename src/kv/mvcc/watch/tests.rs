@@ -1,7 +1,7 @@
 //! Scenario tests of the hub, and a property test against the full event history.
 
 use super::*;
-use crate::kv::mvcc::tests::{Kit, put, put_request, range};
+use crate::kv::mvcc::tests::{Fixture, put, put_request, range};
 use crate::kv::types::KeyRange;
 use crate::kv::types::command::{
     Command, CompactRequest, DeleteRangeRequest, RequestOp, TxnRequest,
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 const STREAM: StreamId = StreamId(1);
 
 struct World {
-    kit: Kit,
+    fixture: Fixture,
     hub: Hub,
 }
 
@@ -22,12 +22,12 @@ impl World {
     fn new() -> World {
         let mut hub = Hub::new(1, 1000);
         hub.open_stream(STREAM);
-        World { kit: Kit::new(), hub }
+        World { fixture: Fixture::new(), hub }
     }
     fn apply(&mut self, command: &Command) -> Vec<Event> {
-        let events = self.kit.apply(command).events;
+        let events = self.fixture.apply(command).events;
         self.hub.publish(events.clone(), true);
-        assert_eq!(self.hub.revision(), self.kit.keyspace.revision());
+        assert_eq!(self.hub.revision(), self.fixture.keyspace.revision());
         events
     }
     fn put(&mut self, key: &str, value: &str) {
@@ -43,7 +43,7 @@ impl World {
         self.hub.create(STREAM, request);
     }
     fn catch_up(&mut self) -> bool {
-        self.hub.catch_up(&self.kit.keyspace.view(), 1000).unwrap()
+        self.hub.catch_up(&self.fixture.keyspace.view(), 1000).unwrap()
     }
     fn take(&mut self) -> Vec<WatchOut> {
         self.hub.take(STREAM, usize::MAX)
@@ -197,7 +197,7 @@ fn a_compacted_start_is_created_then_canceled() {
     for _ in 0..5 {
         world.put("a", "");
     }
-    world.kit.compact(4).unwrap();
+    world.fixture.compact(4).unwrap();
     world.create("a", "", 3);
     world.create("a", "", 4);
     world.catch_up();
@@ -543,12 +543,12 @@ proptest! {
                     }
                 }
                 Step::CatchUp(records) => {
-                    world.hub.catch_up(&world.kit.keyspace.view(), records).unwrap();
+                    world.hub.catch_up(&world.fixture.keyspace.view(), records).unwrap();
                 }
                 Step::Compact(back) => {
-                    let revision = world.kit.keyspace.revision() - back;
+                    let revision = world.fixture.keyspace.revision() - back;
                     world.apply(&Command::Compact(CompactRequest { revision, physical: false }));
-                    world.kit.keyspace.compact_step(3).unwrap();
+                    world.fixture.keyspace.compact_step(3).unwrap();
                 }
                 Step::Progress(stream) => world.hub.request_progress(id(&generation, stream)),
                 Step::Close(stream) => {
@@ -565,7 +565,7 @@ proptest! {
         while !quiet {
             let mut more = true;
             while more {
-                more = world.hub.catch_up(&world.kit.keyspace.view(), 4).unwrap();
+                more = world.hub.catch_up(&world.fixture.keyspace.view(), 4).unwrap();
             }
             quiet = true;
             for (stream, client) in &mut clients {
