@@ -926,7 +926,7 @@ impl crate::kv::compactor::Compactor {
         revision: i64,
         compacted: i64,
         leads: bool,
-    ) -> Option<Progress> {
+    ) -> Option<crate::kv::compactor::Progress> {
         self.poll(now_ms, revision, compacted, leads)
     }
 }

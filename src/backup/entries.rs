@@ -2,7 +2,7 @@
 
 use super::image::Image;
 use super::manifest;
-use super::rows::{Rows, bucket_of};
+use super::rows::bucket_of;
 use crate::bbolt;
 use crate::kv::mvcc::{HistoryRead, HistoryValue};
 use crate::kv::types::{GroupId, StorageError};

@@ -3,7 +3,7 @@
 use super::KvExtension;
 use super::mvcc::{Keyspace, KeyspaceView, TREE_KINDS};
 use super::request::{Output, Request};
-use super::types::{Command, GroupId, StorageError};
+use super::types::{GroupId, StorageError};
 use quorate_engine::{ApplyContext, StateMachine};
 use quorate_storage::btree::{Tree, TreeKind};
 

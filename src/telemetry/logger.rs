@@ -5,7 +5,7 @@
 //! messages are rate-limited (`LogThrottle`).
 
 use crate::kv::codec::command::decode_proposal;
-use crate::kv::retention::Progress;
+use crate::kv::compactor::Progress;
 use crate::kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
 use quorate_engine::apply::defragment::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;

@@ -53,7 +53,7 @@ async fn proclaim(
     if !outcome.reply.succeeded {
         return Err(not_leader());
     }
-    outcome.new_lease.into_iter().for_each(Undo::keep);
+    outcome.new_lease.into_iter().for_each(Undo::disarm);
     Ok(outcome.revision)
 }
 
@@ -76,7 +76,7 @@ impl Election for ElectionService {
         };
         let LeaseTxn { lease, reply, revision, new_lease } =
             recipe.txn_with_lease(request.lease, txn).await?;
-        new_lease.into_iter().for_each(Undo::keep);
+        new_lease.into_iter().for_each(Undo::disarm);
         let key = key_of(&prefix, lease);
         let mut own_revision = revision;
         let waiting = Undo::put(&recipe, key.clone());

@@ -39,7 +39,7 @@ impl Lock for LockService {
         };
         let LeaseTxn { lease, reply, revision, new_lease } =
             recipe.txn_with_lease(request.lease, txn).await?;
-        new_lease.into_iter().for_each(Undo::keep);
+        new_lease.into_iter().for_each(Undo::disarm);
         let key = key_of(&prefix, lease);
         let created = |op: &ReplyOp| match op {
             ReplyOp::Range { reply, .. } => reply.kvs.first().map(|kv| kv.create_revision),

@@ -160,7 +160,7 @@ pub struct LeaseTxn {
     pub lease: LeaseId,
     pub reply: TxnReply,
     pub revision: i64,
-    /// A guard that revokes the lease, if the lease is new. Call `Undo::keep` once the request has
+    /// A guard that revokes the lease, if the lease is new. Call `Undo::disarm` once the request has
     /// succeeded.
     pub new_lease: Option<Undo>,
 }

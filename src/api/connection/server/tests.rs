@@ -2,6 +2,7 @@ use super::*;
 use crate::api::connection::counted_stream::{WRITE_BUFFER_BYTES, YIELD_BYTES};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream as Socket;
+use tokio::io::{AsyncRead as _, ReadBuf};
 
 /// Responds with its thread's number, after the delay in milliseconds that the path gives.
 #[derive(Clone)]

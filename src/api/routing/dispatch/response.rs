@@ -1,6 +1,7 @@
 //! Follows a response to its end: enforces the client's deadline and the keyspace's byte rate, and
 //! records the RPC's outcome in metrics and traces.
 
+use super::setup::Setup;
 use super::{Front, Services};
 use crate::api::admission::deadline;
 use crate::api::admission::deadline::Deadline;
@@ -13,7 +14,6 @@ use crate::kv::types::ApiError;
 use bytes::Bytes;
 use http_body::{Frame, SizeHint};
 use quorate_engine::io::{BoxFuture, Mono};
-use setup::Setup;
 use std::future::Future;
 use std::pin::Pin;
 use std::sync::Arc;

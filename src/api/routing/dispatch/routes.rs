@@ -1,5 +1,7 @@
 //! Routes each request to the services of its keyspace, on this member or on another one.
 
+use super::response::{CountedBody, ResponseFuture};
+use super::setup::Setup;
 use super::{Front, Services};
 use crate::api::admission::authentication::CertificateName;
 use crate::api::admission::in_flight_limits;
@@ -15,8 +17,6 @@ use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::biased_select;
 use quorate_engine::transport::Tunnel;
 use quorate_engine::types::url::Url;
-use response::{CountedBody, ResponseFuture};
-use setup::Setup;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::{Arc, MutexGuard, PoisonError};

@@ -1,5 +1,6 @@
 //! Handles one gRPC request in its keyspace: admission, authentication and the call to the service.
 
+use super::response::{Call, ResponseFuture};
 use super::{Front, Services};
 use crate::api::admission::authentication::Credentials;
 use crate::api::admission::deadline::Deadline;
@@ -14,7 +15,6 @@ use crate::api::routing::rpc_table::{RPCS, Rpc};
 use crate::api::services::grpc_health::HealthService;
 use crate::kv::types::ApiError;
 use quorate_engine::io::BoxFuture;
-use response::{Call, ResponseFuture};
 use std::sync::Arc;
 use tonic::Status;
 use tonic::body::Body as TonicBody;
