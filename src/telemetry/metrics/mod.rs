@@ -55,7 +55,7 @@ pub struct Metrics {
     /// seconds at which the last compaction finished.
     pub versions_compacted: AtomicU64,
     pub compacted_at: AtomicU64,
-    /// Gauge for Raft snapshot installations in progress. Nothing sets it, so it stays 0.
+    /// 1 while this member is loading a Raft snapshot of any keyspace, otherwise 0.
     pub snapshot_applies: AtomicU64,
     applied: Mutex<ApplyTotals>,
     peers: Mutex<BTreeMap<NodeId, PeerMetrics>>,
@@ -281,7 +281,9 @@ impl Metrics {
     }
     /// Drops the metrics of a removed member, as etcd does.
     pub fn forget(&self, peer: NodeId) {
-        lock(&self.peers).remove(&peer);
+        let mut peers = lock(&self.peers);
+        peers.remove(&peer);
+        self.update_snapshot_applies(&peers);
     }
 
     /// Records the start of sending a Raft snapshot.
@@ -301,7 +303,9 @@ impl Metrics {
     }
     /// Records the start of receiving a Raft snapshot.
     pub fn snapshot_receive_begun(&self, group: GroupId, from: NodeId, now: Mono) {
-        self.peer(from, |peer| peer.snapshots_received.begin(group, now));
+        let mut peers = lock(&self.peers);
+        peers.entry(from).or_default().snapshots_received.begin(group, now);
+        self.update_snapshot_applies(&peers);
     }
     /// Records that receiving the group's Raft snapshot has finished or failed. Returns the sender
     /// and the duration, if a transfer was in progress. A group receives only one snapshot at a
@@ -316,6 +320,42 @@ impl Metrics {
         let ended = peers.iter_mut().filter_map(|(&id, peer)| {
             peer.snapshots_received.end(group, now, is_ok).map(|took| (id, took))
         });
-        ended.last()
+        let ended = ended.last();
+        self.update_snapshot_applies(&peers);
+        ended
+    }
+
+    /// Derives `snapshot_applies` from the inbound transfers. A member loads each chunk of a Raft
+    /// snapshot as it arrives, so it installs the snapshot for as long as the transfer lasts.
+    fn update_snapshot_applies(&self, peers: &BTreeMap<NodeId, PeerMetrics>) {
+        let is_loading = peers.values().any(|peer| !peer.snapshots_received.under_way.is_empty());
+        self.snapshot_applies.store(u64::from(is_loading), Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_snapshot_apply_gauge_is_one_while_any_snapshot_is_loaded() {
+        let (metrics, now) = (Metrics::default(), Mono::default());
+        let gauge = || metrics.snapshot_applies.load(Ordering::Relaxed);
+        metrics.snapshot_send_begun(GroupId(1), NodeId(7), now);
+        assert_eq!(gauge(), 0, "sending a snapshot does not count");
+
+        metrics.snapshot_receive_begun(GroupId(2), NodeId(7), now);
+        // A new leader restarts the transfer, and only one end follows.
+        metrics.snapshot_receive_begun(GroupId(2), NodeId(8), now);
+        metrics.snapshot_receive_begun(GroupId(3), NodeId(8), now);
+        assert_eq!(gauge(), 1);
+        metrics.snapshot_receive_ended(GroupId(2), now, true);
+        assert_eq!(gauge(), 1);
+        metrics.snapshot_receive_ended(GroupId(3), now, false);
+        assert_eq!(gauge(), 0);
+
+        metrics.snapshot_receive_begun(GroupId(2), NodeId(7), now);
+        metrics.forget(NodeId(7));
+        assert_eq!(gauge(), 0, "the sender was removed");
     }
 }
