@@ -55,7 +55,7 @@ async fn next_chunk(
         }
         match messages.final_status.take() {
             Some(status) if status.code() == Code::Ok && writer.is_finished() => return None,
-            Some(status) => return Some((Err(status), None)),
+            Some(status) => return Some((Err(truncated(status)), None)),
             None => messages.read().await,
         }
     }
@@ -132,6 +132,15 @@ fn json_response(status: u16, body: TonicBody) -> Response<TonicBody> {
 /// Length of the gRPC message prefix: a compression flag and a four-byte length.
 const PREFIX_BYTES: usize = 5;
 
+/// Returns the error for a response that ended with `status` before its last message was complete.
+/// The result is never `Code::Ok`, which the client would receive as HTTP status 200.
+fn truncated(status: Status) -> Status {
+    match status.code() {
+        Code::Ok => Status::internal("the gRPC response ended in the middle of a message"),
+        _ => status,
+    }
+}
+
 /// Splits a gRPC response body into messages.
 struct Messages {
     body: TonicBody,
@@ -152,7 +161,7 @@ impl Messages {
         let Some(length) = self.length().await? else { return Ok(None) };
         while self.buffer.len() < PREFIX_BYTES + length {
             if let Some(status) = self.final_status.take() {
-                return Err(status);
+                return Err(truncated(status));
             }
             self.read().await;
         }
@@ -174,8 +183,10 @@ impl Messages {
                 return Ok(Some(u32::from_be_bytes([a, b, c, d]) as usize));
             }
             match &self.final_status {
-                Some(status) if status.code() == Code::Ok => return Ok(None),
-                Some(status) => return Err(status.clone()),
+                Some(status) if status.code() == Code::Ok && self.buffer.is_empty() => {
+                    return Ok(None);
+                }
+                Some(status) => return Err(truncated(status.clone())),
                 None => self.read().await,
             }
         }
@@ -199,5 +210,48 @@ impl Messages {
                     Some(Status::internal("server closed the stream without sending trailers"));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::routes;
+    use super::*;
+    use http_body::Frame;
+    use std::task::{Context, Poll};
+    use tonic::codegen::http::HeaderMap;
+
+    /// Returns the HTTP statuses of a unary and a streaming RPC whose gRPC response has the given
+    /// body and final status.
+    async fn http_statuses(body: &'static [u8], code: Code) -> [u16; 2] {
+        let response = || Response::new(TonicBody::new(WithTrailers(Some(body.into()), code)));
+        let kind = &routes::find("/v3/kv/put").expect("the route exists").output;
+        let unary = unary(response(), kind).await.unwrap_or_else(|status| refusal(&status));
+        [unary, stream(response(), kind.clone()).await].map(|it| it.status().as_u16())
+    }
+
+    /// A body of one data frame, followed by trailers with a status code.
+    struct WithTrailers(Option<Bytes>, Code);
+
+    impl http_body::Body for WithTrailers {
+        type Data = Bytes;
+        type Error = Status;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+            let mut trailers = HeaderMap::new();
+            Status::new(self.1, "").add_header(&mut trailers).expect("the status is ASCII");
+            Poll::Ready(Some(Ok(self.0.take().map_or(Frame::trailers(trailers), Frame::data))))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_truncated_response_is_an_error() {
+        assert_eq!(http_statuses(&[0, 0, 0, 0, 2, 10, 0], Code::Ok).await, [200; 2]);
+        assert_eq!(http_statuses(&[0, 0, 0, 0, 2, 10], Code::Ok).await, [500; 2], "in the message");
+        assert_eq!(http_statuses(&[0, 0, 0], Code::Ok).await, [500; 2], "in the prefix");
+        assert_eq!(http_statuses(&[0, 0, 0, 0, 2, 10], Code::Unavailable).await, [503; 2]);
     }
 }
