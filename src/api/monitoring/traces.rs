@@ -3,9 +3,22 @@
 //!
 //! Requests never wait for the collector. A span is dropped if the queue is full, and a batch is
 //! dropped if its export fails. The next warning reports how many spans were lost.
+//!
+//! The messages come from `opentelemetry-proto`. The OpenTelemetry SDK's tracer and exporter are not
+//! used, because clocks, random numbers and tasks must come from `Io`.
 
 use crate::api::routing::rpc_table::Rpc;
-use prost::Message;
+use opentelemetry_proto::tonic::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
+use opentelemetry_proto::tonic::common::v1::any_value::Value;
+use opentelemetry_proto::tonic::common::v1::{AnyValue, InstrumentationScope, KeyValue};
+use opentelemetry_proto::tonic::resource::v1::Resource;
+use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
+use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
+use opentelemetry_proto::tonic::trace::v1::{
+    ResourceSpans, ScopeSpans, Span, Status as SpanStatus,
+};
 use quorate_engine::io::{Io, Mono, TaskKind, until};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -42,14 +55,14 @@ pub struct TraceOptions {
 pub struct Tracer {
     io: Io,
     per_million: u64,
-    queue: mpsc::Sender<wire::Span>,
+    queue: mpsc::Sender<Span>,
     dropped: Arc<AtomicU64>,
 }
 
 /// The span of a sampled RPC that is still in flight.
 pub struct Open {
     tracer: Tracer,
-    span: wire::Span,
+    span: Span,
     began: Mono,
 }
 
@@ -86,19 +99,19 @@ impl Tracer {
             None => return None,
         };
         let attributes = vec![
-            wire::text("rpc.system", "grpc"),
-            wire::text("rpc.service", rpc.service()),
-            wire::text("rpc.method", rpc.method()),
+            text_attribute("rpc.system", "grpc"),
+            text_attribute("rpc.service", rpc.service()),
+            text_attribute("rpc.method", rpc.method()),
         ];
-        let span = wire::Span {
+        let span = Span {
             trace_id,
             span_id: entropy.u64().to_be_bytes().to_vec(),
             parent_span_id,
             name: rpc.path.trim_start_matches('/').to_string(),
-            kind: wire::SERVER,
-            start_nanos: self.io.clock.wall_ms().saturating_mul(1_000_000),
+            kind: SpanKind::Server.into(),
+            start_time_unix_nano: self.io.clock.wall_ms().saturating_mul(1_000_000),
             attributes,
-            ..wire::Span::default()
+            ..Span::default()
         };
         Some(Open { tracer: self.clone(), span, began: self.io.clock.now() })
     }
@@ -107,8 +120,9 @@ impl Tracer {
 impl Open {
     pub fn end(mut self, code: Code) {
         let took = self.tracer.io.clock.now() - self.began;
-        self.span.end_nanos = self.span.start_nanos.saturating_add(took.as_nanos() as u64);
-        self.span.attributes.push(wire::number("rpc.grpc.status_code", code as i64));
+        self.span.end_time_unix_nano =
+            self.span.start_time_unix_nano.saturating_add(took.as_nanos() as u64);
+        self.span.attributes.push(attribute("rpc.grpc.status_code", Value::IntValue(code as i64)));
         // Only codes that indicate a server fault mark the span as an error.
         let is_fault = matches!(
             code,
@@ -120,7 +134,8 @@ impl Open {
                 | Code::DataLoss
         );
         if is_fault {
-            self.span.status = Some(wire::SpanStatus { message: String::new(), code: wire::ERROR });
+            self.span.status =
+                Some(SpanStatus { message: String::new(), code: StatusCode::Error.into() });
         }
         if self.tracer.queue.try_send(self.span).is_err() {
             self.tracer.dropped.fetch_add(1, Ordering::Relaxed);
@@ -151,7 +166,7 @@ fn parent(text: &str) -> Option<Parent> {
 struct Exporter {
     io: Io,
     options: TraceOptions,
-    spans: mpsc::Receiver<wire::Span>,
+    spans: mpsc::Receiver<Span>,
     dropped: Arc<AtomicU64>,
 }
 
@@ -184,117 +199,42 @@ impl Exporter {
         }
     }
 
-    fn request(&self, spans: Vec<wire::Span>) -> wire::ExportRequest {
-        let mut attributes = vec![wire::text("service.name", &self.options.service_name)];
+    fn request(&self, spans: Vec<Span>) -> ExportTraceServiceRequest {
+        let mut attributes = vec![text_attribute("service.name", &self.options.service_name)];
         if !self.options.instance_id.is_empty() {
-            attributes.push(wire::text("service.instance.id", &self.options.instance_id));
+            attributes.push(text_attribute("service.instance.id", &self.options.instance_id));
         }
-        let scope = Some(wire::Scope { name: "quorate".to_string() });
-        let scope_spans = vec![wire::ScopeSpans { scope, spans }];
-        let resource = Some(wire::Resource { attributes });
-        wire::ExportRequest { resource_spans: vec![wire::ResourceSpans { resource, scope_spans }] }
+        let scope =
+            Some(InstrumentationScope { name: "quorate".to_string(), ..Default::default() });
+        let scope_spans = vec![ScopeSpans { scope, spans, ..Default::default() }];
+        let resource = Some(Resource { attributes, ..Default::default() });
+        ExportTraceServiceRequest {
+            resource_spans: vec![ResourceSpans { resource, scope_spans, ..Default::default() }],
+        }
     }
 }
 
-async fn send(channel: Channel, request: wire::ExportRequest) -> Result<(), Status> {
+async fn send(channel: Channel, request: ExportTraceServiceRequest) -> Result<(), Status> {
     let mut client = tonic::client::Grpc::new(channel);
     let ready = client.ready().await;
     ready.map_err(|error| Status::unavailable(error.to_string()))?;
     let path = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
-    let codec = tonic_prost::ProstCodec::<wire::ExportRequest, wire::ExportResponse>::default();
+    let codec =
+        tonic_prost::ProstCodec::<ExportTraceServiceRequest, ExportTraceServiceResponse>::default();
     client.unary(Request::new(request), PathAndQuery::from_static(path), codec).await?;
     Ok(())
 }
 
-/// The subset of the OTLP messages that the exporter sends.
-mod wire {
-    use super::Message;
+fn attribute(key: &str, value: Value) -> KeyValue {
+    KeyValue {
+        key: key.to_string(),
+        value: Some(AnyValue { value: Some(value) }),
+        ..Default::default()
+    }
+}
 
-    pub const SERVER: i32 = 2;
-    pub const ERROR: i32 = 2;
-
-    #[derive(Clone, PartialEq, Message)]
-    pub struct ExportRequest {
-        #[prost(message, repeated, tag = "1")]
-        pub resource_spans: Vec<ResourceSpans>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct ExportResponse {}
-    #[derive(Clone, PartialEq, Message)]
-    pub struct ResourceSpans {
-        #[prost(message, optional, tag = "1")]
-        pub resource: Option<Resource>,
-        #[prost(message, repeated, tag = "2")]
-        pub scope_spans: Vec<ScopeSpans>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct Resource {
-        #[prost(message, repeated, tag = "1")]
-        pub attributes: Vec<KeyValue>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct ScopeSpans {
-        #[prost(message, optional, tag = "1")]
-        pub scope: Option<Scope>,
-        #[prost(message, repeated, tag = "2")]
-        pub spans: Vec<Span>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct Scope {
-        #[prost(string, tag = "1")]
-        pub name: String,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct Span {
-        #[prost(bytes = "vec", tag = "1")]
-        pub trace_id: Vec<u8>,
-        #[prost(bytes = "vec", tag = "2")]
-        pub span_id: Vec<u8>,
-        #[prost(bytes = "vec", tag = "4")]
-        pub parent_span_id: Vec<u8>,
-        #[prost(string, tag = "5")]
-        pub name: String,
-        #[prost(int32, tag = "6")]
-        pub kind: i32,
-        #[prost(fixed64, tag = "7")]
-        pub start_nanos: u64,
-        #[prost(fixed64, tag = "8")]
-        pub end_nanos: u64,
-        #[prost(message, repeated, tag = "9")]
-        pub attributes: Vec<KeyValue>,
-        #[prost(message, optional, tag = "15")]
-        pub status: Option<SpanStatus>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct SpanStatus {
-        #[prost(string, tag = "2")]
-        pub message: String,
-        #[prost(int32, tag = "3")]
-        pub code: i32,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct KeyValue {
-        #[prost(string, tag = "1")]
-        pub key: String,
-        #[prost(message, optional, tag = "2")]
-        pub value: Option<AnyValue>,
-    }
-    #[derive(Clone, PartialEq, Message)]
-    pub struct AnyValue {
-        #[prost(string, optional, tag = "1")]
-        pub text: Option<String>,
-        #[prost(int64, optional, tag = "3")]
-        pub number: Option<i64>,
-    }
-
-    pub fn text(key: &str, value: &str) -> KeyValue {
-        let value = Some(AnyValue { text: Some(value.to_string()), number: None });
-        KeyValue { key: key.to_string(), value }
-    }
-    pub fn number(key: &str, value: i64) -> KeyValue {
-        let value = Some(AnyValue { text: None, number: Some(value) });
-        KeyValue { key: key.to_string(), value }
-    }
+fn text_attribute(key: &str, value: &str) -> KeyValue {
+    attribute(key, Value::StringValue(value.to_string()))
 }
 
 #[cfg(test)]
