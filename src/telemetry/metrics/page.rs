@@ -1,4 +1,16 @@
 //! A writer for the Prometheus text format. All metrics output goes through it.
+//!
+//! ## Why not the `prometheus` crate?
+//!
+//! It would add code. This writer is about 80 lines, and its seven methods `new`, `finish`,
+//! `family`, `value`, `one`, `buckets` and `histogram` are released, so they would stay as adapters
+//! that build the crate's `MetricFamily` values. The crate also cannot produce the same page: its
+//! encoder rejects a family without samples, such as the alarms of a healthy member, and takes
+//! only `f64` values where `value` takes any `Display`.
+//!
+//! The crate's registry would not replace the counters either. They are released `AtomicU64` fields
+//! or are read from the member's state at each scrape, and the request counters are sharded by
+//! thread so that requests do not contend on them.
 
 use super::Histogram;
 use std::fmt::{Display, Write as _};
