@@ -22,7 +22,7 @@ use super::format::{
     Users,
 };
 use super::journal::{Journal, Now};
-use super::run::Shared;
+use super::shared::Shared;
 use super::source::{Known, Probe, Protocol, Source, UsersPoller, Watch};
 use super::{Error, base, lock, millis};
 use crate::api::proto::mvccpb::{Event, KeyValue};
@@ -213,7 +213,7 @@ impl Follower<'_> {
         }
     }
 
-    fn liveness(&self, change: impl FnOnce(&mut super::journal::Liveness)) {
+    fn liveness(&self, change: impl FnOnce(&mut super::journal::FollowerStatus)) {
         self.shared.journal(|journal, _| journal.liveness.get_mut(&self.id).map(change));
     }
 

@@ -53,7 +53,7 @@ async fn proclaim(
     if !outcome.reply.succeeded {
         return Err(not_leader());
     }
-    outcome.new_lease.into_iter().for_each(Undo::keep);
+    outcome.new_lease.into_iter().for_each(Undo::disarm);
     Ok(outcome.revision)
 }
 
@@ -76,7 +76,7 @@ impl Election for ElectionService {
         };
         let LeaseTxn { lease, reply, revision, new_lease } =
             recipe.txn_with_lease(request.lease, txn).await?;
-        new_lease.into_iter().for_each(Undo::keep);
+        new_lease.into_iter().for_each(Undo::disarm);
         let key = key_of(&prefix, lease);
         let mut own_revision = revision;
         let waiting = Undo::put(&recipe, key.clone());
@@ -93,7 +93,7 @@ impl Election for ElectionService {
             }
         }
         recipe.wait_for_older(&prefix, own_revision - 1).await?;
-        waiting.keep();
+        waiting.disarm();
         let leader = pb::LeaderKey { name: request.name, key, rev: own_revision, lease: lease.0 };
         let header = recipe.header(revision);
         Ok(Response::new(pb::CampaignResponse { header, leader: Some(leader) }))

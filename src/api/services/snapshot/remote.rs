@@ -13,7 +13,7 @@ use crate::api::proto::etcdserverpb::SnapshotResponse;
 use crate::api::proto::quorate::KeyspaceExportRequest;
 use crate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use crate::api::routing::forwarding;
-use crate::api::routing::forwarding::Relay;
+use crate::api::routing::relay::Relay;
 use crate::backup::SnapshotHasher;
 use crate::kv::types::NodeId;
 use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
@@ -105,7 +105,7 @@ impl Fetcher {
         work: impl FnOnce(&mut Spool) -> Result<T, String> + Send + 'static,
     ) -> Result<T, String> {
         let (spool, mut work) = (self.spool.clone(), Some(work));
-        let done = self.node.in_turns(move || {
+        let done = self.node.run_in_slices(move || {
             Some(work.take()?(&mut spool.lock().unwrap_or_else(PoisonError::into_inner)))
         });
         done.await.map_err(|_| "this member is stopping")?
