@@ -390,7 +390,9 @@ pub mod paths {
         pub use quorate_engine::core::action::{NotAdmitted, StopReason, Token};
         pub mod action {
             pub use crate::compat::wrappers::{Action, Answer};
-            pub use quorate_engine::core::action::{Difference, NotAdmitted, StopReason, Token};
+            pub use quorate_engine::core::action::{
+                HashMismatch as Difference, NotAdmitted, StopReason, Token,
+            };
         }
         pub mod boot {
             pub use crate::compat::wrappers::{BootConfig, boot, whose};
@@ -438,7 +440,10 @@ pub mod paths {
             }
             pub mod state {
                 pub use crate::compat::wrappers::{Compacted, StateLane};
-                pub use quorate_engine::workers::apply::{StateBounds, StateJob, StateStep};
+                pub use quorate_engine::workers::apply::{
+                    ApplyWorkerJob as StateJob, ApplyWorkerLimits as StateBounds,
+                    ApplyWorkerStep as StateStep,
+                };
             }
             pub mod store {
                 pub use crate::compat::wrappers::StoreLane;
@@ -458,7 +463,7 @@ pub mod paths {
         }
         pub mod metrics {
             pub use crate::telemetry::metrics::{Histogram, Metrics, Page, Type};
-            pub use quorate_engine::runtime::peers::PeerNow;
+            pub use quorate_engine::runtime::peers::PeerStatus as PeerNow;
         }
         pub mod news {
             pub use crate::compat::wrappers::News;
@@ -1106,9 +1111,10 @@ mod wrappers {
     use quorate_engine::cluster::placement::plan;
     use quorate_engine::cluster::state::ClusterState;
     use quorate_engine::codec::DecodeError;
-    use quorate_engine::core::action::{Difference, NotAdmitted, StopReason, Token};
-    use quorate_engine::core::effect::LogEvent;
-    use quorate_engine::core::events::ClusterEvent;
+    use quorate_engine::core::action::{
+        HashMismatch as Difference, NotAdmitted, StopReason, Token,
+    };
+    use quorate_engine::core::events::Event as EngineEvent;
     use quorate_engine::core::quiescence::QuiescenceConfig;
     use quorate_engine::core::upgrade::UpgradeConfig;
     use quorate_engine::core::{config, reads};
@@ -1118,7 +1124,7 @@ mod wrappers {
     use quorate_engine::multiraft::wire::{self, NodeHeartbeat, SnapshotChunk, SnapshotFetch};
     use quorate_engine::multiraft::{TrimPolicy, outbox};
     use quorate_engine::runtime::mailbox::Mailbox;
-    use quorate_engine::runtime::peers::{self, PeerNow};
+    use quorate_engine::runtime::peers::{self, PeerStatus as PeerNow};
     use quorate_engine::runtime::shared::{self, ExitReason, lock};
     use quorate_engine::runtime::slots::RaftStatus;
     use quorate_engine::runtime::{OpenError, tasks};
@@ -1130,7 +1136,9 @@ mod wrappers {
         GroupId, HardState, Incarnation, LogIndex, Member, Message, NodeId, Phase, RequestId,
         StorageError, Term,
     };
-    use quorate_engine::workers::apply::{StateBounds, StateJob, StateStep};
+    use quorate_engine::workers::apply::{
+        ApplyWorkerJob as StateJob, ApplyWorkerLimits as StateBounds, ApplyWorkerStep as StateStep,
+    };
     use quorate_engine::workers::store::{StoreJob, StoreStep};
     use quorate_engine::workers::wal::{Maintenance, WalJob};
     use quorate_engine::workers::{self, StoreWorker, WalWorker};
@@ -1983,21 +1991,27 @@ mod wrappers {
 
     mirror! {
         #[derive(Clone, Debug, PartialEq, Eq)]
-        News <=> ClusterEvent {
-            Leader = Leader { group: GroupId, term: Term, leader: NodeId, before: NodeId };
-            NoLeader = NoLeader { group: GroupId, term: Term, for_ms: u64, away: Vec<NodeId> };
+        News <=> EngineEvent {
+            Leader = LeaderChanged { group: GroupId, term: Term, leader: NodeId, before: NodeId };
             MemberAdded = MemberAdded(member: Member);
             MemberRemoved = MemberRemoved(member: Member);
             MemberPromoted = MemberPromoted(member: Member);
             MemberDemoted = MemberDemoted(member: Member);
-            MemberMoved = MemberMoved(member: Member);
+            MemberMoved = MemberUrlsChanged(member: Member);
             MemberPublished = MemberPublished(member: Member);
-            KeyspaceMoves = GroupMoves { name: String, to: Members, reason: Reason, is_done: bool, remaining: usize };
+            KeyspaceMoves = ReplicasMoving { name: String, to: Members, reason: Reason, is_done: bool, remaining: usize };
             AlarmRaised = AlarmRaised { group: GroupId, member: NodeId, alarm: AlarmKind };
             AlarmDisarmed = AlarmDisarmed { group: GroupId, member: NodeId, alarm: AlarmKind };
         }
-        only {} into {}
-        from { _ => unreachable!("`old_effect` drops the events that were added later"), }
+        only {
+            NoLeader { group: GroupId, term: Term, for_ms: u64, away: Vec<NodeId> },
+        }
+        into {
+            News::NoLeader { group, term, for_ms, away } => EngineEvent::NoLeader { group, term, for_ms, unreachable: away },
+        }
+        from {
+            EngineEvent::NoLeader { group, term, for_ms, unreachable } => News::NoLeader { group, term, for_ms, away: unreachable },
+            _ => unreachable!("`old_effect` handles the other events"), }
     }
 
     #[derive(Clone, Copy, Debug)]
@@ -2079,19 +2093,19 @@ mod wrappers {
             NewEffect::Wake(group) => Effect::Wake(group),
             NewEffect::Stop(reason) => Effect::Stop(reason),
             NewEffect::Report(event) => Effect::Tell(match event {
-                LogEvent::Disk(_)
-                | LogEvent::SnapshotTooLarge(_)
-                | LogEvent::Cluster(
-                    ClusterEvent::ClusterVersion(_) | ClusterEvent::ProposalDropped { .. },
-                ) => return None,
-                LogEvent::Note(group, note) => Told::Note(group, note),
-                LogEvent::Difference(group, found) => Told::Difference(group, found),
-                LogEvent::Cluster(event) => Told::News(event.into()),
-                LogEvent::Room(group) => Told::Room(group),
-                LogEvent::Offered { group, to, meta } => Told::Offered { group, to, meta },
-                LogEvent::Installed { group, meta } => Told::Installed { group, meta },
-                LogEvent::Saved(written) => Told::Saved(written),
-                LogEvent::Compacted(workers::apply::Compacted {
+                EngineEvent::DiskChanged(_)
+                | EngineEvent::SnapshotTooLarge(_)
+                | EngineEvent::ClusterVersionRaised(_)
+                | EngineEvent::ProposalDropped { .. } => return None,
+                EngineEvent::Raft(group, note) => Told::Note(group, note),
+                EngineEvent::HashMismatch(group, found) => Told::Difference(group, found),
+                EngineEvent::SpaceRecovered(group) => Told::Room(group),
+                EngineEvent::SnapshotOffered { group, to, meta } => {
+                    Told::Offered { group, to, meta }
+                }
+                EngineEvent::SnapshotInstalled { group, meta } => Told::Installed { group, meta },
+                EngineEvent::Checkpointed(written) => Told::Saved(written),
+                EngineEvent::Compacted(workers::apply::Compacted {
                     group,
                     target,
                     removed,
@@ -2104,10 +2118,13 @@ mod wrappers {
                     took_ms,
                     pressure,
                 }),
-                LogEvent::Defragments { path, sizes } => Told::Defragments { path, sizes },
-                LogEvent::Defragmented { path, done, took_ms } => {
+                EngineEvent::DefragmentationStarted { path, sizes } => {
+                    Told::Defragments { path, sizes }
+                }
+                EngineEvent::Defragmented { path, done, took_ms } => {
                     Told::Defragmented { path, done, took_ms }
                 }
+                event => Told::News(event.into()),
             }),
         })
     }
@@ -2599,7 +2616,7 @@ mod wrappers {
     }
     projection! {
         GroupSlot of member::GroupSlot {
-            standing: RaftStatus = standing,
+            standing: RaftStatus = status,
             is_whole: AtomicBool = frontend.is_loaded,
             view: Mutex<KeyspaceView> = view,
             watches: Mutex<WatchRegistry> = frontend.watches,
@@ -2622,7 +2639,7 @@ mod wrappers {
             metrics: Metrics = frontend.metrics,
             telling: EventLogger = frontend.logger,
             election_ms: AtomicU64 = election_ms,
-            turns: AtomicU64 = turns,
+            turns: AtomicU64 = iterations,
             limits: RequestLimits = frontend.limits,
             quota_bytes: u64 = frontend.quota_bytes,
             progress_interval_ms: u64 = frontend.progress_interval_ms,
@@ -2702,7 +2719,7 @@ mod wrappers {
             fn end = end(why: ExitReason);
             fn fold = evict(group: GroupId) -> bool;
             fn is_stopping = is_stopping() -> bool;
-            fn show = show(group: GroupId, applied: LogIndex, view: KeyspaceView);
+            fn show = publish_view(group: GroupId, applied: LogIndex, view: KeyspaceView);
             fn take_end = take_end() -> Option<ExitReason>;
         }
         pub fn figures(&self, group: GroupId) -> Option<GroupStats> {

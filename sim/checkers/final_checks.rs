@@ -103,7 +103,7 @@ impl World {
         if self.service.phase.take().is_some() {
             self.checkers.history.quorum_restored();
         }
-        self.net.set_calm(true);
+        self.net.set_fault_free(true);
         self.clear_member_faults();
         self.chaos.foreign.clear();
         for m in 0..self.slots.len() {

@@ -13,7 +13,7 @@
 
 use quorate::kv::{Effect, KvEffect};
 use quorate_engine::io::MemDisk;
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::store::StoreJob;
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::io::mem_disk::CrashMode;
@@ -73,7 +73,7 @@ impl Moment {
             Effect::Core(_) => Moment::Tell,
             Effect::Log(WalJob::Read(_)) => Moment::QueueLogRead,
             Effect::Log(_) => Moment::QueueLogWrite,
-            Effect::State(StateJob::Pin { .. }) => Moment::QueuePin,
+            Effect::State(ApplyWorkerJob::Pin { .. }) => Moment::QueuePin,
             Effect::State(_) => Moment::QueueApply,
             Effect::Store(StoreJob::Serve { .. }) => Moment::QueueServe,
             Effect::Store(StoreJob::Install(_)) => Moment::QueueInstall,

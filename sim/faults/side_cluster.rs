@@ -16,7 +16,7 @@ use quorate_engine::core::action::{StopReason, Token};
 use quorate_engine::core::effect::publish;
 use quorate_engine::io::MemDisk;
 use quorate_engine::multiraft::NodeMessage;
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use std::collections::BTreeMap;
 
 struct SideMember {
@@ -209,7 +209,7 @@ impl SideCluster {
         let is_busy = !effects.is_empty();
         while !effects.is_empty() {
             for mut effect in std::mem::take(&mut effects) {
-                if let Effect::State(StateJob::Apply(job)) = &mut effect {
+                if let Effect::State(ApplyWorkerJob::Apply(job)) = &mut effect {
                     if self.diverging_member == Some(m) {
                         job.entries.iter_mut().for_each(diverge);
                     }

@@ -22,7 +22,7 @@ use quorate::kv::types::command::RangeRequest;
 use quorate_dst::kit::debug_parser::{field_of, listed};
 use quorate_dst::kit::net::Delay;
 use quorate_dst::kit::tape::Tape;
-use quorate_engine::workers::apply::StateBounds;
+use quorate_engine::workers::apply::ApplyWorkerLimits;
 use quorate_raft::types::prng::Prng;
 pub use self_test::self_check;
 use std::collections::BTreeMap;
@@ -291,12 +291,12 @@ impl Plan {
         pick(&mut self.stream("buffer"), &[0, 0, 8 << 10, 32 << 20])
     }
     /// Returns the apply worker's batch sizes and checkpoint triggers.
-    pub fn state_bounds(&self) -> StateBounds {
+    pub fn state_bounds(&self) -> ApplyWorkerLimits {
         let draws = &mut self.stream("state-bounds");
         // Limit the idle interval in runs with full disks. A member that refuses writes for lack of
         // space notices freed space only once its apply worker has been idle for that interval.
         let idle_ms_max = if self.on(Fault::NoSpace) { 1_000 } else { u64::MAX };
-        StateBounds {
+        ApplyWorkerLimits {
             save_entries: pick(draws, &[10, 100, u64::MAX, u64::MAX]),
             save_gap_ms: pick(draws, &[0, 200, 1_000]),
             idle_ms: pick(draws, &[100, 1_000, 10_000, u64::MAX / 2]).min(idle_ms_max),

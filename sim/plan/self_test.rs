@@ -2,7 +2,7 @@
 
 use super::Plan;
 use crate::faults::Act;
-use quorate_dst::kit::tape::{CallDecision, Decision, Fate, Script, Tape};
+use quorate_dst::kit::tape::{CallDecision, Decision, MessageFault, Script, Tape};
 
 /// Tests that a tape survives formatting and parsing, and that invalid text is rejected.
 pub fn self_check() {
@@ -20,9 +20,15 @@ pub fn self_check() {
         to: 2,
         group: 1,
         word: 9,
-        said: "Range(…)".to_owned(),
+        description: "Range(…)".to_owned(),
     }));
-    for fate in [Fate::Drop, Fate::Duplicate, Fate::Replay(8), Fate::Late(9), Fate::Turn(7)] {
+    for fate in [
+        MessageFault::Drop,
+        MessageFault::Duplicate,
+        MessageFault::Replay(8),
+        MessageFault::Late(9),
+        MessageFault::LeaderReplay(7),
+    ] {
         tape.0.push(Decision::Message { at: (8, 1), link: (0, 2), fate });
     }
     let again = Tape::parse(&tape.to_string()).expect("a printed tape parses");

@@ -120,7 +120,8 @@ impl World {
         let (nth, word) = client.reseed_for_next(None, acting);
         let (to, (group, call)) = (client.member, client.next_call(&plan, &groups, None));
         if acting && let Some(decided) = &mut self.decisions.kept {
-            let said: String = format!("{call:?}").chars().take(DESCRIPTION_CHARS_MAX).collect();
+            let description: String =
+                format!("{call:?}").chars().take(DESCRIPTION_CHARS_MAX).collect();
             decided.push(Decision::Call(CallDecision {
                 at_us: self.now_us,
                 client: c,
@@ -128,7 +129,7 @@ impl World {
                 nth,
                 group: group.0,
                 word,
-                said,
+                description,
             }));
         }
         Some((group, call))
@@ -138,7 +139,7 @@ impl World {
     pub(super) fn take_tape(&mut self) -> Option<Tape> {
         let mut decisions = self.plan.decisions();
         decisions.append(self.decisions.kept.as_mut()?);
-        decisions.append(&mut self.net.take_fates());
+        decisions.append(&mut self.net.take_message_faults());
         Some(Tape(decisions))
     }
 }

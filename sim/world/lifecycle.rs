@@ -23,7 +23,7 @@ use quorate_engine::boot::BootError;
 use quorate_engine::core::action::{StopReason, Token};
 use quorate_engine::multiraft::ApplyJob;
 use quorate_engine::multiraft::output::Stepped;
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
 use quorate_raft::{Note, Role};
@@ -164,7 +164,7 @@ impl World {
                 && self.net.open(m, other)
                 && !self.net.vanished(self.now_us, m)
             {
-                self.net.notices_break(m, other, self.now_us + 500);
+                self.net.delay_redial(m, other, self.now_us + 500);
                 self.deliver_after(500, other, Action::PeerDown { peer: node });
             }
         }
@@ -284,8 +284,8 @@ impl World {
                     }
                 }
             }
-            Effect::State(StateJob::Apply(job)) => self.on_apply_job(m, job)?,
-            Effect::State(StateJob::Defragment) => ensure!(
+            Effect::State(ApplyWorkerJob::Apply(job)) => self.on_apply_job(m, job)?,
+            Effect::State(ApplyWorkerJob::Defragment) => ensure!(
                 !self.live(m).applier().is_asked_to_defragment(),
                 "defragments-twice",
                 "member {m} was asked to defragment while a defragmentation was pending"
@@ -545,7 +545,8 @@ impl World {
             None => log.needs_upkeep().then_some(sync_us),
         };
         let step = if live.busy[1] { None } else { state.next(now_ms) };
-        let (state_is_due, is_change) = (step.is_some(), matches!(step, Some(StateStep::Job(_))));
+        let (state_is_due, is_change) =
+            (step.is_some(), matches!(step, Some(ApplyWorkerStep::Job(_))));
         let store_us = match store.next() {
             Some(StoreStep::Job(_)) => Some(write_us),
             Some(StoreStep::Checkpoint) => Some(sync_us),
@@ -565,7 +566,7 @@ impl World {
                 self.stall_apply(m);
             }
             // In a fault-free phase, applying must be fast enough to keep up with the load.
-            let most_us = if self.net.is_calm() { FAULT_FREE_APPLY_US } else { u64::MAX };
+            let most_us = if self.net.is_fault_free() { FAULT_FREE_APPLY_US } else { u64::MAX };
             let delay = 1 + self.decisions.latency_rng.below(self.plan.apply_us.min(most_us));
             self.after(delay, Event::Work { m, p, work: Work::State });
         }

@@ -312,7 +312,7 @@ impl Live {
     /// Adds the members in `root`, which a peer has reported, to the transport's table of known
     /// peers. In production, `transport::roster` does this.
     pub fn add_reported_peers(&mut self, root: &ClusterState) {
-        self.endpoint.heard_of(root);
+        self.endpoint.learn_members(root);
     }
 
     /// Records that `peer` rejected this member's identity. Returns whether a majority of the peers

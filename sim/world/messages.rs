@@ -10,7 +10,7 @@ use bytes::{Bytes, BytesMut};
 use quorate::kv::Action;
 use quorate::kv::lease_messages::LeaseMessage;
 use quorate::kv::types::{GroupId, Message, MessageBody, NodeId};
-use quorate_dst::kit::trace::Fate;
+use quorate_dst::kit::trace::Delivery;
 use quorate_engine::multiraft::NodeMessage;
 use std::rc::Rc;
 
@@ -51,17 +51,18 @@ impl World {
         }
         let p = self.slots[from].process;
         let whole = self.report.trace.is_on().then(|| message.clone());
-        let (kept, full) = self.net.sift(self.now_us, from, to, message, &mut self.report.faults);
+        let (kept, full) =
+            self.net.filter_frame(self.now_us, from, to, message, &mut self.report.faults);
         if full {
             self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
         }
         if let Some(lost) = whole.and_then(|whole| without(whole, kept.as_ref())) {
-            self.trace_lost(from, to, &Rc::new(lost), Fate::Sifted);
+            self.trace_lost(from, to, &Rc::new(lost), Delivery::Filtered);
         }
         let Some(message) = kept else { return Ok(()) };
         let what = Rc::new(message);
         if !self.connect(from, to)? {
-            self.trace_lost(from, to, &what, Fate::Unconnected);
+            self.trace_lost(from, to, &what, Delivery::Unconnected);
             self.deliver_after(200, from, Action::Unreachable { peer: self.slots[to].node });
             return Ok(());
         }
@@ -86,7 +87,7 @@ impl World {
         }
         if flights.iter().all(|flight| flight.copy.is_some()) {
             let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
-            self.trace_lost(from, to, &what, Fate::Lost(fault.name()));
+            self.trace_lost(from, to, &what, Delivery::Lost(fault.name()));
         }
         for flight in flights {
             let what = what.clone();
@@ -113,10 +114,10 @@ impl World {
         // ones remain.
         let at = (copy.after_us % HELD_DUPLICATES_MAX as u64) as usize;
         let gone = std::mem::replace(&mut kept[at], copy);
-        self.report.trace.record_fate(
+        self.report.trace.record_delivery(
             gone.envelope.trace_id,
             self.now_us,
-            Fate::Lost(Fault::TurnReplay.name()),
+            Delivery::Lost(Fault::TurnReplay.name()),
         );
     }
 
@@ -136,9 +137,9 @@ impl World {
     }
 
     /// Records in the trace a frame that was never sent.
-    fn trace_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Fate) {
+    fn trace_lost(&mut self, from: usize, to: usize, what: &Rc<NodeMessage>, fate: Delivery) {
         let trace_id = self.report.trace.sent(self.now_us, (from, to), what, None, self.now_us);
-        self.report.trace.record_fate(trace_id, self.now_us, fate);
+        self.report.trace.record_delivery(trace_id, self.now_us, fate);
     }
 
     /// Returns whether a delayed duplicate of a message would look like a sign of life from a
@@ -166,7 +167,7 @@ impl World {
         self.report.trace.word((from * SLOTS_MAX + to) as u64);
         let slot = &self.slots[to];
         if slot.live.is_none() {
-            self.report.trace.record_fate(trace_id, self.now_us, Fate::Down);
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Down);
             if self.net.vanished(self.now_us, to) {
                 self.report.faults.mattered(Fault::HalfOpen);
             }
@@ -178,13 +179,13 @@ impl World {
             && (!is_late || !self.net.open(from, to))
         {
             self.report.faults.mattered(why);
-            self.report.trace.record_fate(trace_id, self.now_us, Fate::Lost(why.name()));
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Lost(why.name()));
             return Ok(());
         }
         // Drop the message if the receiver has restarted since it was sent. A delayed duplicate is
         // still delivered, unless the receiver was wiped, because no peer would connect to it then.
         if (!is_late || slot.wiped) && receiver != slot.process {
-            self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Reset);
             return Ok(());
         }
         // Drop duplicates that make a dead leader look alive in fault-free phases, because the
@@ -193,7 +194,7 @@ impl World {
             && (self.service.phase.is_some() || !self.chaos.is_on)
             && self.is_from_stale_leader(from, sent_by, what)
         {
-            self.report.trace.record_fate(trace_id, self.now_us, Fate::Reset);
+            self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Reset);
             return Ok(());
         }
         if let Some(fault) = copy {
@@ -205,7 +206,7 @@ impl World {
                 format!("member {from} was wiped, but member {to} accepted its message"),
             );
         }
-        self.report.trace.record_fate(trace_id, self.now_us, Fate::Arrived);
+        self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Arrived);
         if !self.is_understood(to, what)? {
             return Ok(());
         }

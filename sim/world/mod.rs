@@ -52,7 +52,7 @@ use quorate::kv::types::NodeId;
 use quorate_dst::kit::event_queue::EventQueue;
 use quorate_dst::kit::net::Net;
 use quorate_dst::kit::seed;
-use quorate_dst::kit::tape::{Fates, Script};
+use quorate_dst::kit::tape::{MessageFaults, Script};
 use quorate_dst::kit::trace::Trace;
 use quorate_engine::core::action::StopReason;
 use quorate_raft::types::prng::Prng;
@@ -182,7 +182,7 @@ impl World {
                 &plan.name,
                 plan.delay,
                 |fault| plan.on(fault),
-                Fates::new(script.as_ref(), job.record),
+                MessageFaults::new(script.as_ref(), job.record),
                 messages::group_of_lease_message,
             ),
             clients,

@@ -27,7 +27,7 @@ use quorate_engine::io::{Disk, OpenMode};
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::types::version::ClusterVersion;
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_storage::wal::Record;
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -337,7 +337,7 @@ fn check_clusters_refuse_each_other() {
     with_corrupted_world("wiped-applies", |world, corrupt| {
         world.slots[0].wiped = corrupt;
         let entries: Vec<Entry> = Vec::new();
-        let job = StateJob::Apply(ApplyJob { group: G, entries });
+        let job = ApplyWorkerJob::Apply(ApplyJob { group: G, entries });
         world.perform(0, vec![Effect::State(job)])
     });
     with_corrupted_observation("removed-accepted", |world| restart(world, 0));
@@ -414,7 +414,7 @@ fn space_and_idle() {
         if corrupt {
             world.live(0).member.state.applier.defragment();
         }
-        world.perform(0, vec![Effect::State(StateJob::Defragment)])
+        world.perform(0, vec![Effect::State(ApplyWorkerJob::Defragment)])
     });
     with_corrupted_world("told-too-early", |world, corrupt| {
         let index = LogIndex(if corrupt { u64::MAX } else { 1 });

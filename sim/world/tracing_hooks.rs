@@ -10,8 +10,8 @@ use crate::describe::DESCRIBER;
 use crate::faults::Fault;
 use quorate::kv::Engine;
 use quorate::kv::types::GroupId;
-use quorate_dst::kit::trace::{ActiveFault, FinalState, Row};
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_dst::kit::trace::{ActiveFault, FinalState, RaftStatus};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::WalJob;
 
@@ -75,12 +75,12 @@ impl World {
     pub(super) fn trace_active_faults(&mut self) {
         if self.report.trace.is_on() {
             let now = self.active_faults();
-            self.report.trace.standing(self.now_us, &now);
+            self.report.trace.set_active_faults(self.now_us, &now);
         }
     }
 
-    fn row(&self, m: usize, group: GroupId) -> Option<Row> {
-        self.slots[m].live.as_ref()?.status(group).map(Row::from)
+    fn row(&self, m: usize, group: GroupId) -> Option<RaftStatus> {
+        self.slots[m].live.as_ref()?.status(group).map(RaftStatus::from)
     }
 
     pub(super) fn trace_state(&mut self, m: usize) {
@@ -107,7 +107,7 @@ impl World {
                 None => "upkeep".to_owned(),
             },
             Work::State => match state.next(self.slots[m].now_ms(self.now_us)) {
-                Some(StateStep::Job(StateJob::Apply(job))) => {
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) => {
                     let each: Vec<String> = job
                         .entries
                         .iter()
@@ -116,16 +116,18 @@ impl World {
                         .collect();
                     format!("apply g{} {} ({})", job.group, each.join("; "), job.entries.len())
                 }
-                Some(StateStep::Job(StateJob::Pin { group, to })) => {
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Pin { group, to })) => {
                     format!("pin a snapshot of g{group} for {to}")
                 }
-                Some(StateStep::Job(StateJob::Install(ready))) => {
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Install(ready))) => {
                     format!("install g{} snapshot at {}", ready.group, ready.meta.index)
                 }
-                Some(StateStep::Job(StateJob::Saved(_))) => "finish checkpoint".to_owned(),
-                Some(StateStep::Save) => "begin checkpoint".to_owned(),
-                Some(StateStep::Compact(group)) => format!("compact g{group}"),
-                Some(StateStep::Defragment) => "defragment".to_owned(),
+                Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))) => {
+                    "finish checkpoint".to_owned()
+                }
+                Some(ApplyWorkerStep::Save) => "begin checkpoint".to_owned(),
+                Some(ApplyWorkerStep::Compact(group)) => format!("compact g{group}"),
+                Some(ApplyWorkerStep::Defragment) => "defragment".to_owned(),
                 _ => String::new(),
             },
             Work::Store => match store.next() {

@@ -9,8 +9,9 @@ use crate::world::{Event, UPKEEP_US, World};
 use quorate::kv::AppliedBatch;
 use quorate::kv::types::{LogIndex, StorageError};
 use quorate::kv::{Action, Effect};
-use quorate_engine::core::effect::{LogEvent, publish};
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::core::effect::publish;
+use quorate_engine::core::events::Event as EngineEvent;
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::{Maintenance, WalJob};
 use quorate_storage::wal::Record;
@@ -86,7 +87,7 @@ impl World {
                 Some(WalJob::Measure { .. }) | None => Moment::LogUpkeep,
             },
             Work::State => match live.member.state.next(now_ms) {
-                Some(StateStep::Job(_)) => Moment::Apply,
+                Some(ApplyWorkerStep::Job(_)) => Moment::Apply,
                 _ => Moment::StateUpkeep,
             },
             Work::Store => match live.member.store.next() {
@@ -191,7 +192,9 @@ impl World {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);
         let mut before = LogIndex::ZERO;
-        if let Some(StateStep::Job(StateJob::Apply(job))) = live.member.state.next(now_ms) {
+        if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
+            live.member.state.next(now_ms)
+        {
             let group = job.group;
             before = live.applied(group);
             let wanted = live.watch_hub(group).is_some_and(|watch_hub| watch_hub.wants_prev_kv());
@@ -279,43 +282,45 @@ impl World {
     }
 
     /// Checks an event that a member logs for violations, and records it for coverage.
-    pub(crate) fn on_log_event(&mut self, m: usize, event: &LogEvent) -> Checked {
+    pub(crate) fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
         match event {
-            LogEvent::Offered { group, meta, .. } => {
+            EngineEvent::SnapshotOffered { group, meta, .. } => {
                 let pinned = &mut self.live(m).pinned;
                 pinned.insert(*group, meta.index);
                 if pinned.iter().any(|(g, at)| g != group && *at == meta.index) {
                     self.report.coverage.reached("pins-at-one-index");
                 }
             }
-            LogEvent::Installed { group, meta } => {
+            EngineEvent::SnapshotInstalled { group, meta } => {
                 self.report.snapshots += 1;
                 self.report.coverage.reached("snapshot-installed");
                 self.note(|| format!("{m} group {group}: installs a snapshot at {}", meta.index));
             }
-            LogEvent::Saved(_) => self.report.coverage.reached("checkpoint-finished"),
-            LogEvent::Defragmented { done, .. } => {
+            EngineEvent::Checkpointed(_) => self.report.coverage.reached("checkpoint-finished"),
+            EngineEvent::Defragmented { done, .. } => {
                 self.report.coverage.reached("defragmented");
                 self.note(|| format!("{m} is defragmented: {done:?}"));
                 if done.asked {
                     self.report.faults.mattered(Fault::Defragment);
                 }
             }
-            LogEvent::Room(group) => {
+            EngineEvent::SpaceRecovered(group) => {
                 self.report.coverage.reached("room-again");
                 self.note(|| format!("{m} has free space again for group {group}"));
             }
-            LogEvent::Cluster(news) => {
+            EngineEvent::DiskChanged(report) => self.disk_reported(m, report),
+            EngineEvent::SnapshotTooLarge(group) => {
+                self.note(|| format!("{m} has no free space for group {group}"))
+            }
+            EngineEvent::Raft(group, note) => self.on_raft_event(m, *group, note)?,
+
+            EngineEvent::HashMismatch(..)
+            | EngineEvent::Compacted(_)
+            | EngineEvent::DefragmentationStarted { .. } => {}
+            news => {
                 self.report.coverage.reached(news.name());
                 self.note(|| format!("{m} reports {news:?}"));
             }
-            LogEvent::Disk(report) => self.disk_reported(m, report),
-            LogEvent::SnapshotTooLarge(group) => {
-                self.note(|| format!("{m} has no free space for group {group}"))
-            }
-            LogEvent::Note(group, note) => self.on_raft_event(m, *group, note)?,
-
-            LogEvent::Difference(..) | LogEvent::Compacted(_) | LogEvent::Defragments { .. } => {}
         }
         Ok(())
     }

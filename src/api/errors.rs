@@ -188,7 +188,7 @@ pub fn not_for_learners(version: Option<&[u8]>) -> Status {
 /// Returns the error that a member sends while it is still catching up with the cluster. Clients
 /// retry the request, or try another member.
 pub fn catching_up(why: &CatchingUp) -> Status {
-    Status::unavailable(format!("quorate: {why}"))
+    Status::unavailable(format!("quorate: {}", why.describe("keyspace")))
 }
 
 #[cfg(test)]

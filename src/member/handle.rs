@@ -211,7 +211,7 @@ impl NodeHandle {
     }
     /// Returns the number of iterations of the core's loop. It stops growing if the core is stuck.
     pub fn core_iterations(&self) -> u64 {
-        self.shared.turns.load(Ordering::Relaxed)
+        self.shared.iterations.load(Ordering::Relaxed)
     }
     /// Returns whether this member knows a leader of the group.
     pub fn has_leader(&self) -> bool {
@@ -233,14 +233,14 @@ impl NodeHandle {
             member_id: self.shared.node,
             leader: slot.leader(),
             raft_term: slot.term().0,
-            commit_index: slot.standing.commit.load(Ordering::Relaxed),
+            commit_index: slot.status.commit.load(Ordering::Relaxed),
             applied_index: slot.applied().0,
             is_learner: self.is_learner(),
             // Count the data that is not yet checkpointed, which will end up in the file.
             db_bytes: pressure.file_bytes.max(pressure.in_use_bytes),
             db_bytes_in_use: pressure.in_use_bytes,
             quota_bytes: self.shared.frontend.quota_bytes,
-            leader_changes: slot.standing.leader_changes.load(Ordering::Relaxed),
+            leader_changes: slot.status.leader_changes.load(Ordering::Relaxed),
             proposals_pending: self.shared.waiters.waiting(),
             proposals_failed: self.shared.frontend.metrics.proposals_failed.load(Ordering::Relaxed),
         };
@@ -343,7 +343,7 @@ impl NodeHandle {
     /// Returns once everything acknowledged before the call is visible in `view`.
     pub async fn read_barrier(&self) -> Result<(), ApiError> {
         let group = self.slot.group;
-        if self.slot.standing.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
+        if self.slot.status.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
             return Ok(());
         }
         let clock = &self.shared.io.clock;

@@ -10,8 +10,8 @@ use crate::kv::types::{ClusterId, EntryKind, GroupId, Member, NodeId, summary};
 use quorate_engine::apply::defragment::Defragmented;
 use quorate_engine::cluster::catalogue::unnamed;
 use quorate_engine::cluster::state::ClusterState;
-use quorate_engine::core::action::Difference;
-use quorate_engine::core::events::ClusterEvent;
+use quorate_engine::core::action::HashMismatch;
+use quorate_engine::core::events::Event;
 use quorate_engine::io::{Clock, LogPermit, LogThrottle};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::runtime::shared::lock;
@@ -99,12 +99,12 @@ impl EventLogger {
     }
 
     /// Logs a change of leader, membership, alarms, placement or cluster version.
-    pub fn cluster_event(&self, news: &ClusterEvent) {
+    pub fn cluster_event(&self, news: &Event) {
         match news {
-            ClusterEvent::Leader { group, term, leader, before } => {
+            Event::LeaderChanged { group, term, leader, before } => {
                 self.leader(*group, term.0, *leader, *before);
             }
-            ClusterEvent::NoLeader { group, term, for_ms, away } => tracing::warn!(
+            Event::NoLeader { group, term, for_ms, unreachable: away } => tracing::warn!(
                 "local-member-id" = %self.node,
                 keyspace = self.keyspace(*group),
                 term = term.0,
@@ -113,7 +113,7 @@ impl EventLogger {
                 "no leader: writes and linearizable reads wait until a quorum of the voters is up \
                  and connected"
             ),
-            ClusterEvent::GroupMoves { name, to, reason, is_done, remaining } => tracing::info!(
+            Event::ReplicasMoving { name, to, reason, is_done, remaining } => tracing::info!(
                 keyspace = name,
                 to = ids(&Vec::from_iter(to.iter().copied())),
                 why = reason.description(),
@@ -121,30 +121,30 @@ impl EventLogger {
                 "keyspace {}",
                 if *is_done { "has moved" } else { "is moving" }
             ),
-            ClusterEvent::AlarmRaised { group, member, alarm } => tracing::warn!(
+            Event::AlarmRaised { group, member, alarm } => tracing::warn!(
                 alarm = alarm.name(),
                 from = %member,
                 keyspace = self.keyspace(*group),
                 "alarm raised"
             ),
-            ClusterEvent::AlarmDisarmed { group, member, alarm } => tracing::info!(
+            Event::AlarmDisarmed { group, member, alarm } => tracing::info!(
                 alarm = alarm.name(),
                 from = %member,
                 keyspace = self.keyspace(*group),
                 "alarm disarmed"
             ),
-            ClusterEvent::ClusterVersion(version) => tracing::info!(
+            Event::ClusterVersionRaised(version) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "cluster-version" = version.0,
                 "raised the cluster version; no member can be rolled back to an earlier release"
             ),
-            ClusterEvent::ProposalDropped { from } => tracing::warn!(
+            Event::ProposalDropped { from } => tracing::warn!(
                 "remote-peer-id" = %from,
                 "dropped a forwarded proposal from a peer: the proposal cannot be decoded or \
                  needs a newer cluster version"
             ),
-            ClusterEvent::MemberAdded(member) => tracing::info!(
+            Event::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "added-peer-id" = %member.id,
@@ -152,7 +152,7 @@ impl EventLogger {
                 "added-peer-is-learner" = member.is_learner,
                 "added member"
             ),
-            ClusterEvent::MemberRemoved(member) => tracing::info!(
+            Event::MemberRemoved(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "removed-remote-peer-id" = %member.id,
@@ -160,26 +160,38 @@ impl EventLogger {
                 "removed-remote-peer-is-learner" = member.is_learner,
                 "removed member"
             ),
-            ClusterEvent::MemberPromoted(member) => tracing::info!(
+            Event::MemberPromoted(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "promoted-member-id" = %member.id,
                 "promote member"
             ),
-            ClusterEvent::MemberDemoted(member) => tracing::info!(
+            Event::MemberDemoted(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "demoted-member-id" = %member.id,
                 "demoted member"
             ),
-            ClusterEvent::MemberMoved(member) => tracing::info!(
+            Event::MemberUrlsChanged(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "updated-remote-peer-id" = %member.id,
                 "updated-remote-peer-urls" = ?member.peer_urls,
                 "updated member"
             ),
-            ClusterEvent::MemberPublished(member) => self.published(member),
+            Event::MemberPublished(member) => self.published(member),
+            // `report_event` in the observer logs these.
+            Event::Raft(..)
+            | Event::HashMismatch(..)
+            | Event::SpaceRecovered(_)
+            | Event::DiskChanged(_)
+            | Event::SnapshotTooLarge(_)
+            | Event::SnapshotOffered { .. }
+            | Event::SnapshotInstalled { .. }
+            | Event::Checkpointed(_)
+            | Event::Compacted(_)
+            | Event::DefragmentationStarted { .. }
+            | Event::Defragmented { .. } => {}
         }
     }
 
@@ -305,7 +317,7 @@ impl EventLogger {
     }
 
     /// Logs that a group's replicas hold different data.
-    pub fn difference(&self, group: GroupId, found: &Difference) {
+    pub fn difference(&self, group: GroupId, found: &HashMismatch) {
         tracing::error!(
             keyspace = self.keyspace(group),
             index = found.index.0,

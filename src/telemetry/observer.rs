@@ -4,7 +4,7 @@ use crate::kv::mvcc::Keyspace;
 use crate::kv::types::NodeId;
 use crate::member::{KvFrontend, Shared};
 use quorate_engine::apply::snapshots::InstallStep;
-use quorate_engine::core::effect::LogEvent;
+use quorate_engine::core::events::Event;
 use quorate_engine::multiraft::wire::NodeMessage;
 use quorate_engine::runtime::Observation;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,6 +38,19 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
         Observation::Installing(step) => record_install_step(shared, step),
         Observation::ChunkSent(to, message) => record_chunk_sent(shared, to, message),
         Observation::Evicted => count(&metrics.folds),
+        Observation::CatchingUp { count, names, first } => tracing::warn!(
+            count,
+            keyspaces = names.join(", "),
+            reason = %first.describe("keyspace"),
+            "keyspaces are not served until they have caught up with the rest of the cluster"
+        ),
+        Observation::DirectoryRefused(peer) => tracing::error!(
+            "remote-peer-id" = %peer,
+            "local-member-id" = %shared.node,
+            "this member's data directory is not the one registered with the cluster, so its disk \
+             was wiped or replaced. Remove the member, add it again, and start it with an empty \
+             data directory and --initial-cluster-state existing"
+        ),
         Observation::PeerDown(peer) => metrics.disconnected(peer),
         Observation::PeerRemoved(peer) => metrics.forget(peer),
         Observation::RoundTrip(peer, took, clock_apart) => {
@@ -48,20 +61,18 @@ pub(crate) fn observe(shared: &Shared, observation: Observation<'_, Keyspace>) {
     }
 }
 
-fn report_event(shared: &Shared, event: LogEvent) {
+fn report_event(shared: &Shared, event: Event) {
     let (metrics, logger) = (&shared.frontend.metrics, &shared.frontend.logger);
     match event {
-        LogEvent::Note(group, note) => logger.raft_event(group, &note),
-        LogEvent::Difference(group, found) => logger.difference(group, &found),
-        LogEvent::Cluster(news) => logger.cluster_event(&news),
-
-        LogEvent::Room(group) => {
+        Event::Raft(group, note) => logger.raft_event(group, &note),
+        Event::HashMismatch(group, found) => logger.difference(group, &found),
+        Event::SpaceRecovered(group) => {
             tracing::info!(
                 keyspace = logger.keyspace(group),
                 "space is available again; disarming the NOSPACE alarm"
             );
         }
-        LogEvent::Disk(report) => match metrics.set_disk(report) {
+        Event::DiskChanged(report) => match metrics.set_disk(report) {
             before if before.condition() == report.condition() => {}
             _ if report.is_full() => tracing::warn!(
                 "store-free-bytes" = report.store_free_bytes,
@@ -70,32 +81,32 @@ fn report_event(shared: &Shared, event: LogEvent) {
             ),
             _ => tracing::info!("disk space is available again; this member accepts writes"),
         },
-        LogEvent::SnapshotTooLarge(group) => tracing::warn!(
+        Event::SnapshotTooLarge(group) => tracing::warn!(
             keyspace = logger.keyspace(group),
             "not enough disk space for the leader's snapshot: this member needs space for a \
              second copy of the keyspace. Free up space on the disk that holds --data-dir; the \
              transfer is retried automatically"
         ),
-        LogEvent::Offered { group, to, meta } => {
+        Event::SnapshotOffered { group, to, meta } => {
             metrics.snapshot_send_begun(group, to, shared.io.clock.now());
             logger.snapshot_offered(group, to, &meta);
         }
-        LogEvent::Installed { group, meta } => logger.snapshot_applied(group, &meta),
-        LogEvent::Saved(written) => {
+        Event::SnapshotInstalled { group, meta } => logger.snapshot_applied(group, &meta),
+        Event::Checkpointed(written) => {
             metrics.count_checkpoint_bytes(written);
             tracing::debug!(?written, "checkpoint completed");
         }
-        LogEvent::Compacted(done) => {
+        Event::Compacted(done) => {
             metrics.versions_compacted.fetch_add(done.removed, Ordering::Relaxed);
             let now_seconds = shared.io.clock.wall_ms() / 1000;
             metrics.compacted_at.store(now_seconds, Ordering::Relaxed);
             logger.log_compaction(&done);
         }
-        LogEvent::Defragments { path, sizes } => {
+        Event::DefragmentationStarted { path, sizes } => {
             metrics.defragments.store(1, Ordering::Relaxed);
             logger.defragment_started(&path, sizes);
         }
-        LogEvent::Defragmented { path, done, took_ms } => {
+        Event::Defragmented { path, done, took_ms } => {
             let took = Duration::from_millis(took_ms);
             if done.asked {
                 metrics.defragment.observe(took);
@@ -103,6 +114,7 @@ fn report_event(shared: &Shared, event: LogEvent) {
             }
             logger.defragmented(&path, &done, took);
         }
+        news => logger.cluster_event(&news),
     }
 }
 

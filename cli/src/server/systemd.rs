@@ -23,7 +23,7 @@ pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     let mut last_iterations = None;
     loop {
-        let now = handle.turns();
+        let now = handle.core_iterations();
         if last_iterations.replace(now) != Some(now) {
             notify_or_warn(NotifyState::Watchdog);
         }

@@ -2,7 +2,7 @@
 //!
 //! They exercise the product's bounded per-peer outbox with two priorities, its ping that must be
 //! answered within five seconds, and its handshake. A clogged stream buffers messages until its
-//! outbox is full (`Net::sift`), and is closed after the ping timeout.
+//! outbox is full (`Net::filter_frame`), and is closed after the ping timeout.
 
 use crate::faults::{Act, Fault};
 use crate::world::{Event, World};
@@ -14,7 +14,7 @@ impl World {
     fn notify_peer_down(&mut self, m: usize, peer: usize) {
         if self.slots[m].live.is_some() {
             let delay = self.decisions.latency_rng.between(1, 500);
-            self.net.notices_break(m, peer, self.now_us + delay);
+            self.net.delay_redial(m, peer, self.now_us + delay);
             self.deliver_after(delay, m, Action::PeerDown { peer: self.slots[peer].node });
         }
     }
@@ -134,7 +134,7 @@ impl World {
                 if fresh {
                     self.net.cut(a, b, Fault::Flapping);
                 } else {
-                    self.net.mend(a, b, Fault::Flapping);
+                    self.net.restore_link(a, b, Fault::Flapping);
                 }
             }
         }

@@ -115,7 +115,7 @@ impl World {
 
     /// Starts a `Phase`: heals all faults, stops the members in `down`, and starts the others.
     pub(super) fn begin_phase(&mut self, phase: Phase, down: &BTreeSet<NodeId>, down_us: u64) {
-        self.net.set_calm(true);
+        self.net.set_fault_free(true);
         self.service.phase = Some(phase);
         self.clear_member_faults();
         let for_us = self.phase_us(phase, down_us);
@@ -227,7 +227,7 @@ impl World {
                  election timeouts, although a quorum is up and connected (phase {phase:?})"
             );
         }
-        self.net.set_calm(false);
+        self.net.set_fault_free(false);
         Ok(())
     }
 }

@@ -187,9 +187,9 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         // If the member has a leader, catching up usually takes milliseconds. So the linearizable
         // check waits for that instead of failing.
         if !why.has_leader || name == "serializable_read" {
-            return Err(why.to_string());
+            return Err(why.describe("keyspace"));
         }
-        node.wait_current().await.map_err(|why| why.to_string())?;
+        node.wait_current().await.map_err(|why| why.describe("keyspace"))?;
     }
     let read = |outcome: Result<(), ApiError>| outcome.map_err(|error| row(&error).1.to_string());
     match name {

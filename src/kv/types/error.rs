@@ -174,7 +174,7 @@ impl From<Error> for ApiError {
     fn from(error: Error) -> ApiError {
         match error {
             Error::NoSpace => ApiError::NoSpace,
-            Error::RequestTooLarge => ApiError::RequestTooLarge,
+            Error::RequestTooLarge | Error::UndecodableCommand => ApiError::RequestTooLarge,
             Error::TooManyRequests => ApiError::TooManyRequests,
             Error::Stopped => ApiError::Stopped,
             Error::NoLeader => ApiError::NoLeader,

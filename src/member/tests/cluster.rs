@@ -15,7 +15,7 @@ use quorate_engine::core::effect::publish;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::multiraft::wire::NodeMessage;
-use quorate_engine::workers::apply::{StateJob, StateStep};
+use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreStep;
 use quorate_engine::workers::wal::WalJob;
 use quorate_storage::btree::CheckpointJob;
@@ -259,7 +259,7 @@ impl Cluster {
         for effect in effects {
             let node = self.nodes.get_mut(&id).expect("known");
             let effect = match (effect, &mut node.held_applies) {
-                (Effect::State(StateJob::Apply(job)), Some(held)) => {
+                (Effect::State(ApplyWorkerJob::Apply(job)), Some(held)) => {
                     held.push(job);
                     continue;
                 }
@@ -305,7 +305,7 @@ impl Cluster {
         }
         let mut is_job = true;
         while is_job {
-            is_job = matches!(member.state.next(now_ms), Some(StateStep::Job(_)));
+            is_job = matches!(member.state.next(now_ms), Some(ApplyWorkerStep::Job(_)));
             let effects = member.state.step(now_ms).expect("no faults");
             self.act(id, member, effects);
         }
@@ -322,9 +322,9 @@ impl Cluster {
         let node = self.nodes.get_mut(&id).expect("a known node");
         let mut member = node.member.take().expect("a running node");
         for job in node.held_applies.take().unwrap_or_default() {
-            member.state.add(StateJob::Apply(job));
+            member.state.add(ApplyWorkerJob::Apply(job));
         }
-        while let Some(StateStep::Job(_)) = member.state.next(self.now_ms) {
+        while let Some(ApplyWorkerStep::Job(_)) = member.state.next(self.now_ms) {
             let effects = member.state.step(self.now_ms).expect("no faults");
             self.act(id, &mut member, effects);
         }
@@ -341,7 +341,7 @@ impl Cluster {
     pub fn finish_checkpoint(&mut self, id: NodeId, mut job: CheckpointJob) {
         let node = self.nodes.get_mut(&id).expect("a known node");
         let member = node.member.as_mut().expect("a running node");
-        member.state.add(StateJob::Saved(Box::new(job.run().expect("no faults"))));
+        member.state.add(ApplyWorkerJob::Saved(Box::new(job.run().expect("no faults"))));
     }
 
     pub fn member(&self, id: NodeId) -> &Engine {

@@ -203,7 +203,7 @@ fn a_follower_without_room_for_a_deletion_holds_its_checkpoint_back() {
     ask(&mut cluster, leader, Command::DeleteRange(deletion(0, 2_999)))
         .expect("the leader has room");
     run_with_upkeep(&mut cluster, 3_000);
-    assert!(cluster.member(full).state.applier.is_held_back());
+    assert!(cluster.member(full).state.applier.is_checkpoint_postponed());
     assert_eq!(cluster.view(full, ROOT).live_keys(), 1);
 
     // The member must restart on the full disk, and recover once the space that it reports as
@@ -233,7 +233,7 @@ fn a_lease_too_large_to_revoke_expires_and_is_compacted_in_memory() {
     assert!(matches!(revoked, Err(ApiError::DeleteTooLarge { .. })), "{revoked:?}");
     run_with_upkeep(&mut cluster, 15_000);
     assert_eq!(cluster.view(id, ROOT).live_keys(), 1);
-    assert!(cluster.member(id).state.applier.is_held_back());
+    assert!(cluster.member(id).state.applier.is_checkpoint_postponed());
     assert_eq!(cluster.call(id, |token| Action::Defragment { token }), Err(ApiError::NoSpace));
     // Tombstones are removed only by a compaction at a later revision than their own.
     compact(&mut cluster, id);
@@ -255,7 +255,7 @@ fn space_is_kept_for_the_expiry_of_leases() {
     }
     for _ in 0..250 {
         run_with_upkeep(&mut cluster, 100);
-        assert!(!cluster.member(id).state.applier.is_held_back());
+        assert!(!cluster.member(id).state.applier.is_checkpoint_postponed());
     }
     assert!(count > 2_000 && cluster.view(id, ROOT).live_keys() == 0, "{count} keys");
 }

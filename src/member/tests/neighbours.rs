@@ -5,7 +5,7 @@ use crate::kv::Action;
 use crate::kv::types::{ClusterCommand, Entry, EntryKind, GroupId, LogIndex};
 use quorate_engine::multiraft::output::ApplyJob;
 use quorate_engine::types::placement::{Members, PlaceCommand};
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 
 const BUSY: GroupId = GroupId(2);
 
@@ -23,7 +23,7 @@ fn one_entry_does_not_wait_for_all_of_another_keyspace() {
             kind: EntryKind::Empty,
             data: "".into(),
         };
-        lane.add(StateJob::Apply(ApplyJob { group, entries: numbers.map(entry).collect() }));
+        lane.add(ApplyWorkerJob::Apply(ApplyJob { group, entries: numbers.map(entry).collect() }));
     }
     let mut turns = Vec::new();
     while lane.waiting() > 0 {

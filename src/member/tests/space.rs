@@ -8,7 +8,7 @@ use crate::kv::types::{ApiError, Command, GroupId, KeyRange, NodeId};
 use crate::kv::{Action, Answer, Effect, Request};
 use quorate_engine::core::action::Token;
 use quorate_engine::multiraft::output::ApplyJob;
-use quorate_engine::workers::apply::StateJob;
+use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::store::StoreJob;
 
 const ROOT: GroupId = GroupId::ROOT;
@@ -298,7 +298,7 @@ fn a_long_apply_job_is_split_to_bound_memory() {
     let log = &cluster.member(id).log.wal;
     let entries = log.read(ROOT, first, last, usize::MAX).expect("all of it is there");
     let lane = &mut other.nodes.get_mut(&id).unwrap().member.as_mut().unwrap().state;
-    lane.add(StateJob::Apply(ApplyJob { group: ROOT, entries }));
+    lane.add(ApplyWorkerJob::Apply(ApplyJob { group: ROOT, entries }));
     let mut parts = 0;
     while lane.waiting() > 0 {
         let dirty = lane.applier.pressure().dirty_bytes;
@@ -309,7 +309,7 @@ fn a_long_apply_job_is_split_to_bound_memory() {
             match effect {
                 Effect::Publish(_) => parts += 1,
                 Effect::Store(StoreJob::Checkpoint(mut job)) => {
-                    lane.add(StateJob::Saved(Box::new(job.run().expect("no faults"))));
+                    lane.add(ApplyWorkerJob::Saved(Box::new(job.run().expect("no faults"))));
                 }
                 _ => {}
             }

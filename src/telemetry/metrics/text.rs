@@ -3,7 +3,7 @@
 use super::{Histogram, Metrics, Page, PeerMetrics, Snapshots, Type};
 use crate::kv::types::NodeId;
 use crate::member::long_reads::LongReadQueue;
-use quorate_engine::runtime::peers::PeerNow;
+use quorate_engine::runtime::peers::PeerStatus;
 use quorate_engine::runtime::shared::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -82,7 +82,7 @@ impl Metrics {
         &self,
         page: &mut Page,
         local: NodeId,
-        now: &BTreeMap<NodeId, PeerNow>,
+        now: &BTreeMap<NodeId, PeerStatus>,
         queue: &LongReadQueue,
     ) {
         self.disk(page);
@@ -297,9 +297,9 @@ impl Metrics {
         }
     }
 
-    fn peers(&self, page: &mut Page, local: NodeId, now: &BTreeMap<NodeId, PeerNow>) {
+    fn peers(&self, page: &mut Page, local: NodeId, now: &BTreeMap<NodeId, PeerStatus>) {
         use Type::{Counter, Gauge};
-        type Value = fn(&PeerNow) -> u64;
+        type Value = fn(&PeerStatus) -> u64;
         let families: [(&str, Type, &str, &str, Value); 6] = [
             ("known_peers", Gauge, "The current number of known peers.", "Remote", |_| 1),
             (

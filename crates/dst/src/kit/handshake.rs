@@ -42,7 +42,7 @@ impl Endpoint {
 
     /// Adds the members in `root`, a peer's copy of the cluster state, that are neither known nor
     /// removed. `transport::roster` does the same in production.
-    pub fn heard_of(&mut self, root: &ClusterState) {
+    pub fn learn_members(&mut self, root: &ClusterState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
                 self.book.add(*id, None);

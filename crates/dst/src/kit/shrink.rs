@@ -18,7 +18,7 @@
 
 use super::debug_parser::parts;
 use super::seed::Seed;
-use super::tape::{Decision, Fate, Tape};
+use super::tape::{Decision, MessageFault, Tape};
 use std::time::Instant;
 
 /// Number of candidate tapes that `drop_pairs` builds at a time.
@@ -391,10 +391,12 @@ fn shorter(d: &Decision) -> Vec<Decision> {
                 .collect()
         }
         Decision::Message { at, link, fate } => {
-            let fates: Vec<Fate> = match fate {
-                Fate::Late(us) => less(*us).map(Fate::Late).collect(),
-                Fate::Replay(us) => less(*us).map(Fate::Replay).collect(),
-                Fate::Turn(us) => less(*us).map(Fate::Turn).collect(),
+            let fates: Vec<MessageFault> = match fate {
+                MessageFault::Late(us) => less(*us).map(MessageFault::Late).collect(),
+                MessageFault::Replay(us) => less(*us).map(MessageFault::Replay).collect(),
+                MessageFault::LeaderReplay(us) => {
+                    less(*us).map(MessageFault::LeaderReplay).collect()
+                }
                 _ => Vec::new(),
             };
             fates.into_iter().map(|fate| Decision::Message { at: *at, link: *link, fate }).collect()

@@ -26,7 +26,7 @@ use std::str::FromStr;
 
 /// A fault that affects a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum MessageFault {
     /// The message is lost.
     Drop,
     /// The message arrives twice.
@@ -35,19 +35,19 @@ pub enum Fate {
     Replay(u64),
     /// A duplicate of the message arrives this many microseconds after its receiver next becomes
     /// leader.
-    Turn(u64),
+    LeaderReplay(u64),
     /// The message is delayed by this many more microseconds.
     Late(u64),
 }
 
-impl fmt::Display for Fate {
+impl fmt::Display for MessageFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Fate::Drop => write!(f, "drop"),
-            Fate::Duplicate => write!(f, "duplicate"),
-            Fate::Replay(us) => write!(f, "replay {us}"),
-            Fate::Turn(us) => write!(f, "turn {us}"),
-            Fate::Late(us) => write!(f, "late {us}"),
+            MessageFault::Drop => write!(f, "drop"),
+            MessageFault::Duplicate => write!(f, "duplicate"),
+            MessageFault::Replay(us) => write!(f, "replay {us}"),
+            MessageFault::LeaderReplay(us) => write!(f, "turn {us}"),
+            MessageFault::Late(us) => write!(f, "late {us}"),
         }
     }
 }
@@ -86,7 +86,7 @@ pub enum Decision {
         /// The link on which the message is sent.
         link: Link,
         /// The fault that affects the message.
-        fate: Fate,
+        fate: MessageFault,
     },
 }
 
@@ -106,7 +106,7 @@ pub struct CallDecision {
     /// The random seed from which the call's command or query is generated.
     pub word: u64,
     /// The call as text, for human readers only.
-    pub said: String,
+    pub description: String,
 }
 
 /// The recorded decisions of one run, from which the run can be replayed: its parameters, fault
@@ -161,7 +161,7 @@ impl fmt::Display for Decision {
             Decision::Call(c) => write!(
                 f,
                 "call at {} client {} nth {} to {} group {} word {} | {}",
-                c.at_us, c.client, c.nth, c.to, c.group, c.word, c.said
+                c.at_us, c.client, c.nth, c.to, c.group, c.word, c.description
             ),
             Decision::Message { at: (at, nth), link: (from, to), fate } => {
                 write!(f, "message at {at}.{nth} link {from}>{to} {fate}")
@@ -184,7 +184,7 @@ impl Decision {
                 Some(Decision::Act { at_us, word, text: words.next()?.to_owned() })
             }
             "call" => {
-                let (head, said) = rest.split_once(" | ").unwrap_or((rest, ""));
+                let (head, description) = rest.split_once(" | ").unwrap_or((rest, ""));
                 let mut words = head.split(' ');
                 Some(Decision::Call(CallDecision {
                     at_us: named(&mut words, "at")?,
@@ -193,7 +193,7 @@ impl Decision {
                     to: named(&mut words, "to")? as usize,
                     group: named(&mut words, "group")?,
                     word: named(&mut words, "word")?,
-                    said: said.to_owned(),
+                    description: description.to_owned(),
                 }))
             }
             "message" => {
@@ -203,11 +203,11 @@ impl Decision {
                 let (from, to) = link.split_once('>')?;
                 let us = more.first().and_then(|us| us.parse().ok());
                 let fate = match fate {
-                    "drop" => Fate::Drop,
-                    "duplicate" => Fate::Duplicate,
-                    "replay" => Fate::Replay(us?),
-                    "turn" => Fate::Turn(us?),
-                    "late" => Fate::Late(us?),
+                    "drop" => MessageFault::Drop,
+                    "duplicate" => MessageFault::Duplicate,
+                    "replay" => MessageFault::Replay(us?),
+                    "turn" => MessageFault::LeaderReplay(us?),
+                    "late" => MessageFault::Late(us?),
                     _ => return None,
                 };
                 let at = (at.parse().ok()?, nth.parse().ok()?);
@@ -234,7 +234,7 @@ pub struct Script<A> {
     /// The calls of each client.
     pub calls: BTreeMap<usize, VecDeque<CallDecision>>,
     /// The message faults of each link.
-    pub fates: BTreeMap<Link, VecDeque<(SendTime, Fate)>>,
+    pub fates: BTreeMap<Link, VecDeque<(SendTime, MessageFault)>>,
 }
 
 impl<A: Field> Script<A> {
@@ -265,29 +265,29 @@ impl<A: Field> Script<A> {
 
 /// The source of the faults that affect single messages: random draws, or a recorded run.
 #[derive(Debug)]
-pub enum Fates {
+pub enum MessageFaults {
     /// Faults are drawn at random from the run's seed. If the list is `Some`, each drawn fault is
     /// recorded in it.
     Drawn(Option<Vec<Decision>>),
     /// Faults are replayed from a recorded run, which has one queue of them for each link.
-    Scripted(BTreeMap<Link, VecDeque<(SendTime, Fate)>>),
+    Scripted(BTreeMap<Link, VecDeque<(SendTime, MessageFault)>>),
 }
 
-impl Fates {
+impl MessageFaults {
     /// Creates a source that replays the message faults of `script`. Without a script, it draws
     /// faults at random, and records them if `keep` is set.
-    pub fn new<A>(script: Option<&Script<A>>, keep: bool) -> Fates {
+    pub fn new<A>(script: Option<&Script<A>>, keep: bool) -> MessageFaults {
         match script {
-            Some(script) => Fates::Scripted(script.fates.clone()),
-            None => Fates::Drawn(keep.then(Vec::new)),
+            Some(script) => MessageFaults::Scripted(script.fates.clone()),
+            None => MessageFaults::Drawn(keep.then(Vec::new)),
         }
     }
 
     /// Removes and returns the recorded faults for the message sent at `at`, or returns `None` if
     /// no run is being replayed. A recorded fault applies to the first message that is sent on its
     /// link at or after the fault's time.
-    pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<Fate>> {
-        let Fates::Scripted(links) = self else { return None };
+    pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<MessageFault>> {
+        let MessageFaults::Scripted(links) = self else { return None };
         let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
         let mut now = Vec::new();
         while queue.front().is_some_and(|(moment, _)| *moment <= at) {
@@ -297,8 +297,8 @@ impl Fates {
     }
 
     /// Records a randomly drawn message fault, if the run is being recorded.
-    pub fn keep(&mut self, link: Link, at: SendTime, fate: Fate) {
-        if let Fates::Drawn(Some(kept)) = self {
+    pub fn keep(&mut self, link: Link, at: SendTime, fate: MessageFault) {
+        if let MessageFaults::Drawn(Some(kept)) = self {
             kept.push(Decision::Message { at, link, fate });
         }
     }

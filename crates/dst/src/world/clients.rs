@@ -151,7 +151,7 @@ impl<M: Machine> World<'_, M> {
                 group: pick(rng, &groups).0,
                 nth,
                 word: rng.next_u64(),
-                said: String::new(),
+                description: String::new(),
             }),
         };
         let is_in_phase = |at_us| self.phase != Phase::Faults || at_us < self.plan.chaos_us;
@@ -205,7 +205,7 @@ impl<M: Machine> World<'_, M> {
         };
         let (to, word) = (decision.to % self.members.len(), decision.word);
         if self.phase == Phase::Faults {
-            decision.said = call.describe().replace('\n', " ");
+            decision.description = call.describe().replace('\n', " ");
             self.decisions.push(Decision::Call(decision));
         }
         self.clients.calls.push(call);

@@ -28,7 +28,7 @@ impl<M: Machine> World<'_, M> {
     fn heal(&mut self) -> Checked {
         self.note(|| "all faults end".to_owned());
         self.phase = Phase::Service;
-        self.net.set_calm(true);
+        self.net.set_fault_free(true);
         for m in 0..self.members.len() {
             let member = &mut self.members[m];
             member.slow_until_us = 0;

@@ -210,7 +210,7 @@ impl<M: Machine> World<'_, M> {
         let peer = member.node;
         for other in self.running() {
             if self.net.open(m, other) {
-                self.net.notices_break(m, other, self.now_us + 500);
+                self.net.delay_redial(m, other, self.now_us + 500);
                 self.action_after(500, other, Action::PeerDown { peer });
             }
         }

@@ -3,7 +3,7 @@
 use super::{CLUSTER, Event, Phase, World};
 use crate::kit::handshake::shake_hands;
 use crate::kit::invariants::{Checked, Violation, ensure};
-use crate::kit::trace::Fate;
+use crate::kit::trace::Delivery;
 use crate::{Fault, Machine};
 use bytes::BytesMut;
 use quorate_engine::core::action::{Action, StopReason};
@@ -41,7 +41,7 @@ impl<M: Machine> World<'_, M> {
             messages.iter().try_for_each(|it| self.safety.on_send(self.members[from].node, it))?;
         }
         let (kept, is_full) =
-            self.net.sift(self.now_us, from, to, message, &mut self.summary.faults);
+            self.net.filter_frame(self.now_us, from, to, message, &mut self.summary.faults);
         let is_connected = self.connect(from, to)?;
         if is_full || !is_connected {
             self.action_after(200, from, Action::Unreachable { peer });
@@ -54,13 +54,13 @@ impl<M: Machine> World<'_, M> {
         self.trace.bytes(&bytes);
         let message = Rc::new(NodeMessage::decode(&bytes.freeze()).expect("a message decodes"));
         if !is_connected {
-            self.trace_lost(from, to, &message, Fate::Unconnected);
+            self.trace_lost(from, to, &message, Delivery::Unconnected);
             return Ok(());
         }
         let flights = self.net.send(self.now_us, from, to, &message, &mut self.summary.faults);
         if flights.iter().all(|flight| flight.copy.is_some()) {
             let fault = self.net.active_fault(from, to).unwrap_or(Fault::Drop);
-            self.trace_lost(from, to, &message, Fate::Lost(fault.name()));
+            self.trace_lost(from, to, &message, Delivery::Lost(fault.name()));
         }
         for flight in flights {
             let (copy, at_us) = (flight.copy.map(Fault::name), flight.arrives_us);
@@ -84,9 +84,9 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    fn trace_lost(&mut self, from: usize, to: usize, message: &Rc<NodeMessage>, fate: Fate) {
+    fn trace_lost(&mut self, from: usize, to: usize, message: &Rc<NodeMessage>, fate: Delivery) {
         let trace_id = self.trace.sent(self.now_us, (from, to), message, None, self.now_us);
-        self.trace.record_fate(trace_id, self.now_us, fate);
+        self.trace.record_delivery(trace_id, self.now_us, fate);
     }
 
     /// Schedules the arrival of the duplicate messages of `group` that the `turn-replay` fault held
@@ -106,16 +106,18 @@ impl<M: Machine> World<'_, M> {
         let Frame { from, to, incarnation, is_late, .. } = frame;
         let member = &self.members[to];
         let fate = match self.net.arrives(from, to, frame.stream) {
-            _ if member.live.is_none() => Fate::Down,
-            Err(fault) if !is_late || !self.net.open(from, to) => Fate::Lost(fault.name()),
+            _ if member.live.is_none() => Delivery::Down,
+            Err(fault) if !is_late || !self.net.open(from, to) => Delivery::Lost(fault.name()),
             // Drop late duplicates once the faults have ended, because an old message could make a
             // former leader look alive.
-            _ if is_late && self.phase != Phase::Faults => Fate::Reset,
-            _ if (!is_late || member.is_wiped) && frame.process != member.process => Fate::Reset,
-            _ => Fate::Arrived,
+            _ if is_late && self.phase != Phase::Faults => Delivery::Reset,
+            _ if (!is_late || member.is_wiped) && frame.process != member.process => {
+                Delivery::Reset
+            }
+            _ => Delivery::Arrived,
         };
-        self.trace.record_fate(frame.trace_id, self.now_us, fate);
-        let Some(live) = member.live.as_ref().filter(|_| fate == Fate::Arrived) else {
+        self.trace.record_delivery(frame.trace_id, self.now_us, fate);
+        let Some(live) = member.live.as_ref().filter(|_| fate == Delivery::Arrived) else {
             return Ok(());
         };
         if let NodeMessage::Raft(messages) = &*frame.message {
@@ -154,7 +156,7 @@ impl<M: Machine> World<'_, M> {
             // A member that is joining learns the membership from its peers.
             let row = own.members.get(&live.endpoint.identity.node);
             if row.is_none_or(|row| row.incarnation.is_none()) {
-                live.endpoint.heard_of(other);
+                live.endpoint.learn_members(other);
             }
         }
         let refusals = shake_hands(&mut a.endpoint, &mut b.endpoint);

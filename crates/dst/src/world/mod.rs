@@ -21,7 +21,7 @@ use crate::kit::invariants::{Checked, Violation, catch_panic};
 use crate::kit::net::Net;
 use crate::kit::raft::Safety;
 use crate::kit::seed;
-use crate::kit::tape::{Decision, Fates, Script, Tape};
+use crate::kit::tape::{Decision, MessageFaults, Script, Tape};
 use crate::kit::trace::{Renderings, Trace};
 use crate::plan::{Act, Plan};
 use crate::spec::Spec;
@@ -144,8 +144,9 @@ pub fn run<M: Machine>(
     let describer = tracing::describer::<M>();
     let (lines, renderings) =
         world.trace.take_event_log(world.now_us, last.unwrap_or_default(), describer);
-    let recorded =
-        || Tape([world.plan.decisions(), world.decisions, world.net.take_fates()].concat());
+    let recorded = || {
+        Tape([world.plan.decisions(), world.decisions, world.net.take_message_faults()].concat())
+    };
     let tape = tape.cloned().unwrap_or_else(recorded);
     let summary = Summary {
         runs: 1,
@@ -162,7 +163,7 @@ impl<'a, M: Machine> World<'a, M> {
         let members: Vec<Member<M>> =
             (0..plan.members).map(|m| Member::initial(&plan, m)).collect();
         let nodes: Vec<_> = members.iter().map(|member| member.node).collect();
-        let fates = Fates::new(script.as_ref(), true);
+        let fates = MessageFaults::new(script.as_ref(), true);
         let mut queue = EventQueue::default();
         let acts = script.as_ref().map_or_else(|| plan.acts(), |it| it.acts.clone().into());
         for (at_us, word, act) in acts.into_iter().filter(|act| act.0 < plan.chaos_us) {

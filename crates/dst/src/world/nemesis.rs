@@ -56,7 +56,7 @@ impl<M: Machine> World<'_, M> {
                 }
             }
             Fault::Reset => {
-                self.net.notices_break(m, other, self.now_us + 500);
+                self.net.delay_redial(m, other, self.now_us + 500);
                 for (a, b) in [(m, other), (other, m)] {
                     if self.net.reset(a, b, fault) {
                         self.action_after(500, a, Action::PeerDown { peer: self.members[b].node });

@@ -45,7 +45,7 @@ impl<M: Machine> World<'_, M> {
                 faults.into_iter().filter_map(|(is_active, name)| is_active.then_some(name));
             active.extend(names.map(|name| ActiveFault { name, from: m, to: m }));
         }
-        self.trace.standing(self.now_us, &active);
+        self.trace.set_active_faults(self.now_us, &active);
     }
 
     /// Records the step that a worker is about to run.

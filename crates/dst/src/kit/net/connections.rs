@@ -51,7 +51,7 @@ impl<F: LinkFault> Net<F> {
     }
     /// Prevents `a` and `b` from redialing each other until after `at_us`, the time at which their
     /// broken connection is noticed. A member thus sees the disconnect before the reconnect.
-    pub fn notices_break(&mut self, a: usize, b: usize, at_us: u64) {
+    pub fn delay_redial(&mut self, a: usize, b: usize, at_us: u64) {
         for pair in [(a, b), (b, a)] {
             let last = self.connections.dialled_us.entry(pair).or_insert(0);
             *last = at_us.max(*last);

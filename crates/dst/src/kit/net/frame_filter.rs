@@ -99,7 +99,7 @@ pub struct Part {
 }
 
 /// Returns the frame with only the messages that `keep` accepts, or `None` if none remain.
-pub fn sift(
+pub fn filter_frame(
     message: NodeMessage,
     extension_group: ExtensionGroup,
     mut keep: impl FnMut(&Part) -> bool,

@@ -17,7 +17,7 @@ pub use connections::SILENCE_US;
 
 use super::faults::{Counters, LinkFault};
 use super::seed::{self, Seed};
-use super::tape::{Decision, Fate, Fates, SendTime};
+use super::tape::{Decision, MessageFault, MessageFaults, SendTime};
 use super::{MS, SECOND};
 use bytes::Bytes;
 use connections::Connections;
@@ -132,7 +132,7 @@ pub struct Net<F> {
     delays_key: u64,
     faults_key: u64,
     classes_key: u64,
-    fates: Fates,
+    fates: MessageFaults,
     extension_group: ExtensionGroup,
     /// The class of messages that the `drop-class` fault affects, and `n`: it drops one in `n` of
     /// them.
@@ -161,7 +161,7 @@ impl<F: LinkFault> Net<F> {
         seed: &Seed<P>,
         delay: Delay,
         is_on: impl Fn(F) -> bool,
-        fates: Fates,
+        fates: MessageFaults,
         extension_group: ExtensionGroup,
     ) -> Net<F> {
         let mut shape = seed.stream("net-shape");
@@ -218,7 +218,7 @@ impl<F: LinkFault> Net<F> {
         self.link(from, to).cut = Some(why);
     }
     /// Restores a link, if the fault `why` cut it.
-    pub fn mend(&mut self, from: usize, to: usize, why: F) {
+    pub fn restore_link(&mut self, from: usize, to: usize, why: F) {
         let link = self.link(from, to);
         if link.cut == Some(why) {
             link.cut = None;
@@ -256,12 +256,12 @@ impl<F: LinkFault> Net<F> {
         }
     }
     /// Returns whether a fault-free phase is in progress.
-    pub fn is_calm(&self) -> bool {
+    pub fn is_fault_free(&self) -> bool {
         self.is_fault_free
     }
     /// Starts or ends a fault-free phase, without loss, duplication or reordering. Starting one
     /// heals all links.
-    pub fn set_calm(&mut self, is_fault_free: bool) {
+    pub fn set_fault_free(&mut self, is_fault_free: bool) {
         self.is_fault_free = is_fault_free;
         if is_fault_free {
             self.heal();
@@ -304,7 +304,7 @@ impl<F: LinkFault> Net<F> {
 
     /// Returns the faults that affect one message. In a replay they come from the recorded run.
     /// Otherwise they are drawn from a generator seeded with the message's link and send time.
-    fn faults_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<Fate> {
+    fn faults_of(&mut self, from: usize, to: usize, at: SendTime) -> Vec<MessageFault> {
         if self.is_fault_free {
             return Vec::new();
         }
@@ -319,16 +319,18 @@ impl<F: LinkFault> Net<F> {
             (one_in > 0 && draw.is_multiple_of(one_in)).then_some(draw / one_in.max(1))
         };
         let mut fates = Vec::new();
-        fates.extend(roll(self.drop_one_in).map(|_| Fate::Drop));
-        fates.extend(roll(self.duplicate_one_in).map(|_| Fate::Duplicate));
+        fates.extend(roll(self.drop_one_in).map(|_| MessageFault::Drop));
+        fates.extend(roll(self.duplicate_one_in).map(|_| MessageFault::Duplicate));
         let replay = roll(self.replay_one_in);
-        fates.extend(replay.map(|draw| Fate::Replay(10 * MS + draw % (8 * SECOND))));
+        fates.extend(replay.map(|draw| MessageFault::Replay(10 * MS + draw % (8 * SECOND))));
         // This extra delay is not multiplied on a slow link. If it were, it would block an ordered
         // link until long after the network heals.
         let tail = roll(self.delay.tail_one_in);
-        fates.extend(tail.map(|draw| Fate::Late(draw % self.delay.tail_us.max(1))));
+        fates.extend(tail.map(|draw| MessageFault::Late(draw % self.delay.tail_us.max(1))));
         let leader_replay = roll(self.leader_replay_one_in);
-        fates.extend(leader_replay.map(|draw| Fate::Turn(draw % LEADER_REPLAY_US_MAX)));
+        fates.extend(
+            leader_replay.map(|draw| MessageFault::LeaderReplay(draw % LEADER_REPLAY_US_MAX)),
+        );
         for fate in &fates {
             self.fates.keep((from, to), at, *fate);
         }
@@ -336,9 +338,9 @@ impl<F: LinkFault> Net<F> {
     }
 
     /// Removes and returns the message faults that this run has recorded, in order.
-    pub fn take_fates(&mut self) -> Vec<Decision> {
+    pub fn take_message_faults(&mut self) -> Vec<Decision> {
         match &mut self.fates {
-            Fates::Drawn(Some(kept)) => std::mem::take(kept),
+            MessageFaults::Drawn(Some(kept)) => std::mem::take(kept),
             _ => Vec::new(),
         }
     }
@@ -347,7 +349,7 @@ impl<F: LinkFault> Net<F> {
     /// message is dropped if the link is cut for its group, if `drop-class` selects it, or if it
     /// overflows the outbox of a clogged link. Returns the remaining messages, and whether the
     /// outbox overflowed.
-    pub fn sift(
+    pub fn filter_frame(
         &mut self,
         now_us: u64,
         from: usize,
@@ -368,7 +370,7 @@ impl<F: LinkFault> Net<F> {
             let moment = (now_us, link.newest.1 + 1);
             let mut draws = Prng::new(message_seed(self.classes_key, from, to, moment));
             let bounds = self.outbox;
-            frame_filter::sift(message, self.extension_group, |part| {
+            frame_filter::filter_frame(message, self.extension_group, |part| {
                 if part.group.is_some_and(|g| link.groups_cut >> (g.0 % 64) & 1 == 1) {
                     counters.mattered(F::GROUP_PARTITION);
                     return false;
@@ -416,7 +418,7 @@ impl<F: LinkFault> Net<F> {
         let stream = self.links[at].stream;
         let repeatable = is_repeatable(message);
         let mut out = Vec::new();
-        if fates.contains(&Fate::Drop) {
+        if fates.contains(&MessageFault::Drop) {
             counters.fired(F::DROP);
             counters.mattered(F::DROP);
         } else {
@@ -425,7 +427,7 @@ impl<F: LinkFault> Net<F> {
                 counters.mattered(F::SLOW_LINK);
             }
             let late_us: u64 =
-                fates.iter().map(|f| if let Fate::Late(us) = f { *us } else { 0 }).sum();
+                fates.iter().map(|f| if let MessageFault::Late(us) = f { *us } else { 0 }).sum();
             let mut arrives_us = now_us + self.usual_us(&mut noise, slow) + late_us;
             if self.ordered || self.is_fault_free {
                 arrives_us = arrives_us.max(self.links[at].busy_until_us);
@@ -441,11 +443,11 @@ impl<F: LinkFault> Net<F> {
         }
         for fate in fates.into_iter().filter(|_| repeatable) {
             let (after_us, copy) = match fate {
-                Fate::Duplicate => (self.usual_us(&mut noise, false), F::DUPLICATE),
-                Fate::Replay(after_us) => (after_us, F::LATE_REPLAY),
-                Fate::Turn(_) if !is_for_leaders(message) => continue,
-                Fate::Turn(after_us) => (after_us, F::TURN_REPLAY),
-                Fate::Drop | Fate::Late(_) => continue,
+                MessageFault::Duplicate => (self.usual_us(&mut noise, false), F::DUPLICATE),
+                MessageFault::Replay(after_us) => (after_us, F::LATE_REPLAY),
+                MessageFault::LeaderReplay(_) if !is_for_leaders(message) => continue,
+                MessageFault::LeaderReplay(after_us) => (after_us, F::TURN_REPLAY),
+                MessageFault::Drop | MessageFault::Late(_) => continue,
             };
             counters.fired(copy);
             out.push(Flight { arrives_us: now_us + after_us, copy: Some(copy), stream });

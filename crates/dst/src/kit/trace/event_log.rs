@@ -20,7 +20,7 @@ const BARS_MAX: usize = 5_000;
 
 /// The delivery outcome of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum Delivery {
     /// The frame was still in flight when the run ended.
     InFlight,
     /// The receiver got the frame.
@@ -31,7 +31,7 @@ pub enum Fate {
     Lost(&'static str),
     /// A fault dropped the messages of this group or of this message class, or the sender's outbox
     /// was full.
-    Sifted,
+    Filtered,
     /// The receiver was down.
     Down,
     /// The receiver restarted after the frame was sent. Also used for a late duplicate that is
@@ -39,17 +39,17 @@ pub enum Fate {
     Reset,
 }
 
-impl Fate {
+impl Delivery {
     /// Returns the reason why the frame has not arrived, or an empty string if it has.
     pub fn reason(self) -> &'static str {
         match self {
-            Fate::InFlight => "in flight",
-            Fate::Arrived => "",
-            Fate::Unconnected => "no connection",
-            Fate::Lost(fault) => fault,
-            Fate::Sifted => "group partitioned, message class dropped, or outbox full",
-            Fate::Down => "receiver is down",
-            Fate::Reset => "receiver was restarted",
+            Delivery::InFlight => "in flight",
+            Delivery::Arrived => "",
+            Delivery::Unconnected => "no connection",
+            Delivery::Lost(fault) => fault,
+            Delivery::Filtered => "group partitioned, message class dropped, or outbox full",
+            Delivery::Down => "receiver is down",
+            Delivery::Reset => "receiver was restarted",
         }
     }
 }
@@ -115,7 +115,7 @@ pub struct CallRecord {
 
 /// A replica's Raft status at one moment.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Row {
+pub struct RaftStatus {
     /// The replica's role.
     pub role: Role,
     /// The current term.
@@ -138,8 +138,8 @@ pub struct Row {
     pub conf: ConfState,
 }
 
-impl From<quorate_raft::Status> for Row {
-    fn from(status: quorate_raft::Status) -> Row {
+impl From<quorate_raft::Status> for RaftStatus {
+    fn from(status: quorate_raft::Status) -> RaftStatus {
         let quorate_raft::Status {
             role,
             term,
@@ -153,13 +153,13 @@ impl From<quorate_raft::Status> for Row {
             conf,
             ..
         } = status;
-        Row { role, term, vote, leader, start, last, persisted, commit, applied, conf }
+        RaftStatus { role, term, vote, leader, start, last, persisted, commit, applied, conf }
     }
 }
 
-impl Row {
+impl RaftStatus {
     /// Returns whether the role, term, leader or configuration differs from `before`.
-    fn is_transition(&self, before: &Row) -> bool {
+    fn is_transition(&self, before: &RaftStatus) -> bool {
         (self.role, self.term, self.leader) != (before.role, before.term, before.leader)
             || self.conf != before.conf
     }
@@ -180,11 +180,11 @@ pub struct ActiveFault {
 pub enum EventKind {
     Note(String),
     Client { c: usize, text: String },
-    Message { copy: FrameCopy, until_us: u64, fate: Fate },
+    Message { copy: FrameCopy, until_us: u64, fate: Delivery },
     Work { m: usize, work: &'static str, began_us: u64, text: String },
     Call(Box<CallRecord>),
     Commit { m: usize, group: GroupId, at: (LogIndex, Term), text: String, revision: i64 },
-    State { m: usize, group: GroupId, row: Box<Row>, is_key_event: bool },
+    State { m: usize, group: GroupId, row: Box<RaftStatus>, is_key_event: bool },
 }
 
 impl EventKind {
@@ -214,7 +214,7 @@ pub struct FinalReplica {
     /// "up", or the reason why the replica is not running.
     pub condition: &'static str,
     /// The Raft status, if the replica is running.
-    pub row: Option<Row>,
+    pub row: Option<RaftStatus>,
     /// The applied index and state hash, if the replica is running.
     pub state: Option<(LogIndex, u64)>,
     /// The terms of the replica's durable Raft log: the index before the first entry, the (index,
@@ -274,7 +274,7 @@ pub struct EventLog {
     landmarks: VecDeque<Event>,
     open_calls: BTreeMap<u64, u64>,
     working: BTreeMap<(usize, &'static str), VecDeque<u64>>,
-    rows: BTreeMap<(usize, GroupId), Row>,
+    rows: BTreeMap<(usize, GroupId), RaftStatus>,
     active_faults: BTreeMap<ActiveFault, u64>,
     /// Faults that have ended, with their start and end times in microseconds.
     bars: VecDeque<(ActiveFault, u64, u64)>,
@@ -333,7 +333,7 @@ impl EventLog {
         self.open_calls.remove(&id);
     }
 
-    pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: Row) {
+    pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: RaftStatus) {
         let before = self.rows.get(&(m, group));
         if before == Some(&row) {
             return;

@@ -6,7 +6,7 @@
 //!
 //! To trace something new, call `note` for a line of text or `client` for a mark in a client's row
 //! of the timeline. A note that begins with a member's number is drawn in that member's row. For
-//! faults that have a duration, pass all the active ones to `standing`.
+//! faults that have a duration, pass all the active ones to `set_active_faults`.
 
 mod describe;
 mod event_log;
@@ -16,7 +16,7 @@ mod timeline_data;
 
 pub use describe::Describer;
 pub use event_log::{
-    ActiveFault, CallRequest, CallResult, Fate, FinalReplica, FinalState, LogTerms, Row,
+    ActiveFault, CallRequest, CallResult, Delivery, FinalReplica, FinalState, LogTerms, RaftStatus,
 };
 
 use event_log::{CallRecord, EventKind, EventLog, FrameCopy};
@@ -75,7 +75,7 @@ impl Trace {
         }
     }
 
-    /// Records that a frame was sent. Returns the number of this event, to pass to `record_fate`
+    /// Records that a frame was sent. Returns the number of this event, to pass to `record_delivery`
     /// later, or 0 if the event log is off.
     pub fn sent(
         &mut self,
@@ -87,13 +87,15 @@ impl Trace {
     ) -> u64 {
         let Some(event_log) = &mut self.event_log else { return 0 };
         let copy = FrameCopy { from: way.0, to: way.1, fault: copy, what: what.clone() };
-        event_log
-            .push(now_us, EventKind::Message { copy, until_us: arrives_us, fate: Fate::InFlight })
+        event_log.push(
+            now_us,
+            EventKind::Message { copy, until_us: arrives_us, fate: Delivery::InFlight },
+        )
     }
 
     /// Records whether a frame arrived or was lost. `number` is the event number that `sent`
     /// returned.
-    pub fn record_fate(&mut self, number: u64, now_us: u64, end: Fate) {
+    pub fn record_delivery(&mut self, number: u64, now_us: u64, end: Delivery) {
         if let Some(event_log) = &mut self.event_log
             && let Some(EventKind::Message { until_us, fate, .. }) = event_log.find(number)
         {
@@ -175,14 +177,14 @@ impl Trace {
     }
 
     /// Records a replica's Raft status, if it has changed.
-    pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: Row) {
+    pub fn state(&mut self, now_us: u64, m: usize, group: GroupId, row: RaftStatus) {
         if let Some(event_log) = &mut self.event_log {
             event_log.state(now_us, m, group, row);
         }
     }
 
     /// Records the set of faults that are currently active.
-    pub fn standing(&mut self, now_us: u64, now: &[ActiveFault]) {
+    pub fn set_active_faults(&mut self, now_us: u64, now: &[ActiveFault]) {
         if let Some(event_log) = &mut self.event_log {
             event_log.set_active_faults(now_us, now);
         }

@@ -8,7 +8,7 @@
 //! ```
 
 use super::Describer;
-use super::event_log::{CallRecord, EventKind, EventLog, Fate, Row};
+use super::event_log::{CallRecord, Delivery, EventKind, EventLog, RaftStatus};
 use quorate_engine::multiraft::NodeMessage;
 use quorate_engine::types::GroupId;
 use quorate_raft::Role;
@@ -66,11 +66,11 @@ fn frame(
     at_us: u64,
     until_us: u64,
     copy: &super::event_log::FrameCopy,
-    fate: Fate,
+    fate: Delivery,
     describer: Describer,
     out: &mut Vec<Line>,
 ) {
-    let lost = fate != Fate::Arrived;
+    let lost = fate != Delivery::Arrived;
     // Show a delivered frame at its arrival time, which is when it takes effect.
     let when_us = if lost { at_us } else { until_us };
     let end = match (lost, copy.fault) {
@@ -110,7 +110,7 @@ fn call(at_us: u64, call: &CallRecord, out: &mut Vec<Line>) {
 /// Returns all lines in time order, and separately the lines of the key events.
 pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<String>) {
     let mut all: Vec<Line> = Vec::new();
-    let mut rows: Vec<(u64, usize, GroupId, &Row)> = Vec::new();
+    let mut rows: Vec<(u64, usize, GroupId, &RaftStatus)> = Vec::new();
     for event in event_log.events() {
         let at_us = event.at_us;
         match &event.what {
@@ -154,7 +154,7 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
         }
     }
     all.sort_by_key(|line| line.at_us);
-    let mut now: BTreeMap<(usize, GroupId), &Row> = BTreeMap::new();
+    let mut now: BTreeMap<(usize, GroupId), &RaftStatus> = BTreeMap::new();
     let mut rows = rows.into_iter().peekable();
     let mut out = Vec::new();
     let mut key_lines = Vec::new();
@@ -174,7 +174,7 @@ pub fn lines(event_log: &EventLog, describer: Describer) -> (Vec<String>, Vec<St
     (out, key_lines)
 }
 
-fn columns(line: &Line, row: Option<&Row>) -> String {
+fn columns(line: &Line, row: Option<&RaftStatus>) -> String {
     let (role, term, indexes) = match row {
         Some(row) => {
             let indexes = format!("{}/{}/{}", row.last, row.commit, row.applied);

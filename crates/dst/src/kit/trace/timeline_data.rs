@@ -7,7 +7,7 @@
 //! configuration are the last to go.
 
 use super::event_log::{
-    CallRecord, Event, EventKind, EventLog, FinalState, FrameCopy, LogTerms, Row,
+    CallRecord, Event, EventKind, EventLog, FinalState, FrameCopy, LogTerms, RaftStatus,
 };
 use super::{Describer, describe, text};
 use quorate_engine::multiraft::NodeMessage;
@@ -142,7 +142,7 @@ impl Encoder {
 
     /// Encodes a Raft status as an array: role, term, vote, leader, start, last, persisted, commit,
     /// applied, configuration.
-    fn row(&mut self, row: &Row) -> String {
+    fn row(&mut self, row: &RaftStatus) -> String {
         let role = self.text(text::role_name(row.role));
         let (vote, leader) = (self.text(&id(row.vote)), self.text(&id(row.leader)));
         let conf = self.text(&conf(&row.conf));
