@@ -966,7 +966,7 @@ impl crate::telemetry::metrics::Metrics {
         local: crate::kv::types::NodeId,
         now: &std::collections::BTreeMap<
             crate::kv::types::NodeId,
-            quorate_engine::runtime::peers::PeerNow,
+            quorate_engine::runtime::peers::PeerStatus,
         >,
         lanes: &crate::member::long_reads::LongReadQueue,
     ) {
