@@ -74,13 +74,16 @@ impl Options {
 struct Cluster {
     members: Vec<(Child, BufReader<ChildStdout>)>,
     dir: PathBuf,
+    /// Numbers of acknowledged and failed commands in all loads so far.
+    acknowledged: u64,
+    failed: u64,
 }
 
 impl Cluster {
     fn start(program: &Path, first_arg: &str, groups: u64, parent: &Path) -> Result<Cluster> {
         let dir = parent.join(format!("engine-bench-{}", std::process::id()));
         std::fs::create_dir_all(&dir)?;
-        let mut cluster = Cluster { members: Vec::new(), dir };
+        let mut cluster = Cluster { members: Vec::new(), dir, acknowledged: 0, failed: 0 };
         let mut addresses = Vec::new();
         for listener in [(); 3].map(|()| TcpListener::bind("127.0.0.1:0")) {
             addresses.push(listener?.local_addr()?.to_string());
@@ -139,14 +142,17 @@ impl Measurement {
     }
 }
 
-/// Runs one load on a new cluster, and checks that the replicas applied what was acknowledged.
-fn measure(mut cluster: Cluster, bytes: u64, options: &Options) -> Result<Measurement> {
+/// Runs one load on the cluster, and checks that the replicas applied what was acknowledged.
+fn measure(cluster: &mut Cluster, bytes: u64, options: &Options) -> Result<Measurement> {
     let (clients, measure_ms) = (options.clients, options.seconds * 1000);
     let run = format!("run {bytes} {clients} {} {measure_ms}", measure_ms / 5);
     let replies = cluster.ask::<4>(&run)?;
     let [measured, acknowledged, failed] =
         [0, 1, 2].map(|column| replies.iter().map(|reply| reply[column]).sum::<u64>());
+    cluster.acknowledged += acknowledged;
+    cluster.failed += failed;
     for [applied] in cluster.ask("total")? {
+        let Cluster { acknowledged, failed, .. } = *cluster;
         if !(acknowledged..=acknowledged + failed).contains(&applied) {
             let counts = format!("{acknowledged} were acknowledged and {failed} failed");
             return Err(format!("a member applied {applied} commands, but {counts}").into());
@@ -177,12 +183,17 @@ fn compare(options: &Options) -> Result<()> {
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     let mut rates = Vec::new();
-    for &bytes in &options.bytes {
-        for &groups in &options.groups {
-            let own = measure(Cluster::start(&ours, "member", groups, dir)?, bytes, options)?;
+    for &groups in &options.groups {
+        // Creating thousands of groups can take minutes, so one cluster serves all command sizes.
+        let measure_sizes = |program: &Path, first_arg: &str| -> Result<Vec<Measurement>> {
+            let mut cluster = Cluster::start(program, first_arg, groups, dir)?;
+            options.bytes.iter().map(|&bytes| measure(&mut cluster, bytes, options)).collect()
+        };
+        let own = measure_sizes(&ours, "member")?;
+        let others = theirs.as_ref().map(|program| measure_sizes(program, peer)).transpose()?;
+        for (at, (&bytes, own)) in options.bytes.iter().zip(own).enumerate() {
             let mut rest = "- | - | - | -".to_string();
-            if let Some(program) = &theirs {
-                let other = measure(Cluster::start(program, peer, groups, dir)?, bytes, options)?;
+            if let Some(other) = others.as_ref().map(|all| &all[at]) {
                 rest = format!("{} | {:.2}", other.columns(), own.per_second / other.per_second);
             }
             println!("| {bytes} | {groups} | {} | {rest} |", own.columns());
