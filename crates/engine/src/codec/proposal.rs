@@ -69,7 +69,27 @@ pub fn encode_serde_proposal(id: RequestId, command: &impl Serialize) -> Bytes {
     let mut out = BytesMut::with_capacity(64);
     encode_header(FORMAT, id, &mut out);
     out.put_u8(MACHINE_COMMAND);
-    postcard::to_extend(command, out).map(BytesMut::freeze).unwrap_or_default()
+    postcard::serialize_with_flavor(command, Append(out)).unwrap_or_default()
+}
+
+/// Makes postcard append to a buffer. `postcard::to_extend` would copy strings byte by byte.
+struct Append(BytesMut);
+
+impl postcard::ser_flavors::Flavor for Append {
+    type Output = Bytes;
+
+    #[inline]
+    fn try_push(&mut self, byte: u8) -> postcard::Result<()> {
+        self.try_extend(&[byte])
+    }
+    #[inline]
+    fn try_extend(&mut self, bytes: &[u8]) -> postcard::Result<()> {
+        self.0.extend_from_slice(bytes);
+        Ok(())
+    }
+    fn finalize(self) -> postcard::Result<Bytes> {
+        Ok(self.0.freeze())
+    }
 }
 
 /// Decodes a proposal from `encode_cluster_proposal` or `encode_serde_proposal`.

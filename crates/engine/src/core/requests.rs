@@ -29,7 +29,7 @@ use crate::types::{
 use bytes::Bytes;
 use quorate_raft::{Dropped, quorum};
 use quorate_storage::types::map::Map;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// A request that has not been answered yet.
 #[derive(Debug)]
@@ -69,8 +69,10 @@ pub(super) enum RequestKind<M: StateMachine> {
 /// The pending requests of all groups, other than reads, by sequence number.
 #[derive(Debug)]
 pub(super) struct Requests<M: StateMachine> {
-    pending: BTreeMap<u64, Request<M>>,
-    tokens: Map<Token, u64>,
+    pending: Map<u64, Request<M>>,
+    /// The sequence numbers of the client requests whose query was replaced by a proposal. Any
+    /// other client request has its token as its sequence number.
+    replaced: Map<Token, u64>,
     /// Deadline and sequence number of each request, earliest first. Finished requests stay in the
     /// queue and are skipped later.
     deadlines: VecDeque<(u64, u64)>,
@@ -86,8 +88,8 @@ pub(super) struct Requests<M: StateMachine> {
 impl<M: StateMachine> Requests<M> {
     pub fn new() -> Requests<M> {
         Requests {
-            pending: BTreeMap::new(),
-            tokens: Map::default(),
+            pending: Map::default(),
+            replaced: Map::default(),
             deadlines: VecDeque::new(),
             parked_bytes: 0,
             pending_bytes: 0,
@@ -107,6 +109,12 @@ impl<M: StateMachine> Requests<M> {
     /// Returns the time at which a request began, if it is still pending.
     pub fn start_ms(&self, seq: u64) -> Option<u64> {
         self.pending.get(&seq).map(|request| request.start_ms)
+    }
+
+    /// Returns the sequence number of the pending request that the client with `token` waits for.
+    fn seq_of(&self, token: Token) -> Option<u64> {
+        let seq = self.replaced.get(&token).copied().unwrap_or(token.0);
+        (self.pending.get(&seq)?.token == Some(token)).then_some(seq)
     }
 
     pub fn is_membership(&self, seq: u64) -> bool {
@@ -129,10 +137,11 @@ impl<M: StateMachine> Requests<M> {
         assert_eq!(parked, self.parked_bytes, "bytes of parked proposals");
         let growth: u64 = requests().map(|request| request.cost).sum();
         assert_eq!(growth, self.pending_bytes, "bytes that pending proposals will add");
-        let tokens = self.pending.iter().filter_map(|(seq, request)| Some((request.token?, seq)));
-        let known = tokens.filter(|(token, seq)| self.tokens.get(token) == Some(seq)).count();
-        assert_eq!(known, self.tokens.len(), "every waiting client has one request");
-        assert_eq!(requests().filter(|request| request.token.is_some()).count(), known);
+        let mut tokens = self.pending.iter().filter_map(|(seq, it)| Some((it.token?, *seq)));
+        let is_found = |(token, seq)| self.seq_of(token) == Some(seq);
+        assert!(tokens.all(is_found), "every waiting client has one request");
+        let is_pending = |seq| self.pending.contains_key(seq);
+        assert!(self.replaced.values().all(is_pending), "a token outlives its request");
         assert!(requests().all(|request| is_hosted(request.group)), "a request outlives its group");
     }
 }
@@ -339,8 +348,7 @@ impl<M: StateMachine> Core<M> {
         };
         if let Some(token) = token {
             assert!(token.0 < INTERNAL_SEQ, "token {token:?} is in the core's own range");
-            let before = self.requests.tokens.insert(token, seq);
-            assert!(before.is_none(), "token {token:?} is already in use");
+            assert!(self.requests.seq_of(token).is_none(), "token {token:?} is already in use");
         }
         let start_ms = self.now_ms;
         let request = Request { token, group, start_ms, cost: 0, kind, parked };
@@ -492,13 +500,14 @@ impl<M: StateMachine> Core<M> {
 
     /// Removes a request and returns its client's token, if it has one.
     pub(super) fn forget(&mut self, seq: u64) -> Option<Token> {
-        let token = self.remove(seq)?.token?;
-        self.requests.tokens.remove(&token);
-        Some(token)
+        self.remove(seq)?.token
     }
 
     fn remove(&mut self, seq: u64) -> Option<Request<M>> {
         let request = self.requests.pending.remove(&seq)?;
+        if let Some(token) = request.token.filter(|token| token.0 != seq) {
+            self.requests.replaced.remove(&token);
+        }
         self.requests.parked_bytes -= request.parked_bytes();
         self.extension.on_request_ended(seq);
         self.requests.pending_bytes = self.requests.pending_bytes.saturating_sub(request.cost);
@@ -509,7 +518,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     pub(super) fn cancel(&mut self, token: Token) {
-        if let Some(seq) = self.requests.tokens.remove(&token) {
+        if let Some(seq) = self.requests.seq_of(token) {
             self.remove(seq);
             return;
         }
@@ -530,7 +539,9 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn fail_requests(&mut self, is_affected: impl Fn(GroupId) -> bool) {
         let affected =
             self.requests.pending.iter().filter(|(_, request)| is_affected(request.group));
-        for seq in affected.map(|(seq, _)| *seq).collect::<Vec<_>>() {
+        let mut affected: Vec<u64> = affected.map(|(seq, _)| *seq).collect();
+        affected.sort_unstable();
+        for seq in affected {
             self.finish(seq, Err(Error::Stopped));
         }
     }

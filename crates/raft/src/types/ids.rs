@@ -13,11 +13,13 @@ macro_rules! counter {
             pub const ZERO: $name = $name(0);
             /// Returns the next value. Panics on overflow, which no real log can reach.
             #[must_use]
+            #[inline]
             pub fn next(self) -> $name {
                 $name(self.0.checked_add(1).expect(concat!(stringify!($name), " overflows u64")))
             }
             /// Returns the previous value, saturating at zero.
             #[must_use]
+            #[inline]
             pub fn prev(self) -> $name {
                 $name(self.0.saturating_sub(1))
             }

@@ -39,12 +39,16 @@ impl<M: StateMachine> Core<M> {
         Some(PendingQuery { group: *group, start_ms: *start_ms, query })
     }
 
-    /// Returns all pending queries with their sequence numbers.
+    /// Returns all pending queries in the order of their sequence numbers.
     pub fn queries(&self) -> impl Iterator<Item = (u64, &QueryOf<M>)> {
-        self.requests.pending.iter().filter_map(|(seq, request)| match &request.kind {
-            RequestKind::Query(query) => Some((*seq, query)),
-            _ => None,
-        })
+        let queries =
+            self.requests.pending.iter().filter_map(|(seq, request)| match &request.kind {
+                RequestKind::Query(query) => Some((*seq, query)),
+                _ => None,
+            });
+        let mut queries: Vec<_> = queries.collect();
+        queries.sort_unstable_by_key(|(seq, _)| *seq);
+        queries.into_iter()
     }
 
     /// Queues the query `seq`, to be dispatched again once its group has a leader.
@@ -63,7 +67,7 @@ impl<M: StateMachine> Core<M> {
     ) {
         let seq = self.propose_own(group, command, RequestKind::ForQuery(answer));
         if let Some(token) = query.and_then(|query| self.remove(query)?.token) {
-            self.requests.tokens.insert(token, seq);
+            self.requests.replaced.insert(token, seq);
             self.requests.pending.get_mut(&seq).expect("it has just begun").token = Some(token);
         }
     }

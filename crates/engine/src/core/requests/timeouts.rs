@@ -3,6 +3,7 @@
 use super::RequestKind;
 use crate::StateMachine;
 use crate::core::Core;
+use crate::types::limits::QUEUE_CAPACITY_KEPT;
 use crate::types::{Error, GroupId, NodeId};
 
 impl<M: StateMachine> Core<M> {
@@ -32,6 +33,9 @@ impl<M: StateMachine> Core<M> {
             };
             self.membership.publication_ended(seq);
             self.finish(seq, Err(error));
+        }
+        if self.requests.pending.is_empty() {
+            self.requests.pending.shrink_to(QUEUE_CAPACITY_KEPT);
         }
     }
 
