@@ -754,6 +754,19 @@ impl crate::kv::auth::AuthState {
     }
 }
 
+impl crate::backup::Snapshot {
+    #[doc(hidden)]
+    #[deprecated(note = "use `chunks`")]
+    pub fn pieces(
+        &self,
+        group: crate::kv::types::GroupId,
+        until: Option<i64>,
+        skip_revisions: i64,
+    ) -> Result<crate::backup::LoadChunks<'_>, crate::member::RestoreError> {
+        self.chunks(group, until, skip_revisions)
+    }
+}
+
 impl crate::backup::SnapshotWriter {
     #[doc(hidden)]
     #[deprecated(note = "use `advance`")]

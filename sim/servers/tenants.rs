@@ -655,7 +655,7 @@ fn load_chunks(file: &[u8], until: Option<i64>, versions: usize) -> Vec<Bytes> {
     source.verify_checksum().expect("the export has a valid checksum");
     let Source::Snapshot(snapshot) = source else { panic!("an export is a snapshot") };
     let mut whole =
-        snapshot.pieces(GroupId::ROOT, until, 0).expect("the requested revision is not compacted");
+        snapshot.chunks(GroupId::ROOT, until, 0).expect("the requested revision is not compacted");
     let mut small = Vec::new();
     while let Some(piece) =
         whole.next_chunk().expect("the export contains every acknowledged write")

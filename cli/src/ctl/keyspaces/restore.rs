@@ -219,7 +219,7 @@ impl NewKeyspace {
         group: GroupId,
         settings: Settings,
     ) -> CommandResult {
-        let mut chunks = snapshot.pieces(group, self.rev, self.bump_revision)?;
+        let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision)?;
         // These inputs determine the data to load. If a killed command is rerun with the same
         // inputs, the server resumes its load.
         let load_inputs =
