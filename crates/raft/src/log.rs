@@ -85,6 +85,9 @@ pub struct Log {
     last: LogIndex,
     /// The first index and the term of each run of entries with the same term, in ascending order.
     runs: VecDeque<(LogIndex, Term)>,
+    /// The term at `last`. Every step reads it, and reading it from `runs` would miss the CPU cache
+    /// on a member with thousands of groups.
+    last_term: Term,
     /// The newest entries, without gaps, ending at `last`.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
@@ -119,6 +122,7 @@ impl Log {
             start,
             last,
             runs: runs.iter().copied().collect(),
+            last_term: runs.last().map_or(start.1, |run| run.1),
             cache: VecDeque::new(),
             cache_bytes: 0,
             cache_bytes_max,
@@ -152,7 +156,7 @@ impl Log {
         self.runs.iter().copied()
     }
     pub fn last_term(&self) -> Term {
-        self.runs.back().map_or(self.start.1, |run| run.1)
+        self.last_term
     }
     /// Returns the index up to which the log is known to be durable.
     pub fn persisted(&self) -> LogIndex {
@@ -168,6 +172,9 @@ impl Log {
     pub fn term(&self, index: LogIndex) -> Option<Term> {
         if index > self.last || index < self.start.0 {
             return None;
+        }
+        if index == self.last {
+            return Some(self.last_term);
         }
         if index == self.start.0 {
             return Some(self.start.1);
@@ -263,7 +270,7 @@ impl Log {
             self.record_write(entry.index, entry.term);
             previous = (entry.index, entry.term);
         }
-        self.last = previous.0;
+        (self.last, self.last_term) = previous;
         self.cache_all(entries);
         self.evict(self.cache_bytes_max);
     }
@@ -300,6 +307,7 @@ impl Log {
         while self.runs.back().is_some_and(|run| run.0 >= from) {
             self.runs.pop_back();
         }
+        self.last_term = self.runs.back().map_or(self.start.1, |run| run.1);
         while let Some(entry) = self.cache.back()
             && entry.index >= from
         {
@@ -387,7 +395,7 @@ impl Log {
     pub fn restart(&mut self, index: LogIndex, term: Term) {
         assert!(index > self.start.0, "a snapshot after the log's start");
         self.start = (index, term);
-        self.last = index;
+        (self.last, self.last_term) = (index, term);
         self.persisted = index;
         self.runs.clear();
         self.cache.clear();
@@ -463,6 +471,7 @@ impl Log {
     pub fn check(&self) {
         assert!(self.start.0 <= self.persisted && self.persisted <= self.last);
         assert_eq!(self.runs.is_empty(), self.start.0 == self.last);
+        assert_eq!(self.last_term, self.runs.back().map_or(self.start.1, |run| run.1));
         assert!(self.runs.iter().is_sorted_by(|a, b| a.0 < b.0 && a.1 < b.1));
         assert!(self.runs.front().is_none_or(|run| run.0 == self.start.0.next()));
         assert!(self.runs.front().is_none_or(|run| run.1 >= self.start.1));

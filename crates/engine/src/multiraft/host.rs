@@ -102,7 +102,7 @@ struct Forming {
     held: Vec<Message>,
     /// What this batch makes durable for each group. It lists the groups whose `Slot` must be
     /// updated when the batch is handed to the WAL, and again when it is persisted.
-    parts: BTreeMap<GroupId, GroupPart>,
+    parts: Map<GroupId, GroupPart>,
 }
 
 /// The end of the log and the commit index that one WAL batch makes durable for one group.
@@ -126,7 +126,8 @@ struct LogEnd {
 struct InFlight {
     id: BatchId,
     held: Vec<Message>,
-    parts: BTreeMap<GroupId, GroupPart>,
+    /// In ascending order of group, so that the groups are stepped in a fixed order.
+    parts: Vec<(GroupId, GroupPart)>,
 }
 
 /// Drives all Raft replicas of one node, and batches their WAL writes. The module documentation
@@ -146,7 +147,7 @@ pub struct Host {
     /// The latest batch that drops a group's log, until that batch is persisted.
     dropping: Option<BatchId>,
     /// The groups that were stepped since the last `take_stepped`.
-    stepped: BTreeMap<GroupId, Stepped>,
+    stepped: Map<GroupId, Stepped>,
     /// The groups with committed entries that are not yet handed out for applying.
     waiting: BTreeSet<GroupId>,
     lazy_ticks: u32,
@@ -169,7 +170,7 @@ impl Host {
             in_flight: None,
             last_batch: BatchId(0),
             dropping: None,
-            stepped: BTreeMap::new(),
+            stepped: Map::default(),
             waiting: BTreeSet::new(),
             lazy_ticks: 0,
             turn: HostOutput::default(),
@@ -218,7 +219,7 @@ impl Host {
         self.waiting.remove(&group);
         if let Some(batch) = &mut self.in_flight {
             batch.held.retain(|message| message.group != group);
-            batch.parts.remove(&group);
+            batch.parts.retain(|(other, _)| *other != group);
         }
     }
 
@@ -292,6 +293,7 @@ impl Host {
     pub fn evict(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
+        self.stepped.shrink_to(2 * self.awake.len());
         self.slots.evict(|group, slot| {
             let last = slot.replica.last();
             if self.awake.contains_key(&group)
@@ -358,7 +360,7 @@ impl Host {
     /// Takes the groups whose Raft state may have changed since the last call. It omits a group
     /// whose only inputs were ticks or messages that did nothing but send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
-        std::mem::take(&mut self.stepped)
+        self.stepped.drain().collect()
     }
 
     /// Reports that a batch is written and synced, and releases the messages that waited for it.
@@ -457,10 +459,14 @@ impl Host {
         if self.in_flight.is_some() || !self.forming.urgent {
             return None;
         }
-        let forming = std::mem::take(&mut self.forming);
+        let Forming { records, held, parts, .. } = std::mem::take(&mut self.forming);
+        // The next batch is likely to be as large as this one.
+        self.forming.parts.reserve(parts.len());
+        let mut parts: Vec<_> = parts.into_iter().collect();
+        parts.sort_unstable_by_key(|(group, _)| *group);
         self.lazy_ticks = 0;
         self.last_batch = BatchId(self.last_batch.0 + 1);
-        for group in forming.parts.keys() {
+        for (group, _) in &parts {
             let slot = self.slots.get_mut(group).expect("a removed group is in no batch");
             slot.in_flight = slot.forming;
             slot.forming = false;
@@ -469,7 +475,6 @@ impl Host {
             slot.append_at = None;
         }
         let id = self.last_batch;
-        let Forming { records, held, parts, .. } = forming;
         self.in_flight = Some(InFlight { id, held, parts });
         Some(WalBatch { id, batch: Batch { records } })
     }
