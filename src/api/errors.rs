@@ -100,7 +100,7 @@ table! {
     TooManyLeases => ResourceExhausted, "quorate: keyspace reached its lease limit";
     TooManyWatchers => ResourceExhausted, "quorate: keyspace reached its watcher limit";
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved to other members, or the members that hold it cannot be reached; retry the request";
-    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace is replicated on every member, so its replicas cannot be moved; to get a movable copy, clone the keyspace with --replicas";
+    KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace cannot be moved because it is replicated on every member; clone it with --replicas, then move the clone";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
     /// The conversion to `Status` appends advice to compact first, or to delete fewer keys at a
     /// time.
@@ -126,7 +126,8 @@ impl From<ApiError> for Status {
             ApiError::DeleteTooLarge { keys_max } => Status::new(
                 code,
                 format!(
-                    "{text}: delete at most {keys_max} keys at a time, and compact after each batch"
+                    "{text}: delete at most {keys_max} keys at a time, and compact after each \
+                     batch (each deleted key takes extra space until it is compacted)"
                 ),
             ),
             ApiError::ClusterVersionTooLow { needed, held_back_by } => {
@@ -135,8 +136,8 @@ impl From<ApiError> for Status {
                         version, run \"quorate ctl upgrade finalize\""
                         .into(),
                     members => format!(
-                        "but the cluster cannot move to that version because of these members: \
-                         {members}. Upgrade, start or remove each of them"
+                        "but these members block the upgrade: {members}. Upgrade those that run \
+                         an older release, and restart or remove those that are unreachable"
                     ),
                 };
                 Status::new(

@@ -117,15 +117,12 @@ impl ApplyHooks<Keyspace> for KvExtension {
                 // A lease cannot come from an entry that has not been applied, so the data is
                 // corrupt. Such a lease could not expire either, because expiry skips leases
                 // granted after the leader's applied index (see `LeaseLeader`).
-                let found = format!(
-                    "lease {}, granted by log entry {}, which this replica has not applied yet",
-                    info.id, info.granted
-                );
+                let found = format!("lease {} from unapplied log entry {}", info.id, info.granted);
 
                 return Err(StorageError::corrupt(
                     path,
                     0,
-                    "every lease to come from a log entry that this replica has applied",
+                    "only leases from applied log entries",
                     found,
                 ));
             }

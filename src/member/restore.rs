@@ -149,8 +149,8 @@ pub enum RestoreError {
     Incomplete { missing: Vec<MissingKeyspace> },
     /// The WAL that was found or named cannot be replayed onto the store file.
     #[error(
-        "cannot use the WAL in {wal}: {why}. Copy the store file and the WAL again, or pass \
-         --ignore-wal to restore without the writes made after the store file's last checkpoint"
+        "cannot use the WAL in {wal}: {why}. Copy the store file and the WAL again. Or pass \
+         --ignore-wal to restore from the store file alone, which may lose the latest writes"
     )]
     WalUnusable { wal: PathBuf, why: String },
 }

@@ -137,12 +137,13 @@ impl EventLogger {
                 "cluster-id" = %self.cluster,
                 "local-member-id" = %self.node,
                 "cluster-version" = version.0,
-                "raised the cluster version; no member can be rolled back to an earlier release"
+                "an upgrade raised the cluster version; members can no longer be rolled back to \
+                 an earlier release"
             ),
             Event::ProposalDropped { from } => tracing::warn!(
                 "remote-peer-id" = %from,
-                "dropped a forwarded proposal from a peer: the proposal cannot be decoded or \
-                 needs a newer cluster version"
+                "dropped a forwarded proposal from a peer, so that request is not applied. The \
+                 request is malformed or needs a newer cluster version"
             ),
             Event::MemberAdded(member) => tracing::info!(
                 "cluster-id" = %self.cluster,
@@ -280,8 +281,9 @@ impl EventLogger {
                 "remote-peer-id" = %peer,
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
-                "a peer's data directory is an older copy: the peer has lost log entries that it \
-                 had acknowledged. Remove that peer from the cluster and add it again"
+                "a peer has lost writes that it had acknowledged, because the peer's data \
+                 directory is an older copy (such as a restored disk image). Remove the peer from \
+                 the cluster and add it again"
             ),
             Note::TermLeap { from, term } => {
                 if let Some(LogPermit { left_out }) = self.term_jumps.record(self.clock.now()) {
@@ -323,8 +325,9 @@ impl EventLogger {
             index = found.index.0,
             hashes = ?found.hashes,
             "corrupted-members" = ?found.wrong,
-            "found hash mismatch: members hold different data. Remove the corrupted member and \
-             add it again, then run `etcdctl alarm disarm` to clear the CORRUPT alarm"
+            "found hash mismatch: members hold different data. Remove each member listed in \
+             corrupted-members and add it again. Then run `etcdctl alarm disarm` to clear the \
+             CORRUPT alarm"
         );
     }
 

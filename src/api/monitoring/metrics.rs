@@ -79,8 +79,8 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
     page.family(
         name,
         Type::Gauge,
-        "Number of keyspace replicas on this member that refuse requests until they have caught \
-         up with their leader, by cause (unclean_shutdown or new_replica).",
+        "Number of keyspaces that this member cannot serve yet because it is still catching up. \
+         The cause is unclean_shutdown or new_replica.",
     );
     for cause in Cause::ALL {
         page.value(name, &[("cause", cause.label())], node.replicas_catching_up(cause));

@@ -252,7 +252,10 @@ fn messages(
                 WatchRefusal::EmptyRange => "mvcc: watcher range is empty",
                 WatchRefusal::DuplicateId => "mvcc: duplicate watch ID provided on the WatchStream",
                 WatchRefusal::Compacted => "etcdserver: mvcc: required revision has been compacted",
-                WatchRefusal::TooMany => "quorate: too many watchers on this stream or member",
+                WatchRefusal::TooMany => {
+                    "quorate: too many watchers on this stream or member; \
+                    cancel some watchers, or spread them over more streams and members"
+                }
             };
             responses.push_back(WatchFrame {
                 created: true,

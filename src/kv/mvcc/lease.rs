@@ -206,7 +206,7 @@ impl Write<'_> {
                     }
                     _ => {
                         let expected = format!("a live key with lease {id}");
-                        let found = "a key that is missing or not attached to that lease";
+                        let found = "no such key with that lease";
                         return Err(StorageError::corrupt("keyspace", 0, expected, found).into());
                     }
                 }

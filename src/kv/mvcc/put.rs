@@ -70,7 +70,7 @@ impl Write<'_> {
             // The key and its lease attachment may have come from a peer's Raft snapshot, so a
             // missing attachment is reported as corruption instead of being asserted.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
-                let expected = format!("a record that attaches the key to lease {lease}");
+                let expected = format!("an entry for the key in lease {lease}");
                 return Err(StorageError::corrupt("keyspace", 0, expected, "none"));
             }
         }

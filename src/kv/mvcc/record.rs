@@ -321,7 +321,7 @@ pub(super) fn tombstone_and_lease(raw: &[u8]) -> Result<(bool, LeaseId), Storage
 }
 
 fn invalid_index_entry() -> StorageError {
-    StorageError::corrupt("keyspace", 0, "a valid entry in the key index", "invalid data")
+    StorageError::corrupt("keyspace", 0, "a valid key index entry", "invalid data")
 }
 
 pub(super) fn put_varint(out: &mut Vec<u8>, mut value: u64) {

@@ -118,9 +118,9 @@ impl StoreSource {
         }
         self.warnings.extend(torn_tail.map(|tail| {
             format!(
-                "skipped an invalid tail of the WAL ({tail}). After a power failure this is \
-                 expected and no acknowledged write is lost. If there was no power failure, the \
-                 disk may have damaged the WAL, and acknowledged writes may be missing"
+                "skipped an invalid tail of the WAL ({tail}): the last records are unreadable. \
+                 This is harmless after a power failure. Otherwise the disk may be faulty, and \
+                 the restore may lack acknowledged writes"
             )
         }));
         let (mut entries, mut undecided) = (0, 0);
@@ -145,15 +145,14 @@ impl StoreSource {
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {
                     return Err(unusable(format!(
-                        "writes are missing between the end of the store file and the start of \
-                         the WAL: for one keyspace (Raft group {group}), the store file ends at \
-                         log entry {}, but the WAL starts after entry {}",
+                        "writes are missing from one keyspace (internal ID {group}): the store \
+                         file ends at log entry {}, but the WAL starts after entry {}",
                         before.applied, log.start.0
                     )));
                 }
                 Some(_) if !before.is_as_installed() => self.warnings.push(format!(
-                    "for one keyspace (Raft group {group}), the WAL in {} is older than the store \
-                     file, so only the store file was used",
+                    "one keyspace (internal ID {group}) was restored from the store file alone, \
+                     because the WAL in {} holds older data for that keyspace",
                     dir.display()
                 )),
                 _ => {}
@@ -162,9 +161,8 @@ impl StoreSource {
         }
         if undecided > 0 {
             self.warnings.push(format!(
-                "the restore includes {undecided} WAL entries that the member had not yet marked \
-                 as committed. They are included because the cluster may already have acknowledged \
-                 those writes to clients"
+                "the restore includes {undecided} WAL entries that may not have been committed. \
+                 They are kept so that no acknowledged write is lost; no action is needed"
             ));
         }
         if entries > 0 {

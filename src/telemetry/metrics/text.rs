@@ -69,8 +69,7 @@ fn long_reads(page: &mut Page, queue: &LongReadQueue) {
         "quorate_long_read_turns_total",
         "quorate_long_read_time_slices_total",
         Type::Counter,
-        "Number of time slices used by long reads, such as large ranges. A long read runs in \
-         slices of about 0.5 ms.",
+        "Work done by long reads (such as large ranges), counted in time slices of about 0.5 ms.",
         count(&counters.turns),
     );
 }
@@ -103,7 +102,7 @@ impl Metrics {
         page.family(
             name,
             Type::Gauge,
-            "Bytes of disk space that the store or the WAL can still use.",
+            "Bytes of disk space available, reported separately for the store file and the WAL.",
         );
         files.iter().for_each(|(file, free, _)| page.value(name, &[("file", file)], free));
         let name = "quorate_disk_full";
@@ -147,8 +146,8 @@ impl Metrics {
         page.family(
             name,
             Type::Counter,
-            "Bytes written to disk, by cause. Writes to the WAL have cause=log. The other causes \
-             count writes to the store file for requests, compaction and defragmentation.",
+            "Bytes written to the WAL (cause=log) and to the store file (cause=requests, \
+             compaction or defragmentation).",
         );
         for (cause, bytes) in [
             ("log", self.wal_bytes.load(Ordering::Relaxed)),
@@ -161,7 +160,7 @@ impl Metrics {
         histogram(
             page,
             "etcd_disk_backend_commit_duration_seconds",
-            "The latency distributions of writing and syncing one batch of pages to the store file during a checkpoint.",
+            "Time taken to write and fsync one batch of changes to the store file.",
             &self.backend_commit,
         );
         histogram(
@@ -183,7 +182,7 @@ impl Metrics {
             (
                 "etcd_server_slow_apply_total",
                 Type::Counter,
-                "The total number of slow apply requests.",
+                "Number of times that this member was slow to apply committed requests.",
                 &self.slow_applies,
             ),
             (
@@ -195,7 +194,8 @@ impl Metrics {
             (
                 "quorate_keyspaces_awake",
                 Type::Gauge,
-                "Number of active keyspaces on this member, including the default keyspace. Idle keyspaces whose Raft heartbeats are paused (quiesced) are not counted.",
+                "Number of keyspaces on this member that are not idle (quiesced). Includes the \
+                 default keyspace.",
                 &self.awake_groups,
             ),
             (

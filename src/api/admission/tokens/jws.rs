@@ -133,7 +133,10 @@ impl Keys {
         let public = public.map_err(|error| format!("pub-key: {error}"))?;
         let public = match (private.as_ref().map(PrivateKey::public), public) {
             (Some(derived), Some(given)) if *derived != given => {
-                return Err(format!("pub-key ({given}) does not match priv-key ({derived})"));
+                return Err(format!(
+                    "pub-key does not match priv-key: use two keys from the same \
+                    key pair (pub-key type: {given}; priv-key type: {derived})"
+                ));
             }
             (Some(derived), _) => derived.clone(),
             (None, Some(given)) => given,

@@ -130,9 +130,8 @@ impl Observer {
         if !no_quorum.is_empty() {
             reasons.push(format!(
                 "member {member} cannot be removed: it holds replicas of {}, and those replicas \
-                 have no quorum. Restart the unreachable members that hold replicas. If those \
-                 members are permanently lost, save each keyspace from a surviving replica, \
-                 delete the keyspace, and restore it (see docs/placement.md)",
+                 have no quorum. Restart the unreachable members. If they are permanently lost, \
+                 see docs/placement.md to restore each keyspace from a surviving replica",
                 list(&no_quorum)
             ));
         }
@@ -179,8 +178,7 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
     // `LABELLED_MAX` thus limits the keyspaces that are reported across the whole cluster.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
-        "1 for each unhealthy keyspace. If more than {LABELLED_MAX} are unhealthy, only those in \
-         the worst states are listed."
+        "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are reported, worst first."
     );
     page.family(UNHEALTHY_METRIC, Type::Gauge, &help);
     for (name, state) in keyspaces.into_iter().take(LABELLED_MAX) {

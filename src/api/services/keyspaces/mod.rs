@@ -137,9 +137,8 @@ impl Keyspaces for KeyspacesService {
         let mut urls = members.iter().flat_map(|member| &member.client_urls);
         if let Some(url) = urls.find(|url| self.naming.is_taken(&name, url)) {
             let why = format!(
-                "quorate: choose another keyspace name: keyspace {name:?} would get the same host \
-                 name as a member's client URL, {url}. A keyspace's host name is its name followed \
-                 by --keyspace-domain"
+                "quorate: choose another keyspace name: {name:?} followed by --keyspace-domain is \
+                 a host name that a member already uses ({url})"
             );
             return Err(Status::invalid_argument(why));
         }

@@ -128,8 +128,8 @@ impl Section {
     pub fn append(&mut self, bytes: &[u8]) -> Result<(), String> {
         if bytes.len() as u64 > self.remaining() {
             return Err(
-                "cannot build the snapshot: another member sent more keyspace data than it had \
-                 announced"
+                "cannot build the snapshot: another member sent more data for a keyspace than \
+                 expected; try again"
                     .into(),
             );
         }
