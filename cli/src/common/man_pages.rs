@@ -34,7 +34,8 @@ fn server() -> Command {
         implemented.map(|flag| arg(heading, flag))
     });
     let about = "A replicated key-value store that is compatible with the etcd v3 API";
-    let more = "Runs one member of a Quorate cluster until it receives SIGTERM or SIGINT. Every \
+    let more = "Runs one member of a Quorate cluster in the foreground. SIGTERM or SIGINT stops \
+        the member. Every \
                 flag can also be set by an environment variable, such as ETCD_INITIAL_CLUSTER for \
                 --initial-cluster. For `quorate ctl` see quoratectl(1), and for `quorate utl` see \
                 quorateutl(1).";

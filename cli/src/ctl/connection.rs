@@ -115,8 +115,8 @@ pub struct Connection {
     /// JWT to authenticate with instead of --user
     #[arg(long, global = true, env = "ETCDCTL_AUTH_JWT_TOKEN", hide_env_values = true)]
     pub auth_jwt_token: Option<Secret>,
-    /// Keyspace to use. If omitted, the server uses the keyspace assigned to the endpoint's host
-    /// name or port, or else the default keyspace
+    /// Keyspace to use. If omitted, the endpoint's host name or port selects the keyspace. If
+    /// neither selects one, the default keyspace is used
     #[arg(long, global = true, env = "QUORATE_KEYSPACE")]
     pub keyspace: Option<String>,
 }

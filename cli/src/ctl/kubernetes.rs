@@ -110,13 +110,13 @@ fn is_rounded(value: &Value) -> bool {
 fn read(value: &[u8], revision: i64) -> Result<Value, &'static str> {
     if value.starts_with(ENCRYPTED) {
         return Err(
-            "the value is encrypted at rest; only its Kubernetes API server can decrypt it",
+            "the value is encrypted at rest; only the Kubernetes API server can decrypt it",
         );
     }
     let mut value = match value.strip_prefix(PROTOBUF) {
         Some(stored) => object(stored).ok_or(
-            "cannot decode the Kubernetes object: it has a kind or field that this version of \
-             quorate does not know",
+            "cannot decode the Kubernetes object: this version of quorate does not know its kind \
+             or one of its fields",
         )?,
         None => match (serde_json::from_slice(value), std::str::from_utf8(value)) {
             (Ok(value), _) => value,

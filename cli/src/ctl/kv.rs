@@ -105,7 +105,8 @@ pub struct Del {
     /// Select all keys greater than or equal to KEY, in byte order
     #[arg(long)]
     from_key: bool,
-    /// Confirm that you mean to delete the range [KEY, END). Without this flag, a range delete first prints a warning and waits 2 seconds
+    /// Delete the range [KEY, END) at once. Without this flag, the command prints a warning and
+    /// waits 2 seconds before deleting
     #[arg(long)]
     range: bool,
     /// Print the deleted key-value pairs

@@ -174,8 +174,8 @@ impl Lock {
         let ended = biased_select! {
             ended = running.as_mut() => ended?,
             () = session.keep_alive_until_lost(ctl) => {
-                eprintln!("session expired: the lock is lost, and another client may acquire it \
-                           while the command is still running");
+                eprintln!("session expired: the lock is lost, but the command is still running. \
+                    Another client may now acquire the lock");
                 running.await?
             },
         };

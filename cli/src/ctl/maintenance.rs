@@ -25,8 +25,8 @@ pub struct Defrag {
     /// Use the endpoints of all members in the member list instead of --endpoints
     #[arg(long)]
     cluster: bool,
-    /// Data directory of a stopped member to defragment offline, instead of the running endpoints;
-    /// same as `quorate utl defrag`
+    /// Defragment this data directory of a stopped member, instead of a running member. Same
+    /// as `quorate utl defrag`
     #[arg(long)]
     pub data_dir: Option<PathBuf>,
 }

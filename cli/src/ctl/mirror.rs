@@ -60,7 +60,7 @@ pub struct MakeMirror {
     /// User at the destination: NAME:PASSWORD, or NAME to be prompted for the password
     #[arg(long)]
     dest_user: Option<Secret>,
-    /// Password for --dest-user. If set, --dest-user is read as a plain user name, not as NAME:PASSWORD
+    /// Password for --dest-user. With this flag, give only the user name in --dest-user
     #[arg(long)]
     dest_password: Option<Secret>,
 }

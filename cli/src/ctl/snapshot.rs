@@ -65,8 +65,8 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
             if open(&file).is_ok_and(is_better) {
                 OsDisk.rename(&file, &with_suffix(&file, "previous"))?;
                 eprintln!(
-                    "The new snapshot may lack data, so the snapshot file that it replaces is \
-                     kept as {}.previous",
+                    "The new snapshot may lack data that the old file has. The old file is kept \
+                     as {}.previous",
                     named.display()
                 );
             }
@@ -109,8 +109,8 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
     }
     Ok((left_out > 0).then(|| {
         format!(
-            "the member that took the snapshot runs an older release, which saves only the \
-             keyspaces stored on that member. {left_out} keyspaces are stored on other members and \
+            "the member that took the snapshot runs an older release and saved only its own \
+             keyspaces. {left_out} keyspaces are stored on other members and \
              were left out. Take the snapshot from an upgraded member, or run `keyspace export` \
              for each missing keyspace"
         )

@@ -66,8 +66,8 @@ impl Upgrade {
             }
         }
         Err(Failure::from(
-            "no reachable member supports this command, because they all run Quorate 0.1 or \
-             etcd. Upgrade at least one member first"
+            "no reachable member supports this command: each one runs etcd or Quorate \
+             0.1. Upgrade at least one member first"
                 .to_string(),
         ))
     }
@@ -84,7 +84,8 @@ impl Upgrade {
             match self {
                 Upgrade::Finalize if is_late => Status::aborted(
                     "finalization timed out: a member does not respond, or there is no quorum. \
-                     Run \"quorate ctl upgrade status\" to see which members can still be rolled \
+                     Some members may already be finalized: run \"quorate ctl upgrade status\" to \
+                     see which can still be rolled \
                      back. When all members are healthy, run \"quorate ctl upgrade finalize\" \
                      again",
                 ),
@@ -161,13 +162,13 @@ pub(super) fn summary(status: &UpgradeStatusResponse) -> String {
     let is_behind = |it: &UpgradeMember| it.supported_version < target || !it.connected;
     let finalize = "\"quorate ctl upgrade finalize\"";
     let next = if target <= version {
-        "This status comes from a member in --endpoints that runs an older release than other \
-         members. Upgrade that member."
+        "The member that answered runs an older release than other members. The upgrade cannot \
+         finish until you upgrade it."
             .to_string()
     } else if let Some(names) = names(status, is_behind) {
         format!(
-            "The upgrade to cluster version {target} is waiting for these members to be \
-                 upgraded or to reconnect: {names}."
+            "The upgrade to cluster version {target} is waiting for these members, which are \
+             unreachable or still run an older release: {names}."
         )
     } else if let Some(seconds) = status.finalizes_in_seconds {
         format!(
@@ -224,7 +225,7 @@ mod tests {
     fn the_summary_says_what_happens_next() {
         assert_eq!(summary(&status(2, [2, 2])), "Cluster version 2 (finalized).");
         let mixed = status(1, [2, 1]);
-        assert!(summary(&mixed).ends_with("to be upgraded or to reconnect: b."));
+        assert!(summary(&mixed).ends_with("still run an older release: b."));
         assert_eq!(releases(&mixed), "0.1.0 (b), 0.2.0 (a)");
         let mut upgraded = status(1, [2, 2]);
         assert!(has_mixed_releases(&mixed) && !has_mixed_releases(&upgraded));

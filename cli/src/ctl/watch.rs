@@ -78,8 +78,8 @@ impl Watch {
             // More than two arguments: watch only the first, as etcdctl does.
             _ => {
                 eprintln!(
-                    "Warning: watch was given more than two arguments: the first argument is the \
-                     key to watch, and all the others are ignored"
+                    "Warning: watch was given more than two arguments: it watches the first as a \
+                     single key and ignores the rest"
                 );
                 &args[..1]
             }

@@ -149,7 +149,7 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
         ExitReason::OlderCopy { acked, last } => {
             format!(
                 "this member has lost Raft log entries, because its data directory is an older \
-                 copy: the member had acknowledged index {acked}, but its log ends at index \
+                 copy. The member had acknowledged index {acked}, but its log ends at index \
                  {last}. To recover, remove the member, add it again, and start it with an empty \
                  data directory and --initial-cluster-state existing"
             )

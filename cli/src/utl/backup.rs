@@ -39,8 +39,8 @@ pub enum Backup {
         place: String,
         #[command(flatten)]
         state: StateFlags,
-        /// Succeed even if some keyspaces are missing from the backup, or their backup ends before
-        /// the selected time or revision
+        /// Succeed even if a keyspace is missing, or if its backup ends before the selected time
+        /// or revision
         #[arg(long)]
         allow_incomplete: bool,
     },
@@ -127,8 +127,8 @@ fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let duration =
         bare.or_else(|| crate::common::go_duration::nanos(text).map(Duration::from_nanos));
     duration.ok_or_else(|| {
-        "expected a duration such as 500ms, 90m or 36h, or a whole number (of seconds for --lag, \
-         hours for --snapshot-every, days for --keep)"
+        "expected a duration such as 500ms, 90m or 36h, or a whole number. A bare number means \
+         seconds for --lag, hours for --snapshot-every and days for --keep"
             .to_string()
     })
 }
@@ -355,11 +355,7 @@ fn metrics(status: &Status) -> String {
     let mut page = Page::new();
     let revision = status.keyspaces.first().map_or(0, |default| default.revision);
     for (name, help, value) in [
-        (
-            "revision",
-            "Newest revision of the default keyspace that is stored in the backup.",
-            revision as f64,
-        ),
+        ("revision", "Newest backed-up revision of the default keyspace.", revision as f64),
         (
             "lag_seconds",
             "Age of the oldest change that has not been written to the backup yet.",
@@ -372,7 +368,7 @@ fn metrics(status: &Status) -> String {
         ),
         (
             "covered_timestamp_seconds",
-            "Latest point in time to which all keyspaces can be restored, as a Unix timestamp.",
+            "Latest Unix time to which every keyspace can be restored.",
             status.covered_ms as f64 / 1000.0,
         ),
     ] {
@@ -385,16 +381,12 @@ fn metrics(status: &Status) -> String {
     page.family(
         followed,
         Type::Gauge,
-        "1 if the keyspace is being backed up, 0 if it cannot be backed up.",
+        "1 if the backup of the keyspace is working, 0 if it is failing.",
     );
     for keyspace in &status.keyspaces {
         page.value(followed, &[("keyspace", &keyspace.name)], u8::from(keyspace.problem.is_none()));
     }
-    page.family(
-        revision,
-        Type::Gauge,
-        "Newest revision of the keyspace that is stored in the backup.",
-    );
+    page.family(revision, Type::Gauge, "Newest backed-up revision of the keyspace.");
     for keyspace in &status.keyspaces {
         page.value(revision, &[("keyspace", &keyspace.name)], keyspace.revision);
     }

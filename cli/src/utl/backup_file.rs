@@ -16,7 +16,8 @@ const LISTED_MAX: usize = 20;
 
 #[derive(Args, Default)]
 pub struct WalFlags {
-    /// When reading a store file (member/snap/db), replay the WAL from this directory (default: member/wal in the same data directory)
+    /// WAL directory to replay when the input is a store file (member/snap/db). The default is
+    /// member/wal in that file's data directory
     #[arg(long, value_name = "DIR", conflicts_with = "ignore_wal")]
     source_wal_dir: Option<PathBuf>,
     /// When reading a store file (member/snap/db), do not replay the WAL. The result then lacks recent writes that are only in the WAL

@@ -213,7 +213,10 @@ impl Drop for Upload<'_> {
         while aborts.try_join_next().is_some() {}
         aborts.spawn(async move {
             if let Err(error) = with_timeout(limit, upload.abort()).await {
-                eprintln!("warning: an unfinished upload could not be aborted: {error}");
+                eprintln!(
+                    "warning: an unfinished upload could not be aborted, so its parts may \
+                    remain in the bucket: {error}"
+                );
             }
         });
     }

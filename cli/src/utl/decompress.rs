@@ -100,11 +100,14 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
             continue;
         }
         if entry.flags().is_encrypted() {
-            return Err("the archive is encrypted: extract the snapshot with unzip".into());
+            return Err("the archive is encrypted: extract the snapshot with unzip, then use the \
+                extracted file"
+                .into());
         }
         if found.replace((entry.wayfinder(), entry.compression_method())).is_some() {
             return Err(
-                "the archive has more than one file: extract the snapshot with unzip".into()
+                "the archive has more than one file: extract the snapshot with unzip, then use the \
+                 extracted file".into()
             );
         }
     }
@@ -115,8 +118,8 @@ fn unzip(packed: File, copy: &mut File) -> Result<(), Box<dyn Error>> {
         CompressionMethod::DEFLATE => Box::new(DeflateDecoder::new(entry.reader())),
         other => {
             return Err(format!(
-                "compression method {other:?} is not supported: extract the \
-                                     snapshot with unzip"
+                "compression method {other:?} is not supported: extract the snapshot with unzip, \
+                 then use the extracted file"
             )
             .into());
         }

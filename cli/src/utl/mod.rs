@@ -34,8 +34,8 @@ struct Cli {
     /// Output format: simple, fields, json or table
     #[arg(short, long, global = true, default_value = "simple", value_name = "FORMAT")]
     write_out: String,
-    /// Accepted for etcdutl 3.7 compatibility; has no effect. Quorate does not wait for a locked
-    /// data directory, and fails at once
+    /// Accepted for etcdutl 3.7 compatibility; has no effect. If the data directory is locked,
+    /// the command fails at once
     #[arg(long, global = true, hide = true, value_parser = super::ctl::connection::time)]
     timeout: Option<std::time::Duration>,
     #[command(subcommand)]
@@ -137,8 +137,8 @@ enum Snapshot {
     Save {
         /// The file to write; it must not exist
         file: PathBuf,
-        /// Data directory of a stopped member. Repeat the flag for several members; each keyspace
-        /// is then saved from the member that has its newest data
+        /// Data directory of a stopped member. Repeat the flag to read several members; the
+        /// newest replica of each keyspace is saved
         #[arg(long, required = true)]
         data_dir: Vec<PathBuf>,
         /// WAL directory, if the member runs with --wal-dir. Give this flag once for each --data-dir, in the same order
@@ -186,8 +186,8 @@ fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
         true => Err(format!(
-            "directory {} belongs to user ID {owner}, who would be unable to read files created by \
-             root. Run this command as that user instead of root: runuser -u USER_NAME -- \
+            "directory {} belongs to user ID {owner}, and that user could not read files created \
+             by root. Run this command as that user instead of root: runuser -u USER_NAME -- \
              COMMAND",
             data_dir.display()
         )),

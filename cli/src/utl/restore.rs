@@ -63,7 +63,8 @@ pub struct Restore {
     /// Add this number to the restored revision, so that clients never see the revision go backwards. Requires --mark-compacted
     #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(i64).range(0..1 << 62))]
     bump_revision: i64,
-    /// Mark the history up to the bumped revision as compacted, so that watching clients must reload their data. Requires --bump-revision
+    /// Mark all earlier revisions as compacted, which forces watching clients to reload their
+    /// data. Requires --bump-revision
     #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[arg(default_value = "false", action = clap::ArgAction::Set)]
     mark_compacted: bool,

@@ -120,8 +120,8 @@ fn open_members(
         let wal = wal_dirs.get(at).cloned().unwrap_or_else(|| data_dir.join("member/wal"));
         StoreSource::open_with(disk, &store, &WalSource::At(wal)).map_err(|error| match error {
             RestoreError::WalUnusable { wal, why } => format!(
-                "cannot use the WAL in {}: {why}. To save a snapshot from other members, omit the \
-                 --data-dir that this WAL belongs to. To restore directly from this member's store \
+                "cannot use the WAL in {}: {why}. To save the snapshot from the other members, \
+                 omit this member's --data-dir. To restore directly from this member's store \
                  file, without the WAL, run `snapshot restore {} --ignore-wal`",
                 wal.display(),
                 store.display()
@@ -175,8 +175,8 @@ pub fn save(
     }
     if !missing.is_empty() {
         err += &format!(
-            "Error: {} was saved, but it is incomplete: it lacks {}. To include the missing \
-             keyspaces, add a --data-dir for the members that host them. To restore this \
+            "Error: {} was saved, but it is incomplete: it lacks {}. To include them, add a \
+             --data-dir for each member that hosts them. To restore this \
              incomplete snapshot, pass --allow-incomplete to `snapshot restore`\n",
             file.display(),
             MissingKeyspace::list(&missing)

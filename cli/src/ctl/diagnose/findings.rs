@@ -108,8 +108,8 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
     }
     let remedy = "the members were restored from different snapshots, or one member started \
                   empty. Stop the member whose data differs from the rest, and move its data \
-                  directory away. Then restore that member with the snapshot and the flags that \
-                  were used for the others. See docs/startup.md";
+                  directory away. Then restore it with the same snapshot and flags as the \
+                  others. See docs/startup.md";
     let finding = |problem| {
         Finding::new("initial-state-mismatch", format!("initial state mismatch: {problem}"), remedy)
     };
@@ -123,8 +123,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
         Finding::new(
             "disconnected",
             format!("{endpoint} responds, but cannot reach a leader"),
-            "check that this member and the others can connect to each other's peer URLs. This \
-             member's log names the unreachable peers",
+            "check that this member and the others can connect to each other's peer URLs. The \
+             unreachable peers are listed in this member's log",
         )
     };
     let why = match &report.status {
@@ -156,8 +156,8 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
                 "{endpoint} is catching up with the cluster, and serves no requests until it \
                      is up to date"
             ),
-            "start any members that are stopped, because this member needs a quorum to catch up. \
-             Its /readyz page shows what it is waiting for. If a majority is lost permanently, see \
+            "start any stopped members: catching up needs a quorum. This member's /readyz \
+             page shows what it is waiting for. If a majority is lost permanently, see \
              docs/recovery/majority.md",
         )
     } else if why.starts_with(AUTH_ERROR_PREFIX) {
@@ -209,15 +209,15 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
             "several-clusters",
             format!("the endpoints belong to {} different clusters: {}", ids.len(), ids.join(", ")),
             "check --endpoints for a wrong address. If the addresses are right, one member may \
-             have been restored or bootstrapped with a different --initial-cluster, and so formed \
-             a separate cluster. Move that member's data directory away, and add the member again",
+             have formed its own cluster after a restore or bootstrap with a different \
+             --initial-cluster. Move that member's data directory away, and add the member again",
         ));
     }
     if lacks_leader && statuses(survey).next().is_some() {
         found.push(Finding::new(
             "no-leader",
             "the cluster has no leader",
-            "a majority of the members must be running and able to connect to each other's peer \
+            "check that a majority of the members are running and can connect to each other's peer \
              URLs",
         ));
     }
@@ -226,7 +226,7 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "mixed-versions",
             format!("members run different versions: {}", Vec::from_iter(versions).join(", ")),
-            "mixed versions are expected during an upgrade; finish the upgrade soon",
+            "this is normal during an upgrade. Upgrade the remaining members soon",
         ));
     }
     let mismatched: BTreeSet<u64> = survey.endpoints.iter().flat_map(mismatched_peers).collect();
@@ -245,8 +245,8 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
         found.push(Finding::new(
             "even-voters",
             format!(
-                "the number of voting members is even: {voters} voting members tolerate only as \
-                 many failures as {} would",
+                "the number of voting members is even: {voters} voting members tolerate no more \
+                 failures than {} would",
                 voters - 1
             ),
             "add or remove a member, so that the number of voting members is odd",
@@ -302,7 +302,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
                 "alarm-nospace",
                 nospace(""),
                 "the member did not report its status, so the cause of the alarm is unknown. \
-                 Check whether the member's disk is full or the member has reached its quota. See \
+                 Check the member for a full disk or an exceeded quota. See \
                  docs/disk-full.md",
             ),
         });
@@ -313,7 +313,7 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         .flat_map(|report| report.metrics.lines().filter_map(alarmed_keyspace))
         .collect();
     let for_nospace = match survey.endpoints.iter().any(|report| full_disk(report).is_some()) {
-        true => "start by freeing up disk space, because a member's disk is full",
+        true => "free up disk space first: a member's disk is full",
         false => {
             "delete keys and compact the history, or run `keyspace quota` to raise the \
                   keyspace's quota"

@@ -53,9 +53,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
-            "Warning: the default keyspace has no quorum, or the queried member is cut off from \
-             that quorum. The default keyspace stores the list of keyspaces, so this list may be \
-             out of date"
+            "Warning: the default keyspace has no quorum that the queried member can reach. The \
+             list of keyspaces is stored there, so it may be out of date"
         );
     }
     for (problem, _) in Unhealthy::from_status(status).findings() {
@@ -233,19 +232,21 @@ fn remedy(state: State, cause: &Cause) -> &'static str {
     match (state, cause) {
         (State::NoReplicas, _) => {
             "requests to the keyspace fail. Run `keyspace placement` to see which members host \
-             it, and bring a majority of them back. If those members are lost, run `keyspace \
+             it, and restart or reconnect a majority of \
+             them. If those members are lost, run `keyspace \
              delete NAME --now`, then run `keyspace restore` to re-create the keyspace from a \
              backup. See docs/placement.md"
         }
         (State::NoQuorum, _) => {
             "writes and linearizable reads fail. Run `keyspace placement` to see which members \
-             host the keyspace, and bring them back. If those members are lost, restore the \
+             host the keyspace, and restart or reconnect them. If \
+             those members are lost, restore the \
              keyspace from a surviving replica or a backup. See docs/placement.md"
         }
         (State::NoLeader, _) => {
             "writes and linearizable reads fail. Check that the members that host the keyspace \
-             can reach each other's peer URLs. Run `keyspace placement` to see whether a replica \
-             is being moved; if so, make sure that the destination member is running"
+             can reach each other's peer URLs. If `keyspace placement` shows that a replica is \
+             being moved, check that its destination member is running"
         }
         (_, Cause::Known { unreachable, .. }) if unreachable.is_empty() => {
             "the keyspace still serves requests. Run `keyspace placement` to see whether a \

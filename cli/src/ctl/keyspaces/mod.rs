@@ -34,8 +34,8 @@ pub enum Keyspace {
         /// --quota-backend-bytes applies
         #[arg(long, default_value = "0", value_name = "SIZE", value_parser = bytes)]
         quota: u64,
-        /// Replica count: how many members store the keyspace; 0 means every member. If you choose
-        /// 0, you cannot change the replica count later
+        /// Replica count: how many members store the keyspace; 0 means every member. A count of 0
+        /// cannot be changed later
         #[arg(long = "replicas", alias = "copies", value_name = "N", default_value_t = 0)]
         copies: u64,
         /// Enable authentication in the new keyspace. Creates a root user with a generated
@@ -68,14 +68,14 @@ pub enum Keyspace {
         /// Maximum number of leases
         #[arg(long, value_parser = count_limit)]
         leases: Option<u64>,
-        /// Maximum number of watchers on each member
+        /// Maximum number of watchers that the keyspace can have on each member
         #[arg(long, value_parser = count_limit)]
         watchers: Option<u64>,
         /// Maximum requests per second on each member. Excess requests are delayed, or rejected if the delay would exceed one second
         #[arg(long, value_parser = count_limit)]
         requests_per_second: Option<u64>,
-        /// Maximum bytes per second on each member, such as 20MB. Both written data and responses
-        /// count toward the limit
+        /// Maximum traffic of the keyspace on each member, in bytes per second, such as 20MB.
+        /// Both writes and responses count
         #[arg(long, value_name = "SIZE", value_parser = bytes)]
         bytes_per_second: Option<u64>,
         /// How much key history automatic compaction keeps, such as 1h or 1000revisions. Use `all`
@@ -179,7 +179,8 @@ fn history(text: &str) -> Result<History, String> {
     // the server's `--auto-compaction-retention`", and that may keep everything.
     let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     parsed.ok_or_else(|| {
-        "expected a duration such as 1h, a count such as 1000revisions, `all` (keep all history), \
+        "expected how much history to keep: a duration such as 1h, a count such as \
+         1000revisions, `all` (keep all history), \
          or 0 (use the server flag --auto-compaction-retention)"
             .to_string()
     })
@@ -294,7 +295,7 @@ impl Keyspace {
                 // Scripts get the same wording as in earlier releases.
                 let how = match (is_gone, crate::common::terminal::stdout_is_terminal()) {
                     (true, true) => "deleted permanently",
-                    (false, true) => "deleted; `keyspace resume` can undo this within 24 hours",
+                    (false, true) => "deleted; to undo this, run `keyspace resume` within 24 hours",
                     (true, false) => "is gone",
                     (false, false) => "is deleted; `keyspace resume` calls it back within a day",
                 };
@@ -364,8 +365,8 @@ async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> C
         let reply = pb::KeyspaceListResponse { keyspaces };
         tables::keyspaces(ctl, &reply, &reply.keyspaces)?;
         eprintln!(
-            "Warning: the list is partial, because the request to list all keyspaces failed. Only \
-             unhealthy keyspaces are shown, with the names and states found in /metrics"
+            "Warning: the list is partial, because the request to list all keyspaces failed. It \
+             shows only the keyspaces that /metrics reports as unhealthy"
         );
     }
     Err(failure)
@@ -416,8 +417,8 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     let status = AuthClient::new(ctl.member().await?).auth_status(AuthStatusRequest {}).await;
     if status.is_ok_and(|status| !status.get_ref().enabled) {
         eprintln!(
-            "Warning: authentication is disabled in the default keyspace: any client that can \
-             connect to the default keyspace can export and delete keyspace {name}"
+            "Warning: authentication is disabled in the default keyspace, so any client that \
+             connects to it can export and delete keyspace {name}"
         );
     }
     Ok(())

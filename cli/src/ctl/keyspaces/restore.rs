@@ -186,7 +186,8 @@ impl NewKeyspace {
         };
         if keyspace.info.phase == Phase::Loading {
             return Err(format!(
-                "keyspace {from} is incomplete: it was being restored when the snapshot was taken"
+                "keyspace {from} is incomplete: it was being restored when the snapshot was taken. \
+                 Use a different snapshot"
             )
             .into());
         }

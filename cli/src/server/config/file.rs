@@ -117,7 +117,10 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
         match &**value {
             Node::Map(inner) => set_nested(&mut raw_flags, map, "", inner, &mut unknown),
             Node::Null => {}
-            _ => raw_flags.problems.push(format!("{key} must be a mapping of nested settings")),
+            _ => raw_flags.problems.push(format!(
+                "{key} must be a mapping of nested settings, not \
+                a single value or a list"
+            )),
         }
     }
     if !unknown.is_empty() {

@@ -92,7 +92,7 @@ impl FlagReader<'_> {
         let (text, defaults) = (self.raw_flags.value(name), RawFlags::default());
         let default = defaults.value(name);
         self.warnings.push(format!(
-            "--{name}={text} is not above zero, so the flag's default value {default} is used"
+            "--{name}={text} is zero or negative; using the default, {default}, instead"
         ));
     }
 
@@ -180,7 +180,7 @@ impl FlagReader<'_> {
         for url in &list {
             if url.host().is_empty() && !url.scheme().is_unix() {
                 self.add_error(format!(
-                    "--{flag}: {url} has no host: add one at which this member can be reached"
+                    "--{flag}: {url} has no host: add this member's host name or IP address"
                 ));
             } else if url.is_unspecified() {
                 self.warnings.push(format!(

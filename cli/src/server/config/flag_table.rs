@@ -306,7 +306,7 @@ const CLIENTS: &[Flag] = &[
         "Finalize an upgrade (make it permanent) once all members have run the new release for \
          this long. After that, members cannot be rolled back to the previous release"),
     flag("listen-keyspace-urls", "NAME=URL,...", "",
-        "Additional client URLs that each serve one keyspace, as KEYSPACE=URL, comma-separated"),
+        "Additional client URLs, as KEYSPACE=URL, comma-separated. Each URL serves one keyspace"),
     switch("enable-grpc-gateway", true, "Serve the JSON API (gRPC gateway) under /v3/"),
     switch("enable-console", true,
         "Serve the web console at /console; requires --enable-grpc-gateway"),
@@ -384,16 +384,16 @@ const STORAGE: &[Flag] = &[
         "Number of applied entries to keep in the Raft log, so that a slow follower can catch up \
          without a snapshot").was_experimental(),
     flag("cache-bytes", "BYTES", "268435456",
-        "Size of the store's page cache, in bytes (minimum: 1048576). Under a cgroup memory \
-         limit, the default is capped at a quarter of the limit"),
+        "Size of the store's page cache, in bytes (minimum: 1048576). The default is lowered, if \
+         needed, to a quarter of the cgroup memory limit"),
     switch("memory-mlock", false,
         "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
     flag("corrupt-check-time", "DURATION", "0s",
-        "In etcd, the interval between corruption checks. Quorate compares the members' data \
-         hashes continuously, regardless of this flag").was_experimental(),
+        "Interval between corruption checks in etcd. Quorate does not need it: members compare \
+         their data hashes continuously").was_experimental(),
     flag("compact-hash-check-time", "DURATION", "1m",
-        "In etcd, the interval between compaction hash checks. Quorate compares the members' \
-         data hashes continuously, regardless of this flag").was_experimental(),
+        "Interval between compaction hash checks in etcd. Quorate does not need it: members \
+         compare their data hashes continuously").was_experimental(),
     flag("bootstrap-defrag-threshold-megabytes", "MB", "0",
         "Defragment the store at startup if at least this many MiB would be freed; 0 disables \
          defragmentation at startup")
@@ -433,8 +433,8 @@ const GATES: &[Flag] = &[
         "Compare the members' data hashes to detect corruption (feature gate CompactHashCheck); \
          always on in Quorate"),
     switch("experimental-enable-lease-checkpoint", false,
-        "Every 5 minutes, record the remaining TTL of long-lived leases in the Raft log, so that \
-         a leader change does not reset their TTL (feature gate LeaseCheckpoint)"),
+        "Save the remaining TTL of long-lived leases every 5 minutes, so that a leader change does \
+         not reset it (feature gate LeaseCheckpoint)"),
     switch("experimental-enable-lease-checkpoint-persist", false,
         "Keep lease checkpoints across restarts (feature gate LeaseCheckpointPersist); always on \
          in Quorate"),

@@ -216,8 +216,8 @@ impl Config {
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
                 match dirs.any(|dir| dir.join("member/snap/db").exists()) {
                     true => flags.warnings.push(format!(
-                        "{error} (this error is ignored: --initial-cluster is not used once the \
-                         member has data)"
+                        "{error} (starting anyway: the member already has data, so \
+                         --initial-cluster is not used)"
                     )),
                     false => flags.add_error(error.0),
                 }
@@ -394,8 +394,10 @@ impl Config {
                 "basic" => false,
                 "extensive" => true,
                 other => {
-                    let warning =
-                        format!("--metrics={other} is not basic or extensive; using basic instead");
+                    let warning = format!(
+                        "--metrics={other} is invalid (expected basic or extensive); using \
+                            basic instead"
+                    );
                     flags.warnings.push(warning);
                     false
                 }
@@ -535,8 +537,8 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(
                     "--auto-compaction-retention={text} is a duration, but \
-                     --auto-compaction-mode=revision expects a number of revisions. The duration's \
-                     length in nanoseconds is used as that number, so {count} revisions are kept. \
+                     --auto-compaction-mode=revision expects a number of revisions. As in etcd, \
+                     each nanosecond counts as one revision, so {count} revisions are kept. \
                      To keep history for a duration, set --auto-compaction-mode=periodic"
                 ));
                 Some(count)
@@ -587,7 +589,10 @@ fn gates(flags: &mut FlagReader<'_>) -> BTreeSet<&'static str> {
         let Some((name, Some(on))) =
             part.split_once('=').map(|(name, on)| (name.trim(), parse_bool(on.trim())))
         else {
-            flags.add_error(format!("--feature-gates: {part} is not name=true or name=false"));
+            flags.add_error(format!(
+                "--feature-gates: {part} is invalid: expected name=true or \
+                name=false"
+            ));
             continue;
         };
         let all = name == "AllAlpha" || name == "AllBeta";

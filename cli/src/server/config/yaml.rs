@@ -190,7 +190,7 @@ impl Builder {
     fn alias(&mut self, anchor: &str) -> Result<(), Error> {
         let unknown = || {
             Error::Content(format!(
-                "the YAML alias *{anchor} is used before the anchor &{anchor} is fully defined"
+                "the YAML alias *{anchor} must come after the end of the value marked &{anchor}"
             ))
         };
         let value = self.anchors.get(anchor).ok_or_else(unknown)?.clone();
@@ -216,7 +216,7 @@ impl Builder {
             Some("int" | "float" | "bool" | "merge") => Node::Plain(text),
             Some("null") => {
                 return Err(Error::Content(format!(
-                    "the value {text} has the YAML tag !!null, but is not null"
+                    "the value {text} has the YAML tag !!null, but is not null: remove the tag"
                 )));
             }
             Some("binary") => {
