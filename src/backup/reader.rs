@@ -307,9 +307,9 @@ impl RestoreSource for Snapshot {
         let mut warnings = manifest.warnings();
         warnings.extend(self.etcd_wal.as_ref().map(|dir| {
             format!(
-                "etcd's WAL in {} is not replayed. If etcd crashed, its last writes may exist \
-                 only in that WAL. To include those writes, start etcd on the data directory, \
-                 stop etcd with SIGTERM, and run this command again",
+                "etcd's WAL in {} is not replayed by this command. If etcd crashed, its last \
+                 writes may be missing. To include them, start etcd on the data directory, stop \
+                 etcd with SIGTERM, and run this command again",
                 dir.display()
             )
         }));
@@ -323,9 +323,9 @@ impl RestoreSource for Snapshot {
             && self.rows("cluster")?.is_empty()
         {
             warnings.push(
-                "this snapshot may lack keyspaces: it was written by an earlier release of \
-                 Quorate, in which a member did not save keyspaces placed on other members. \
-                 Restore any missing keyspace from a separate backup of that keyspace"
+                "this snapshot may lack keyspaces: an earlier release of Quorate wrote it, and \
+                 that release left out keyspaces placed on other members. Restore each missing \
+                 keyspace from its own backup"
                     .to_string(),
             );
         }

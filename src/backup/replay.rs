@@ -84,10 +84,8 @@ impl Replay {
         let base = snapshot.keyspace_meta(group)?;
         target.compact_revision = target.compact_revision.max(base.compact_revision);
         if target.compact_revision > target.revision || base.revision > target.revision {
-            return Err(snapshot.invalid_data(
-                "meta",
-                "a snapshot whose revision is not newer than the revision to restore",
-            ));
+            return Err(snapshot
+                .invalid_data("meta", "a snapshot taken at or before the revision to restore"));
         }
         let bucket = bucket_of(group, "key");
         Ok(Replay {

@@ -119,8 +119,8 @@ async fn attempt(
     if head.revision < stored.revision {
         return Err(follower.diverged(
             &format!(
-                "the cluster has this keyspace only up to revision {}, but the backup already has \
-                 later revisions",
+                "the keyspace is at revision {} in the cluster, but at a later revision in the \
+                 backup",
                 head.revision
             ),
             &stored,

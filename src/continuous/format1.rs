@@ -121,10 +121,11 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         }
     };
     let Some(at) = at else {
-        let oldest =
-            chains.first().map(|it| format!("; the oldest snapshot is from {}", describe(it.base)));
+        let oldest = chains.first().map(|it| {
+            format!("; the earliest time that you can restore to is {}", describe(it.base))
+        });
         return Err(Error::Refused(format!(
-            "the backup has no snapshot from before the requested time or revision{}",
+            "the requested time or revision is older than every snapshot in the backup{}",
             oldest.unwrap_or_default()
         )));
     };
@@ -136,8 +137,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
         Target::Revision(revision) if revision > last.last => {
             chain.check_no_gap()?;
             return Err(Error::Refused(format!(
-                "revision {revision} is not in the backup: the closest stored revision before it \
-                 is {}",
+                "revision {revision} is not in the backup: the nearest earlier revision that you \
+                 can restore is {}",
                 last.last
             )));
         }
@@ -150,8 +151,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
             chain.check_no_gap()?;
             let after = next.map(|next| format!(" and {}", describe(next))).unwrap_or_default();
             return Err(Error::Refused(format!(
-                "{} is not covered by the backup; restore to one of the nearest times that are \
-                 covered: {}{after}",
+                "{} is not covered by the backup; the nearest times that you can restore to are: \
+                 {}{after}",
                 format_time(from_ms),
                 describe(last)
             )));

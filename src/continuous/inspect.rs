@@ -153,7 +153,7 @@ pub async fn verify(location: &Location, selection: &Selection) -> Result<Verifi
         let object = Name::Base { keyspace, base }.object_name(&history.name);
         if !history.bases.contains_key(&(keyspace, base)) {
             return Err(Error::Damaged(format!(
-                "base snapshot {object} of keyspace {need} is missing from the backup"
+                "the base snapshot of keyspace {need} is missing from the backup (file {object})"
             )));
         }
         if !imported.contains(&location.scratch.join(base::scratch_name(&object))) {
@@ -264,7 +264,7 @@ async fn check_segments(
         });
         if reached < *needed {
             return Err(Error::Damaged(format!(
-                "revision {} of keyspace {name} is missing",
+                "revision {} of keyspace {name} is missing from the backup",
                 reached + 1
             )));
         }

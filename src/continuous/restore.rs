@@ -104,18 +104,17 @@ pub(super) async fn prepare_in(
     let in_format1 = history.format1.iter().map(|object| object.last).max().unwrap_or(0);
     if selection.target == Target::Latest && default.is_some_and(|it| it.revision < in_format1) {
         prepared.report.warnings.push(format!(
-            "the backup also holds a newer revision of the default keyspace ({in_format1}), \
-             which an earlier release of Quorate saved. To restore that revision instead, use \
-             --to-revision {in_format1}"
+            "the backup also holds a newer revision of the default keyspace: {in_format1}. An \
+             earlier release of Quorate saved it. To restore it instead, use --to-revision \
+             {in_format1}"
         ));
     }
     if selection.history.is_none() && selection.cluster_id.is_some() {
         let mut others = histories(location).await?;
         others.retain(|it| it.cluster_id() == history.cluster_id() && it.name != history.name);
         if others.iter().any(History::has_base) {
-            let warning = "this cluster has older backup histories too (a new history starts \
-                when, for example, the cluster is restored); to restore from an older history, \
-                select it with --history";
+            let warning = "this cluster also has older backup histories (separate timelines, such \
+                as the one before a restore). To restore from one of them, use --history";
             prepared.report.warnings.push(warning.to_string());
         }
     }
@@ -131,7 +130,7 @@ async fn latest(
     if let Some(problem) = &run.problem {
         let time = format_time(run.until_ms);
         return Err(Error::Damaged(format!(
-            "{problem}; use --to-time to restore a state up to {time}"
+            "{problem}; to restore earlier data, set --to-time to {time} or earlier"
         )));
     }
     let point = history.at_time(location, run, run.until_ms).await?;
@@ -191,11 +190,10 @@ async fn nearest(
         states.push(format!("{} (revision {revision})", format_time(time_ms)));
     }
     Ok(match states.is_empty() {
-        true => "the backup has no point in time that can be restored in full".to_string(),
-        false => format!(
-            "restore to one of the nearest times that are covered: {}",
-            states.join(" and ")
-        ),
+        true => "no other time can be restored in full either. Run `quorate utl backup list` to \
+            see what the backup contains"
+            .to_string(),
+        false => format!("the nearest times that you can restore to are: {}", states.join(" and ")),
     })
 }
 
@@ -236,9 +234,9 @@ async fn not_found(
             )
         }
         Target::Revision(revision) => format!(
-            "revision {revision} is not in the backup: it is older than the oldest snapshot, or \
-             was compacted before it could be backed up. Run `quorate utl backup list` to see \
-             what can be restored"
+            "revision {revision} is not in the backup. Either the backup starts after that \
+             revision, or the cluster compacted the revision too early. Run `quorate utl backup \
+             list` to see what can be restored"
         ),
         Target::Latest => format!(
             "backup history {} has no base snapshot yet, so there is nothing to restore",
@@ -284,8 +282,8 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
         };
         let (revision, since) = (keyspace.revision, format_time(stall.since_ms));
         let text = format!(
-            "keyspace {name} is not covered by the backup after {since} (revision {revision}). \
-             Later writes were not backed up because of this problem: {}",
+            "keyspace {name} is not covered by the backup after {since} (revision {revision}). The \
+             backup of this keyspace stopped there: {}",
             stall.reason
         );
         found.push((text, needs_consent));
@@ -327,7 +325,7 @@ async fn download(
         let object = Name::Base { keyspace: id, base }.object_name(&history.name);
         if !history.bases.contains_key(&(id, base)) {
             return Err(Error::Damaged(format!(
-                "{object}, the base snapshot of keyspace {name}, is missing"
+                "the base snapshot of keyspace {name} is missing from the backup (file {object})"
             )));
         }
         let file = location.download_base(&object, base.revision).await?;
@@ -477,14 +475,14 @@ pub(super) async fn download_format1(
         } else if matches!(selection.target, Target::Revision(it) if only.is_some() && it != base_revision)
         {
             return Err(Error::Refused(format!(
-                "this backup uses the older backup format 1, so keyspace {name} can be restored \
-                 only to a revision at which a snapshot was taken"
+                "keyspace {name} can be restored only to the revision of a snapshot. This backup \
+                 is in format 1, which does not record the keyspace's changes between snapshots"
             )));
         } else {
             report.warnings.push(format!(
                 "keyspace {name} is restored from the snapshot taken at {} (revision \
-                 {base_revision}). Later changes to the keyspace are missing, because the older \
-                 backup format 1 does not record them",
+                 {base_revision}). Later changes are missing: this backup is in format 1, which \
+                 does not record them",
                 format_time(time_ms)
             ));
         }
@@ -504,10 +502,10 @@ pub(super) async fn download_format1(
         )));
     }
     report.warnings.push(
-        "the restore may be incomplete, because this part of the backup is in the older backup \
-         format 1. That format omits keyspaces created after the snapshot, keyspaces not stored \
-         on the member that was backed up, and replica counts. It also does not record when the \
-         backup process was down"
+        "the restore may be incomplete: this part of the backup is in the older backup format 1. \
+         Replica counts are missing. So is any keyspace that was created after the snapshot or was \
+         stored only on other members. Format 1 also does not record when the backup process was \
+         down"
             .to_string(),
     );
     Ok(Prepared { report, parts, spool })

@@ -78,7 +78,7 @@ pub async fn run(
     let written = until(&*shared.clock, shared.clock.now() + FLUSH_TIMEOUT, shared.flush()).await;
     let written = written.unwrap_or_else(|| {
         Err(Error::Store(format!(
-            "the last changes could not be written to the backup within {FLUSH_TIMEOUT:?}"
+            "the backup may lack the latest changes: writing them timed out after {FLUSH_TIMEOUT:?}"
         )))
     });
     if shared.options.once && written.is_ok() && followed.is_ok() {

@@ -131,7 +131,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
                 "{dir} has store format {format}, but this release supports only up to format {}",
                 btree::FORMAT
             ),
-            "start the release of quorate that wrote the data directory, or a later one",
+            "upgrade quorate to the release that wrote the data directory, or a later one",
         ),
         (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), REPLACE),
     }
@@ -151,13 +151,13 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
             Some(newer) => refuse(
                 RefusalKind::WalElsewhere,
                 format!(
-                    "found two copies of this member's WAL, and the copy that the member is \
-                     configured to use ({wal}) is older than the copy in {}",
+                    "found two copies of this member's WAL. The configured copy in {wal} is older \
+                     than the copy in {}",
                     newer.path.display()
                 ),
                 format!(
-                    "{}. If you deliberately replaced {dir} with an older copy, delete the file \
-                     {dir}/member/wal-dir so that the member no longer looks for the newer WAL",
+                    "{}. If you rolled {dir} back on purpose, delete the file {dir}/member/wal-dir \
+                     instead. The member then ignores the newer WAL",
                     use_wal(found, newer)
                 ),
             ),
@@ -176,8 +176,8 @@ fn with_store(found: &Found) -> Result<Action, Refusal> {
                 format!(
                     "set --wal-dir to the directory that holds this member's WAL, and check that \
                      the volume is mounted. If the WAL is lost, {REPLACE}. As a last resort, run \
-                     `quorate utl snapshot restore --skip-hash-check` on {dir}/member/snap/db, \
-                     which lacks the latest writes"
+                     `quorate utl snapshot restore --skip-hash-check` on {dir}/member/snap/db. \
+                     That restore loses the latest writes"
                 ),
             )
         }
@@ -226,9 +226,9 @@ fn with_etcd(found: &Found, etcd: &Result<EtcdMember, String>) -> Result<(), Ref
             RefusalKind::WalMissing,
             format!("{dir} is an etcd data directory, but there is no WAL in {wal}"),
             format!(
-                "set --wal-dir to the directory that holds etcd's WAL. Alternatively, restore \
-                 {dir}/member/snap/db into a new directory with quorate utl snapshot restore \
-                 --skip-hash-check"
+                "set --wal-dir to the directory that holds etcd's WAL. If the WAL is lost, run \
+                 `quorate utl snapshot restore --skip-hash-check` to restore {dir}/member/snap/db \
+                 into a new directory"
             ),
         ),
     }
@@ -243,8 +243,8 @@ fn check_etcd_member(found: &Found, etcd: &Result<EtcdMember, String>) -> Result
         | Ok(EtcdMember { is_alone: true, is_applied: true, .. }) => return Ok(()),
         Ok(EtcdMember { is_alone: true, .. }) => (
             format!(
-                "{dir} is an etcd data directory whose database may lack the last writes, because \
-                 etcd may have saved them only in its WAL"
+                "{dir} is an etcd data directory, and its database may lack the last writes in \
+                 etcd's WAL"
             ),
             "to flush those writes, start etcd on the directory again, put any key, and stop etcd \
              with SIGTERM",
@@ -289,8 +289,8 @@ fn use_wal(found: &Found, wal: &WalDir) -> String {
         false => format!("start with --wal-dir={}", wal.path.display()),
     };
     format!(
-        "{flag}. To use {} as the WAL directory instead, first empty that directory, then move the \
-         member's current WAL files there",
+        "{flag}. Or, to keep the WAL in {}, empty that directory and move the member's current WAL \
+         files into it",
         found.wal.path.display()
     )
 }
@@ -302,8 +302,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
         describe(&found.wal),
         found.data_dir.display()
     );
-    let remedy = "set --wal-dir to this member's own WAL directory. If the WAL is left over from \
-        before a restore, move the WAL elsewhere, and repeat the restore into empty directories";
+    let remedy = "set --wal-dir to this member's own WAL directory. If you have just restored this \
+        member, move the old WAL away and restore again into empty directories";
     refuse(RefusalKind::WalForeign, cause, remedy)
 }
 

@@ -39,7 +39,7 @@ pub(super) async fn check(
     if let (Some(member), Some(other)) = (renamed, namesake) {
         return Err(StartError::Identity(format!(
             "{belongs}. That member is named \"{}\", but --name=\"{}\" names another member (ID \
-             {}). Each member needs its own --data-dir: correct either --name or --data-dir",
+             {}). Correct either --name or --data-dir",
             member.name, other.name, other.id
         )));
     }
@@ -83,8 +83,8 @@ pub(super) async fn check(
         tracing::warn!(
             "member-id" = %node,
             "cluster-id" = %cluster,
-            "using the member identity stored in the data directory; these flags differ from it: \
-             {}",
+            "using the member identity stored in the data directory, although these flags differ \
+             from it: {}",
             differences.join("; ")
         );
     }

@@ -152,8 +152,8 @@ fn assign(
     for member in &roster.members {
         if !config.initial_cluster.iter().any(|entry| is(member, entry)) {
             return Err(invalid(format!(
-                "unmatched member while checking PeerURLs: no match found for existing member {}: \
-                 --initial-cluster must match \"etcdctl member list\"",
+                "unmatched member while checking PeerURLs: no match found for existing member {}. \
+                 In --initial-cluster, list every member that \"etcdctl member list\" shows",
                 describe_member(member)
             )));
         }

@@ -153,8 +153,8 @@ pub(super) fn warn_of_kept_files(disk: &dyn Disk, data_dir: &Path) {
     let kept = data_dir.join(KEPT);
     if disk.exists(&kept).unwrap_or(false) {
         tracing::warn!(
-            "starting without data. This member does not load the etcd files in {}, which are left \
-             over from an earlier migration to Quorate",
+            "starting without data. The etcd files in {} are ignored: they are left over from an \
+             earlier migration to Quorate",
             kept.display()
         );
     }

@@ -111,7 +111,7 @@ impl<T: MemoryMachine> StateMachine for InMemory<T> {
             Some(bytes) => T::load(&bytes).map_err(|error| StorageError::Mismatch {
                 path: "member/snap/db".into(),
                 what: "saved state",
-                expected: format!("a state of group {group} that `load` accepts"),
+                expected: format!("data that `load` can decode for Raft group {group}"),
                 found: error.to_string(),
             })?,
         };

@@ -190,7 +190,7 @@ impl Common {
         } else if self.installing.is_some() {
             Some("a snapshot is being installed")
         } else if self.log.has_conf_change(self.apply.applied(), self.commit()) {
-            Some("a committed configuration change is not applied")
+            Some("a committed configuration change has not been applied yet")
         } else {
             None
         }

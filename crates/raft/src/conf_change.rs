@@ -134,8 +134,9 @@ pub fn check(conf: &ConfState) -> Result<(), &'static str> {
         return Err("a learner votes");
     }
     if conf.learners_next.iter().any(|id| !conf.voters_outgoing.contains(id)) {
-        return Err("the Raft configuration demotes a member to learner, but that member is not \
-         among the old voters");
+        return Err(
+            "the Raft configuration demotes a member to learner, but that member was not a voter",
+        );
     }
     if conf.learners_next.iter().any(|id| conf.voters.contains(id)) {
         return Err("a learner-to-be stays a voter");

@@ -25,8 +25,8 @@ impl Follower<'_> {
         self.shared.journal(|journal, _| {
             if self.id == DEFAULT && probe.cluster_id != journal.cluster_id {
                 return Err(Stop::Failed(
-                    "the cluster at the endpoint has a different cluster ID than the cluster \
-                     that was being backed up"
+                    "the endpoint now belongs to another cluster: its cluster ID differs from the \
+                     one in the backup"
                         .to_string(),
                 ));
             }
@@ -118,9 +118,8 @@ impl Follower<'_> {
         }
         if stored.base.is_some() {
             self.shared.log(&format!(
-                "keyspace {}: cannot verify that the cluster still matches the backup at revision \
-                 {}, usually because the cluster has compacted that revision; taking a new base \
-                 snapshot",
+                "keyspace {}: cannot compare the cluster with the backup at revision {} (probably \
+                 compacted); taking a new base snapshot",
                 self.name, stored.revision
             ));
         }

@@ -124,8 +124,7 @@ impl Shared {
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);
             self.log(&format!(
-                "warning: expired objects were not pruned (backup files past the retention period \
-                 could not be deleted): {error}"
+                "warning: expired objects were not pruned (old backup files remain): {error}"
             ));
         }
     }

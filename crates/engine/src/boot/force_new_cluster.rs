@@ -121,8 +121,8 @@ fn log_dropped_groups<M: StateMachine>(applier: &Applier<M>) {
         tracing::warn!(
             keyspace = listed.keyspace.name,
             "replicas-on" = holders.join(", "),
-            "--force-new-cluster drops a keyspace because this member has no replica of it. \
-             Restore the keyspace from a backup"
+            "--force-new-cluster drops a keyspace: this member has no replica of its data. Restore \
+             the keyspace from a backup"
         );
     }
 }

@@ -202,8 +202,8 @@ pub enum BootError {
     },
     /// Entries are missing between the store's applied index and the start of the Raft log.
     #[error(
-        "log entries are missing in Raft group {group} (one keyspace's log): the store ends at \
-         index {applied}, but the WAL begins after index {log_start}. To recover, {}",
+        "log entries are missing for one keyspace (internal ID {group}): the store ends at index \
+         {applied}, but the WAL begins after index {log_start}. To recover, {}",
         REMEDY
     )]
     Gap {
@@ -216,8 +216,8 @@ pub enum BootError {
     },
     /// The Raft log ends before the store's applied index, or has another term there.
     #[error(
-        "the WAL has lost entries of Raft group {group} (one keyspace's log): the store has \
-         applied index {applied}, but the WAL ends at index {log_last}. To recover, {}",
+        "the WAL has lost entries of one keyspace (internal ID {group}): the store has applied \
+         index {applied}, but the WAL ends at index {log_last}. To recover, {}",
         REMEDY
     )]
     LogLost {
@@ -258,8 +258,8 @@ pub enum BootError {
     /// The WAL exists, but the store has lost every checkpoint except the empty one that it was
     /// created with.
     #[error(
-        "{path}: the store file cannot be used because its newest meta page (header) is lost, \
-         and the member cannot rebuild the store from the WAL alone. To recover, {}",
+        "{path}: the store file is damaged: its newest meta page (header) is lost. The WAL alone \
+         is not enough to rebuild the file. To recover, {}",
         REMEDY
     )]
     StoreEmpty {
@@ -268,7 +268,8 @@ pub enum BootError {
     },
     /// A group is in the store but not in the WAL.
     #[error(
-        "a keyspace (Raft group {group}) is in the store but missing from the WAL. To recover, {}",
+        "the WAL is incomplete: a keyspace (internal ID {group}) is in the store but missing from \
+         the WAL. To recover, {}",
         REMEDY
     )]
     GroupMissing {
@@ -577,9 +578,9 @@ impl Recovery {
                 file = %tail.path.display(),
                 offset = tail.offset,
                 bytes = tail.bytes,
-                "discarding an invalid tail of the WAL. After a power failure this is expected \
-                 and no acknowledged write is lost. Otherwise check the disk, which may have \
-                 damaged acknowledged writes"
+                "discarding an invalid tail of the WAL. This is normal after a power failure, and \
+                 then no acknowledged write is lost. If the power did not fail, check the disk: \
+                 acknowledged writes may be damaged"
             );
         }
         let mut wal = wal.open()?;

@@ -53,11 +53,11 @@ impl fmt::Display for DiskReport {
             )?;
         }
         match self.is_left_behind {
-            true => write!(f, "the member has stopped replicating. Free space on that disk"),
+            true => write!(f, "the member has stopped replicating. Free up space on that disk"),
             false => write!(
                 f,
-                "the member refuses writes that add data. Free space on that disk, or delete \
-                 keys, compact and defragment"
+                "the member refuses writes that add data. Free up space on that disk, or delete \
+                 keys and then compact and defragment"
             ),
         }
     }

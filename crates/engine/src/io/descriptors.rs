@@ -89,8 +89,8 @@ impl ConnectionLimit {
         if let Some(left_out) = self.lines.due("") {
             tracing::warn!(
                 "remote-addr" = %from, max, "left-out" = left_out,
-                "too many open {} connections: closed a new one to keep file descriptors free for \
-                 the WAL and the store; raise the limit with ulimit -n or LimitNOFILE", self.of
+                "too many open {} connections: closed a new one to keep file descriptors free. \
+                 Raise the limit with ulimit -n or LimitNOFILE", self.of
             );
         }
         None

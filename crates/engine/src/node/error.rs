@@ -46,8 +46,8 @@ pub enum StartError {
     /// The data directory is empty, but the cluster reports that this member has run before. It
     /// must not vote, because it has forgotten its votes and the writes that it acknowledged.
     #[error(
-        "{data_dir} is empty, but the member at {url} has run before. Use its original data \
-         directory. If that is lost, {REPLACE}"
+        "{data_dir} is empty, but the member at {url} has run before. Start the member with its \
+         original data directory. If the directory is lost, {REPLACE}"
     )]
     DataLost {
         /// The data directory.
@@ -98,12 +98,12 @@ fn describe(error: &BootError) -> String {
              {store} and {wal}). Restore the original files, or {REPLACE}"
         ),
         BootError::Gap { group, applied, log_start } => format!(
-            "log entries are missing in group {group}: the store ends at index {applied}, but the \
-             WAL begins after index {log_start}. To recover, {REPLACE}"
+            "log entries are missing in Raft group {group}: the store ends at index {applied}, but \
+             the WAL begins after index {log_start}. To recover, {REPLACE}"
         ),
         BootError::LogLost { group, applied, log_last } => format!(
-            "the WAL has lost entries of group {group}: the store has applied index {applied}, but \
-             the WAL ends at index {log_last}. To recover, {REPLACE}"
+            "the WAL has lost entries of Raft group {group}: the store has applied index \
+             {applied}, but the WAL ends at index {log_last}. To recover, {REPLACE}"
         ),
         BootError::LogMissing { path } => format!(
             "the store exists, but there is no WAL in {}, or the WAL is empty. If the WAL is lost, \
@@ -111,7 +111,10 @@ fn describe(error: &BootError) -> String {
             path.display()
         ),
         BootError::GroupMissing { group } => {
-            format!("group {group} is in the store but missing from the WAL. To recover, {REPLACE}")
+            format!(
+                "the data of Raft group {group} is in the store, but its log is missing from the \
+                 WAL. To recover, {REPLACE}"
+            )
         }
         BootError::Storage(_)
         | BootError::NoData { .. }
@@ -135,7 +138,11 @@ pub enum RequestError {
     #[error(transparent)]
     Engine(#[from] Error),
     /// This member has no replica of the group. Send the request to one of `hosts`.
-    #[error("this member has no replica of group {group:?}, which is hosted by {}", urls(hosts))]
+    #[error(
+        "this member has no replica of group {group:?}; send the request to one of these members: \
+         {}",
+        urls(hosts)
+    )]
     NotHosted {
         /// The group's name.
         group: String,
@@ -144,7 +151,7 @@ pub enum RequestError {
     },
     /// This member's replica is new or was not shut down gracefully, and has yet to catch up.
     #[error(
-        "this member has not caught up in group {group:?}: {}",
+        "this member has not caught up with the latest writes to group {group:?}: {}",
         if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
     )]
     CatchingUp {
@@ -154,7 +161,7 @@ pub enum RequestError {
         has_leader: bool,
     },
     /// The default group cannot be created or deleted.
-    #[error("the default group always exists, and cannot be created or deleted")]
+    #[error("the default Raft group always exists, and cannot be created or deleted")]
     DefaultGroup,
 }
 

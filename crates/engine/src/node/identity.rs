@@ -199,9 +199,8 @@ async fn ask_peers<'a>(io: &Io, urls: &'a Urls) -> (Vec<(&'a Url, Roster)>, Vec<
                 failures.push(format!("{url}: still joining"))
             }
             Ok(roster) => answers.push((url, roster)),
-            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => {
-                failures.push(format!("{url}: it answers in HTTP, so it is not a member's URL"))
-            }
+            Err(StreamError::Ended(ANSWERS_IN_HTTP)) => failures
+                .push(format!("{url}: an HTTP server answered, so this is not a member's URL")),
             Err(error) => failures.push(format!("{url}: {error}")),
         }
     }
@@ -241,8 +240,8 @@ fn decide(
     let Some((peer, first)) = answers.first() else {
         return is_listed.then_some(initial).ok_or_else(|| {
             StartError::Join(format!(
-                "no peer answered ({}). This member cannot bootstrap a new cluster either, because \
-                 its URL {own} is not among the peers in its configuration",
+                "no peer answered ({}). To start a new cluster instead, add this member's URL \
+                 {own} to its list of peers",
                 failures.join("; ")
             ))
         });
@@ -267,8 +266,8 @@ fn decide(
         }
         Some(_) if first.cluster == initial.cluster => Ok(initial),
         Some(_) => Err(StartError::OtherCluster(format!(
-            "the peer {peer} was bootstrapped with other initial members than this member's \
-             configuration lists; configure the same list of peers on every initial member"
+            "the peer {peer} was bootstrapped with other initial members. Configure the same list \
+             of peers on every initial member"
         ))),
         None if listed().next().is_some() => {
             Err(StartError::DataLost { data_dir: config.data_dir.clone(), url: own.to_string() })

@@ -68,8 +68,8 @@ impl CatchingUp {
         let waits = match self.has_leader {
             true => "it is applying the leader's log",
             false => {
-                "it has no leader. Make sure that a quorum of members is running, and check the \
-                 log for refused peer connections"
+                "it has no leader. Make sure that a quorum of members is running, and check this \
+                 member's log output for refused peer connections"
             }
         };
         format!("member is catching up in {noun} \"{}\" because {cause}: {waits}", self.group)

@@ -106,8 +106,8 @@ impl<F: Frontend> Running<F> {
         {
             tracing::warn!(
                 %error,
-                "cannot record the clean shutdown. No data is lost, but after the next start this \
-                 member must reach a quorum before it serves clients"
+                "cannot record the clean shutdown. No data is lost. After its next start, this \
+                 member will serve clients only once it has contacted a quorum"
             );
         }
         ended

@@ -55,7 +55,7 @@ pub enum RejectReason {
     #[error("tls: client didn't provide a certificate")]
     NoCertificate,
     /// The certificate expired at `since`, in seconds since the Unix epoch.
-    #[error("tls: certificate has expired: not valid since {}", date(*.since))]
+    #[error("tls: certificate has expired: it was valid until {}", date(*.since))]
     Expired { since: i64 },
     /// The certificate is not valid before `until`, in seconds since the Unix epoch.
     #[error("tls: certificate is not yet valid: not before {}", date(*.until))]

@@ -145,8 +145,8 @@ pub enum Refusal {
     },
     /// The other side's release does not support the cluster version.
     #[error(
-        "incompatible peer protocol: the cluster version is {local}, but the refused member runs a \
-         release that supports only version {remote}: upgrade that member"
+        "incompatible peer protocol: the cluster version is {local}, but the refused member \
+         supports only version {remote}. Upgrade that member"
     )]
     Version {
         /// The cluster version that the refusing side requires.
@@ -167,8 +167,8 @@ pub enum Refusal {
     },
     /// The other side claims the ID 0, or the local member's own ID.
     #[error(
-        "the connecting peer uses the member ID {id}, which is invalid or is the receiving \
-         member's own ID"
+        "the connecting peer cannot use the member ID {id}: the ID is 0 or belongs to the \
+         receiving member"
     )]
     OwnId {
         /// The claimed ID.
@@ -203,8 +203,8 @@ pub enum Refusal {
     /// The other side claims a member's ID, but did not prove that it knows the secret ID of that
     /// member's data directory.
     #[error(
-        "peer claiming to be member {id} failed the identity check: the peer could not prove that \
-         it has the data directory of member {id}"
+        "peer claiming to be member {id} failed the identity check: it did not prove that it has \
+         that member's data directory"
     )]
     Unproven {
         /// The claimed ID.
@@ -213,8 +213,8 @@ pub enum Refusal {
     /// The other side is a new member whose data directory is not registered yet. It is accepted
     /// only after the refusing side has dialed it at its peer URL.
     #[error(
-        "member {id} is new, so its connections are refused by each member that has not yet \
-         reached it at its peer URL. If this persists, check the new member's peer URL"
+        "member {id} is new. Each existing member refuses it until that member has connected to it \
+         once. If this persists, check the new member's peer URL"
     )]
     NotMet {
         /// The new member.
@@ -222,10 +222,10 @@ pub enum Refusal {
     },
     /// The same cluster ID, but the two members did not start from the same data.
     #[error(
-        "initial state mismatch: member {id} started from different data than this member (local \
-         {local}, remote {remote}). The two were restored from different snapshots or with \
-         different --bump-revision values, or one started empty. To fix this, restore every \
-         member from the same file with the same flags"
+        "initial state mismatch: this member and member {id} started from different data (data \
+         fingerprints {local} and {remote}). They were restored from different snapshots or with \
+         different --bump-revision values, or one started empty. To fix this, restore every member \
+         from the same file with the same flags"
     )]
     InitialStateMismatch {
         /// The other side's member ID.

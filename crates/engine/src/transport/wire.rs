@@ -46,9 +46,9 @@ pub enum StreamError {
 }
 
 /// The reason for ending a stream whose other end is an HTTP server.
-pub const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP, so it is an etcd member or a client \
-                               URL; etcd and Quorate members cannot be mixed in one cluster (see \
-                               docs/migration.md)";
+pub const ANSWERS_IN_HTTP: &str = "the peer URL answers in HTTP instead of Quorate's peer \
+    protocol. Either it is a client URL, or it belongs to an etcd member. etcd and Quorate members \
+    cannot be mixed in one cluster (see docs/migration.md)";
 
 /// Splits the bytes of a connection into frames.
 pub struct FrameReader {

@@ -22,7 +22,7 @@ pub enum Error {
     #[error("too many requests are pending; try again later")]
     TooManyRequests,
     /// The member is shutting down, or no longer hosts the group.
-    #[error("the member is shutting down, or no longer hosts the group")]
+    #[error("the member is shutting down, or no longer has a replica of this Raft group")]
     Stopped,
     /// The group has no leader.
     #[error("the group has no leader")]
@@ -64,7 +64,7 @@ pub enum Error {
     #[error("the peer URLs are invalid")]
     BadMemberUrls,
     /// The change would leave too few started members for a quorum.
-    #[error("the change would leave too few started members for a quorum")]
+    #[error("after this membership change, too few members would be running to form a quorum")]
     NotEnoughStarted,
     /// The member is not a learner.
     #[error("the member is not a learner")]
@@ -91,10 +91,10 @@ pub enum Error {
     #[error("the group is still being loaded")]
     GroupLoading,
     /// This member has no replica of the group.
-    #[error("this member has no replica of the group")]
+    #[error("this member has no replica of the requested Raft group")]
     GroupElsewhere,
     /// The group has a replica on every member, so it cannot be placed.
-    #[error("the group has a replica on every member, so its replicas cannot be moved")]
+    #[error("cannot move a replica: this Raft group has a replica on every member")]
     GroupEverywhere,
     /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
     #[error("a group name must have 1 to 63 lowercase letters, digits and inner hyphens")]
@@ -103,12 +103,12 @@ pub enum Error {
     #[error("the replica count must be 1 to 7, and at most the number of voting members")]
     BadReplicaCount,
     /// The cluster has reached its limit of groups.
-    #[error("the cluster has reached its limit of groups")]
+    #[error("the cluster already has the maximum number of Raft groups")]
     TooManyGroups,
     /// The request needs a newer cluster version.
     #[error(
-        "the request needs cluster version {needed}, but the upgrade to that version is held back \
-         by: {held_back_by}"
+        "the request needs cluster version {needed}, but the cluster has not upgraded to it. The \
+         upgrade is held back by: {held_back_by}"
     )]
     ClusterVersionTooLow {
         /// The version that the request needs.

@@ -57,7 +57,7 @@ pub enum StorageError {
     /// A committed Raft log entry that this release cannot apply. Skipping it would make the member
     /// diverge.
     #[error(
-        "cannot apply committed log entry {index} of group {group}: {cause}. The entry was \
+        "cannot apply committed log entry {index} of Raft group {group}: {cause}. The entry was \
          probably written by a newer release: start this member with the release that the other \
          members run"
     )]

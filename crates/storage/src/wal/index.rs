@@ -188,10 +188,7 @@ impl GroupIndex {
         live: &mut LiveCounts,
     ) -> Result<(), &'static str> {
         if self.last().0.checked_add(1) != Some(first.0) {
-            return Err(
-                "entries that do not continue the log: the index of the first entry does not \
-                 follow the Raft log's last index",
-            );
+            return Err("entries that do not continue the log from its last index");
         }
         if self.terms.back().is_none_or(|(_, newest)| *newest != term) {
             self.terms.push_back((first, term));

@@ -134,7 +134,7 @@ impl Header {
             return Err(damage(
                 path,
                 80,
-                "a WAL segment header that is no longer than the file",
+                "a WAL segment header that fits in the file",
                 format!("{rows} groups"),
             ));
         }
