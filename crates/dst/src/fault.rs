@@ -31,7 +31,7 @@ crate::faults! {
     DiskError "disk-error": "A write or sync fails, which must stop the member.",
     Wipe "wipe": "A member restarts on an empty disk, and its peers must refuse it.",
     ForeignPeer "foreign-peer": "A member of another cluster takes a member's address, and must be refused.",
-    // Operations.
+    // Administrative operations.
     Transfer "transfer": "The leadership of a group is transferred.",
     AddMember "add-member": "A voter or learner is added, or a learner is promoted.",
     RemoveMember "remove-member": "A member is removed, which may be a leader or down.",

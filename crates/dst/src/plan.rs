@@ -70,8 +70,8 @@ pub struct Plan {
     pub sync_us: u64,
     pub write_us: u64,
     pub apply_us: u64,
-    /// How long the core collects actions before it ends an iteration of its loop. With 0, every
-    /// action gets its own iteration.
+    /// How long a member's core collects inputs, such as messages and ticks, before it ends an
+    /// iteration of its loop and emits the effects. With 0, every input gets its own iteration.
     pub turn_us: u64,
     pub delay: Delay,
     /// The virtual time at which fault injection ends.
@@ -142,8 +142,8 @@ impl Plan {
         self.tick_us * u64::from(ELECTION_TICKS)
     }
 
-    /// Draws all fault injections of the run, each as (time in microseconds, random seed for its
-    /// details, fault).
+    /// Draws all fault injections of the run. Each is a tuple of its time in microseconds, a random
+    /// seed, and the fault. The seed decides the fault's details, such as which links are cut.
     pub fn acts(&self) -> Vec<(u64, u64, Act)> {
         let rng = &mut self.name.stream("acts");
         let is_act = |fault: &Fault| self.is_on(*fault) && !fault.is_continuous();
@@ -163,8 +163,9 @@ impl Plan {
         }
     }
 
-    /// Sets the engine's limits low enough that a short run trims logs, sends snapshots, and
-    /// quiesces and evicts groups. Returns the timing and batch sizes for the apply worker.
+    /// Lowers the engine's limits in `boot`, so that even a short run trims logs, sends snapshots,
+    /// and quiesces and evicts groups. The apply worker's limits are not part of `boot`, so they
+    /// are returned.
     pub fn set_limits<M: Machine>(&self, boot: &mut BootConfig<M>) -> ApplyWorkerLimits {
         let rng = &mut self.name.stream("limits");
         let segment_bytes = pick(rng, &[8 << 10, 32 << 10]);

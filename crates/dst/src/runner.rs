@@ -74,8 +74,9 @@ fn shrink<M: Machine>(spec: &Spec<M>, original: Outcome) -> Box<Failure> {
     let mut shrinker =
         Shrinker::new(original.tape.clone(), original.end_us, &play, simpler, deadline);
     shrinker.run(|_| {});
-    // Rerun the failure with tracing on. A nondeterministic state machine may pass a run that has
-    // just failed, so try the shrunk run up to three times, and then the original run.
+    // Rerun the failure with tracing on. With a nondeterministic state machine, a run that has just
+    // failed may pass when it is repeated. So try the shrunk run up to three times, and then fall
+    // back to the original run.
     let tapes = [&shrinker.best; 3].into_iter().chain([&original.tape]);
     let traced = tapes.filter_map(|tape| run_tape(spec, tape, true).ok()).find(is_alike);
     let shown = traced.as_ref().unwrap_or(&original);
@@ -157,8 +158,8 @@ fn write_trace(path: &str, outcome: &Outcome) -> Result<(), String> {
     std::fs::write(path, content).map_err(|error| format!("QUORATE_TRACE: {path}: {error}"))
 }
 
-/// Writes the failure's recorded run and HTML timeline to files. Returns the failure's report, with
-/// the commands that replay it.
+/// Writes the failure's recorded run and HTML timeline to files. Returns the report for the user,
+/// which includes the shell commands that replay the failed run.
 fn report(failure: &Failure) -> String {
     // The test harness names each thread after its test.
     let test = std::thread::current().name().filter(|name| *name != "main").map(str::to_owned);

@@ -98,7 +98,7 @@ pub(crate) struct Reads<M: Machine> {
     pub answer: Reader<M>,
 }
 
-/// A workload with its types erased.
+/// The contents of a `Workload`, with its query and answer types erased to `Value`.
 pub(crate) struct Requests<M: Machine> {
     pub command: Generator<M::Command>,
     pub reads: Option<Reads<M>>,

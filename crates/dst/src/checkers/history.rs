@@ -1,8 +1,9 @@
 //! The calls that clients made, and the search for their linearization in the user's model.
 //!
-//! Two facts from the committed log keep the search small. A command that was never committed had
-//! no effect, so it is left out. A command that got no reply can have taken effect no later than
-//! its last commit, so that commit counts as its end.
+//! The search uses the committed log to rule out orders. A command that was never committed had no
+//! effect, so the search leaves it out. A committed command that got no reply took effect at the
+//! latest when it was last committed (retries can commit it several times). The search treats that
+//! moment as the end of the call.
 
 use crate::Machine;
 use crate::kit::linearizability::{Operation, SearchResult, search};
@@ -33,8 +34,8 @@ pub struct Call<M: Machine> {
     /// The logical time and log index of the command's latest commit. A retried command can be
     /// committed several times.
     pub committed: Option<(u64, LogIndex)>,
-    /// The log index at which the command changed the state. If it changed nothing, the index at
-    /// which its reply was produced.
+    /// The log index at which the command changed the state. For a command that changed nothing,
+    /// this is the index at which the state machine produced the reply that the client got.
     pub took_effect: Option<LogIndex>,
     /// The newest command in the group that had been acknowledged when this call began, as (log
     /// index, call number). A read must reflect at least that command.
@@ -80,9 +81,9 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
         (self.call.began, Some(self.ended))
     }
 
-    /// Returns 1 for an answered call, and 2 for an unanswered command. Such a command was either
-    /// applied, or ignored because the state machine had already applied a later command of the
-    /// same client.
+    /// Returns the number of outcomes that the call can have had. An answered call has one. An
+    /// unanswered command has two: the state machine either applied it, or ignored it after
+    /// applying a later command of the same client.
     fn ways(&self) -> usize {
         if self.call.end.is_some() { 1 } else { 2 }
     }
@@ -107,8 +108,8 @@ impl<M: Machine, T: Clone + Eq + Hash> Operation for Modeled<'_, M, T> {
     }
 }
 
-/// Searches for a sequential order of one group's calls in which the model gives the responses that
-/// the clients saw.
+/// Searches for a linearization of one group's calls. That is an order of the calls in which the
+/// user's model gives the same responses that the clients got.
 pub fn linearize<M: Machine, T: Clone + Eq + Hash>(
     calls: &[&Call<M>],
     initial: T,

@@ -1,4 +1,4 @@
-//! The checkers of the user's state machine. Those of Raft itself are in `kit::raft`.
+//! The checkers for the user's state machine. The checkers for Raft itself are in `kit::raft`.
 
 pub mod history;
 pub mod reference;

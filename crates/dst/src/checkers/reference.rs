@@ -16,8 +16,9 @@ use quorate_engine::{ApplyContext, GroupId, StorageError};
 use quorate_storage::btree::{Store, Tree};
 use std::rc::Rc;
 
-/// Number of replays that must agree before `apply` counts as deterministic. Many are needed,
-/// because even a replay that depends on the order of a two-key hash map agrees half of the time.
+/// Number of times that the committed commands must be replayed with the same results before
+/// `apply` counts as deterministic. Many replays are needed, because an `apply` that iterates over
+/// a hash map with two keys still gives the same results half of the time.
 const DIAGNOSIS_REPLAYS: usize = 24;
 
 /// A committed command, with the reply and the resulting state that every replica must have.
@@ -33,7 +34,8 @@ struct Step<M: Machine> {
 pub struct Reference<'a, M: Machine> {
     spec: &'a Spec<M>,
     group: GroupId,
-    /// Supplies the empty B-trees on which state machines are opened. It is never checkpointed.
+    /// The store that supplies the empty B-trees for each new state machine. This store is never
+    /// checkpointed.
     store: Store,
     machine: M,
     twin: M,
@@ -117,8 +119,8 @@ impl<'a, M: Machine> Reference<'a, M> {
         Ok((before, state))
     }
 
-    /// Flushes the state machine `self.twin`, and reopens it from its B-trees. A restart or a Raft
-    /// snapshot does the same to a replica.
+    /// Flushes `self.twin`, the second instance of the state machine, and reopens it from its
+    /// B-trees. This imitates what a restart or a Raft snapshot does to a replica.
     fn reopen_twin(&mut self) -> Checked {
         self.twin.flush().map_err(|error| failed("flush", &error))?;
         let take = |tree: &mut Tree| {
@@ -171,9 +173,9 @@ impl<'a, M: Machine> Reference<'a, M> {
         )))
     }
 
-    /// Checks that the state machine that is reopened after every command answers `query` like the
-    /// one that is never reopened. Comparing their states is not enough, because the answer may
-    /// depend on data that the simulation's `state` function leaves out.
+    /// Checks that `self.twin`, which is reopened after every command, gives the same answer to
+    /// `query` as `self.machine`, which is never reopened. Comparing their states is not enough,
+    /// because the answer may depend on data that the user's `state` function leaves out.
     pub fn check_query(&self, query: &Value) -> Checked {
         let (expected, found) = (self.answer(&self.machine, query), self.answer(&self.twin, query));
         if expected == found {
@@ -191,9 +193,10 @@ impl<'a, M: Machine> Reference<'a, M> {
         (reads.answer)(&machine.view(), query)
     }
 
-    /// Checks whether a read's `answer` to `query` is stale. `floor` is the log index of the newest
-    /// write that the read must reflect. Returns `None` if the state at `floor` or any later state
-    /// gives that answer, and otherwise the answer at `floor`.
+    /// Returns the expected answer to `query` if the read's `answer` is stale, and `None` if it is
+    /// valid. `floor` is the log index of the newest write that the read must reflect. An answer is
+    /// valid if the state at `floor` or any later state gives it. The expected answer is the one at
+    /// `floor`.
     pub fn stale_read_expectation(
         &self,
         query: &Value,

@@ -1,8 +1,9 @@
-//! Parses values from their `Debug` text, so that a tape (a run's recorded decisions) can be plain
-//! text that people read, edit and compare.
+//! Parses values from their `Debug` text. This lets a recorded run (a `Tape`) be plain text that
+//! people can read, edit and compare.
 //!
-//! `Field::read` is the inverse of `Debug`. `field_of!` implements it for enums without data, and
-//! `fields_of!` for structs. Acts (fault injections) are parsed with `parts` and `field`.
+//! `Field::read` is the inverse of `Debug`. The macro `field_of!` implements it for enums without
+//! data, and `fields_of!` for structs. An enum with fields, such as a simulator's fault injections,
+//! is parsed with the functions `parts` and `field`.
 
 use std::collections::BTreeMap;
 

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 pub trait LinkFault: Copy + Ord {
     /// Single messages are lost.
     const DROP: Self;
-    /// Messages of one class are lost.
+    /// Messages of one class, such as heartbeats or votes, are lost.
     const DROP_CLASS: Self;
     /// Single messages arrive twice.
     const DUPLICATE: Self;

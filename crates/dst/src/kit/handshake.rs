@@ -40,8 +40,9 @@ impl Endpoint {
         }
     }
 
-    /// Adds the members in `root`, a peer's copy of the cluster state, that are neither known nor
-    /// removed. `transport::roster` does the same in production.
+    /// Adds the members that `root` lists to the known peers, except for members that are known to
+    /// be removed. `root` is a peer's copy of the cluster state. `transport::roster` does the same
+    /// in production.
     pub fn learn_members(&mut self, root: &ClusterState) {
         for id in root.members.keys() {
             if !self.book.is_known(*id) && !self.book.is_removed(*id) {
@@ -50,8 +51,9 @@ impl Endpoint {
         }
     }
 
-    /// Returns the second `Hello` message that this endpoint sends to `to` in a handshake. It
-    /// carries this endpoint's proof of identity, computed over `drawn`, the nonce that `to` chose.
+    /// Returns the `Hello` message in which this endpoint proves its identity to `to`. It is this
+    /// endpoint's second message in a handshake. `nonce` is this endpoint's own nonce. `drawn` is
+    /// the nonce that `to` chose, over which the proof is computed.
     fn proven_hello(&self, to: &Endpoint, nonce: u64, drawn: u64) -> Hello {
         let hello = self.identity.hello(to.identity.node, StreamKind::Messages, nonce);
         let hello = Hello { protocol_version: self.supported.0, ..hello };
@@ -60,10 +62,11 @@ impl Endpoint {
     }
 }
 
-/// Performs the handshake in both directions. Returns the refusals by `a` and by `b`, if any.
+/// Performs the handshake in both directions. Returns `a`'s reason for refusing `b`, and `b`'s
+/// reason for refusing `a`. `None` means that the peer was accepted.
 pub fn shake_hands(a: &mut Endpoint, b: &mut Endpoint) -> (Option<Refusal>, Option<Refusal>) {
-    // Each member remembers which data directory answered at the other's address, so that later
-    // connections must present the same one. It does so even if it then refuses the peer.
+    // Each member remembers the ID of the other's data directory, so that later connections must
+    // present the same ID. A member remembers the ID even if it goes on to refuse this handshake.
     a.book.pin(b.identity.node, DirectoryMark::of(b.identity.incarnation));
     b.book.pin(a.identity.node, DirectoryMark::of(a.identity.incarnation));
     let (nonce_a, nonce_b) = (a.identity.incarnation.0 ^ 5, b.identity.incarnation.0 ^ 9);

@@ -1,8 +1,8 @@
-//! Violations of invariants, and the support for the checkers' self-tests.
+//! The type for a violated invariant, and helpers for testing the checkers themselves.
 //!
-//! A self-test (`control::control`) feeds a checker a corrupted observation. The checker must
-//! report it, must accept the uncorrupted observation, and must stay silent when the invariant is
-//! disabled.
+//! A checker's self-test (`control::control`) gives the checker one valid and one corrupted
+//! observation. The checker must accept the valid observation, and report the corrupted one. When
+//! the invariant is disabled, the checker must not report that invariant.
 
 use std::cell::Cell;
 
@@ -75,8 +75,9 @@ pub mod control {
         assert_detected(rule, || feed(true));
     }
 
-    /// Runs the negative half of a self-test: `feed` must violate `rule`, except when `rule` is
-    /// disabled.
+    /// Asserts that a checker detects a corrupted observation. `feed` gives that observation to the
+    /// checker. It must report a violation of the invariant `rule`, and must stop doing so when
+    /// `rule` is disabled.
     pub fn assert_detected(rule: &'static str, feed: impl Fn() -> Checked) {
         match feed() {
             Ok(()) => panic!("[{rule}] the violation was not detected"),
@@ -88,7 +89,8 @@ pub mod control {
         VIOLATED.lock().unwrap_or_else(PoisonError::into_inner).insert(rule);
     }
 
-    /// Returns the invariants that this process's self-tests have violated.
+    /// Returns the invariants for which a self-test in this process has provoked and detected a
+    /// violation.
     pub fn violated() -> BTreeSet<&'static str> {
         VIOLATED.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

@@ -34,7 +34,8 @@ pub enum SearchResult {
     None {
         /// The number of calls in the longest valid partial order that the search found.
         longest: usize,
-        /// A description of the answered calls that could not come next in that partial order.
+        /// A description of the calls at which the search got stuck. They are answered calls, and
+        /// none of them could extend the longest valid order.
         stuck: String,
     },
 }
@@ -152,7 +153,8 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
             }
             continue;
         }
-        // The search has reached the end event of a call that it has not linearized, so backtrack.
+        // This event is the end of a call that is not in the linearization yet. No call that begins
+        // later may precede that call, so the search is stuck and must backtrack.
         if stack.len() >= longest {
             longest = stack.len();
             stuck = candidates(ops, &list, at, &state);
@@ -170,8 +172,9 @@ pub fn search<O: Operation>(ops: &[O], mut state: O::State, steps_max: u64) -> S
     SearchResult::Order
 }
 
-/// Describes, for a failure report, the answered calls that begin before the event at position
-/// `end` of `list`. One of them would have had to come next in the linearization.
+/// Describes, for a failure report, the calls at which the search got stuck. These are the answered
+/// calls in `list` that begin before position `end`. A valid linearization would have to continue
+/// with one of them.
 fn candidates<O: Operation>(ops: &[O], list: &List, end: usize, state: &O::State) -> String {
     let mut names = Vec::new();
     let mut at = list.entries[HEAD].next;

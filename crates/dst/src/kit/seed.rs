@@ -1,14 +1,16 @@
-//! The seed of a run: a number, optionally with variations of its randomness and an extra crash.
+//! The seed of a run. It is a number, which may be followed by instructions to reseed some random
+//! generators or to inject an extra crash.
 //!
 //! Each use of randomness has a name (its *purpose*) and its own generator (its *stream*), which is
 //! derived from the number. For example, the stream `nemesis` chooses faults, and `noise` chooses
 //! latencies. A seed is written in one of these forms:
 //!
 //! - `123` is seed 123.
-//! - `123/nemesis:7` is seed 123, except that every stream whose purpose begins with `nemesis` is
-//!   reseeded with variant 7. This gives a replayable variation of an interesting run.
-//! - `123@1.4711.0.4.23.Random` is seed 123 with a *crash point*. The numbers place a crash between
-//!   two effects of a member, and the last word decides which unsynced writes survive.
+//! - `123/nemesis:7` is seed 123, except that every stream whose purpose begins with `nemesis` also
+//!   mixes 7 into its seed. This gives a replayable variation of an interesting run.
+//! - `123@1.4711.0.4.23.Random` is seed 123 with an extra crash. The part after `@` is the *crash
+//!   point*. Its numbers place the crash between two of a member's effects, such as writes and
+//!   sends. Its last word decides which unsynced writes survive.
 
 use super::debug_parser::Field;
 use quorate_raft::types::prng::Prng;
@@ -23,16 +25,17 @@ pub fn at(key: u64, place: u64) -> u64 {
     mixed ^ (mixed >> 32)
 }
 
-/// The seed that determines a run. `P` is the simulator's type for the position of an extra crash,
-/// which by default stays unparsed text.
+/// The seed that determines a run. A seed can also request one extra crash, and `P` is the type
+/// that says where in the run that crash happens. The default, `String`, leaves that description
+/// unparsed.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Seed<P = String> {
     /// The number from which all of the run's random generators are derived.
     pub number: u64,
-    /// The random generators that are reseeded, as (name prefix, variant). Each generator whose
-    /// name begins with the prefix mixes the variant into its seed.
+    /// The random generators to reseed, as pairs of a name prefix and a number. Each generator
+    /// whose name begins with the prefix mixes the number into its seed.
     pub reseeded: Vec<(String, u64)>,
-    /// The position of an extra crash to inject, if any.
+    /// Where in the run to inject one extra crash, if this seed requests one.
     pub point: Option<P>,
 }
 
@@ -43,7 +46,8 @@ impl<P> Default for Seed<P> {
 }
 
 impl<P> Seed<P> {
-    /// Creates a seed that is only a number, with no reseeded generators and no extra crash.
+    /// Creates a plain seed from `number`. A plain seed neither reseeds any random generator nor
+    /// requests an extra crash.
     pub fn new(number: u64) -> Seed<P> {
         Seed { number, reseeded: Vec::new(), point: None }
     }
@@ -68,8 +72,8 @@ impl<P> Seed<P> {
     pub fn stream(&self, purpose: &str) -> Prng {
         Prng::stream(self.word(purpose), purpose)
     }
-    /// Returns a random number that is specific to the name `purpose`. Pass it to the function `at`
-    /// to derive a seed for each time or position.
+    /// Returns the first number of the random generator named `purpose`. Pass this key to
+    /// `seed::at` to derive a separate seed for each time or sequence number.
     pub fn key(&self, purpose: &str) -> u64 {
         self.stream(purpose).next_u64()
     }

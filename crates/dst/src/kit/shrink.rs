@@ -24,9 +24,9 @@ use std::time::Instant;
 /// Number of candidate tapes that `drop_pairs` builds at a time.
 const PAIRS_AT_ONCE: usize = 16;
 
-/// Number of different seeds for the random delays that `drop_under_other_noise` tries after it
-/// drops one part of a recorded run. A part is a half, a quarter and so on, down to `1 / PARTS_MAX`
-/// of the run.
+/// `drop_under_other_noise` drops one part of a recorded run, and replays the rest with different
+/// seeds for the random delays. This is the number of seeds that it tries per part. A part is a
+/// half, a quarter and so on, down to `1 / PARTS_MAX` of the run.
 const NOISES_PER_PART: u64 = 12;
 const PARTS_MAX: usize = 16;
 
@@ -34,7 +34,8 @@ const PARTS_MAX: usize = 16;
 /// microseconds, if the run fails in the same way as the original.
 pub type RunTape<'a> = &'a (dyn Fn(&Tape) -> Option<u64> + Sync);
 
-/// A function that returns simpler values to try for one of a run's parameters, like [`simpler`].
+/// A function that suggests simpler values for the run parameter `field`, whose current value is
+/// `value`. [`simpler`] is an example.
 pub type Simplify = fn(field: &str, value: &str, end_us: u64) -> Vec<String>;
 
 /// The search for a smaller recorded run (`Tape`) that fails in the same way as a given one.
@@ -49,7 +50,8 @@ pub struct Shrinker<'a> {
     workers: usize,
     /// Number of candidate runs so far.
     pub runs: u64,
-    /// Number of seeds for the random delays that `drop_under_other_noise` has tried so far.
+    /// How many seeds `drop_under_other_noise` has tried. Each of those seeds gives a run different
+    /// random delays.
     noises: u64,
 }
 
@@ -118,11 +120,12 @@ impl<'a> Shrinker<'a> {
         }
     }
 
-    /// Tries to drop a part of the run's decisions while reseeding the random delays, which are not
-    /// recorded. Returns whether the run got smaller.
+    /// Tries to drop a part of the run's decisions, and to replay the rest with different random
+    /// delays. Returns whether the run got smaller.
     ///
     /// This helps when a failure needs a chain of elections. Each election depends on the previous
-    /// one, so none can be dropped alone. With different delays, a shorter chain often fails too.
+    /// one, so dropping any one of them makes the failure disappear. With different delays, a
+    /// shorter chain often leads to the same failure.
     fn drop_under_other_noise(&mut self) -> bool {
         let events = self.best.events();
         let mut parts = 2;
@@ -145,9 +148,8 @@ impl<'a> Shrinker<'a> {
         false
     }
 
-    /// Tries to drop two decisions at once, such as a crash and its restart, or a call and the
-    /// message that delays it. Pairs that are close in time are tried first. Returns whether any
-    /// pair was dropped.
+    /// Tries to drop two decisions at once, because some can be dropped only together. Pairs that
+    /// are close in time are tried first. Returns whether any pair was dropped.
     fn drop_pairs(&mut self) -> bool {
         let mut any = false;
         let mut apart = 1;
@@ -267,8 +269,8 @@ impl<'a> Shrinker<'a> {
                 });
                 let tapes = tapes.collect();
                 match self.accept_first_failing(tapes) {
-                    // Continue where the dropped chunk was. The failure needs the chunks before it,
-                    // and the chunks after it are still untried.
+                    // One chunk was dropped, so continue at its position, to which the later chunks
+                    // have moved. The earlier chunks were tried and could not be dropped.
                     Some(hit) => from = starts[hit],
                     None => from += size * self.workers,
                 }
@@ -295,7 +297,8 @@ impl<'a> Shrinker<'a> {
     }
 }
 
-/// Returns `tape` with a different seed for its random delays. `number` selects that seed.
+/// Returns a copy of the recorded run `tape` that replays with different random delays. Each
+/// `number` gives different delays.
 fn with_noise(tape: &Tape, number: u64) -> Tape {
     let renamed = |decision: &Decision| match decision {
         Decision::Plan { field, value } if field == "name" => {
@@ -318,8 +321,9 @@ fn time_of(d: &Decision) -> Option<u64> {
     }
 }
 
-/// Returns the names of the categories that a decision belongs to. Each name begins with a digit,
-/// so that broader categories sort first.
+/// Returns the names of the categories that a decision belongs to, such as "1 calls" and "3 client
+/// 2". The leading digit makes broader categories sort first, so that `drop_kinds` tries them
+/// first.
 fn kinds_of(d: &Decision) -> Vec<String> {
     match d {
         Decision::Plan { .. } => Vec::new(),
@@ -357,8 +361,9 @@ pub fn simpler(field: &str, value: &str, end_us: u64) -> Vec<String> {
         "groups" => texts(&[1, 2]),
         "clients" => texts(&[1, 2, 3]),
         "turn_us" | "sync_us" | "apply_us" | "write_us" => texts(&[1]),
-        // Try to end fault injection earlier, which helps if the failure is in the checks at the
-        // end of the run. The last candidate ends it just after the time of the failure.
+        // Try to end fault injection earlier. That shortens a run that fails only in the final
+        // checks, which begin when the faults end. The last value ends the faults just after the
+        // time of the failure, for a run that fails before the final checks.
         "chaos_us" => texts(&[1_000_000, 2_000_000, 4_000_000, end_us.saturating_add(1)]),
         "faults" => {
             let on = value.match_indices(": true");

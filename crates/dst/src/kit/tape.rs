@@ -1,15 +1,19 @@
 //! A tape is the text record of a run's decisions, one per line. It can be read, edited, shrunk and
 //! replayed.
 //!
-//! The decisions are the fields of the *plan* (the run's parameters), the *acts* (fault
-//! injections), the clients' calls, and the faults of single messages. Each decision carries its
-//! own time and location, and a random seed (`word`) for its details, so removing one changes no
-//! other. An act or call that is not on the tape does not happen. A message that is not on the tape
+//! There are four kinds of decisions: the run's parameters (`plan`), fault injections (`act`),
+//! client calls (`call`), and faults of single messages (`message`). Each decision says when and
+//! where it happens. An act or call also has its own random seed (`word`) for its details. Removing
+//! one decision therefore changes no other.
+//!
+//! In a replay, an act or call that is not on the tape does not happen. The exception is the calls
+//! that a run's final checks make after the faults have ended. A message that is not on the tape
 //! arrives after its normal delay.
 //!
 //! All other randomness, such as normal delays and disk latencies, is called *noise* and is not
-//! recorded. It is derived from the run's seed, the time and the location, so an edit changes the
-//! noise only of the events that it moves. A complete tape reproduces its run bit for bit.
+//! recorded. An event's noise is derived from the run's seed and from when and where the event
+//! happens. An edit therefore changes the noise only of the events that it moves. A complete tape
+//! reproduces its run bit for bit.
 //!
 //! ```text
 //! plan members 3
@@ -129,7 +133,8 @@ impl Tape {
         })
     }
 
-    /// Returns the seed of the recorded run, from the line `plan name SEED`.
+    /// Returns the seed of the recorded run. The seed is stored as the parameter `name`, in the
+    /// line `plan name SEED`.
     pub fn seed<P: FromStr>(&self) -> Result<Seed<P>, String> {
         let name = self.plan_fields().find(|(field, _)| *field == "name");
         name.ok_or("the tape has no line `plan name SEED`")?.1.parse()
@@ -238,8 +243,8 @@ pub struct Script<A> {
 }
 
 impl<A: Field> Script<A> {
-    /// Builds the queues. Fault injections that cannot be parsed are skipped, so that a tape
-    /// survives changes to the code.
+    /// Splits a recorded run into queues for replay. Fault injections that cannot be parsed are
+    /// skipped, so that an old recording can still be replayed after the code has changed.
     pub fn new(tape: &Tape) -> Script<A> {
         let mut script =
             Script { acts: VecDeque::new(), calls: BTreeMap::new(), fates: BTreeMap::new() };
@@ -266,16 +271,16 @@ impl<A: Field> Script<A> {
 /// The source of the faults that affect single messages: random draws, or a recorded run.
 #[derive(Debug)]
 pub enum MessageFaults {
-    /// Faults are drawn at random from the run's seed. If the list is `Some`, each drawn fault is
-    /// recorded in it.
+    /// Faults are drawn at random from the run's seed. If the run is being recorded, this holds the
+    /// faults that have been drawn.
     Drawn(Option<Vec<Decision>>),
     /// Faults are replayed from a recorded run, which has one queue of them for each link.
     Scripted(BTreeMap<Link, VecDeque<(SendTime, MessageFault)>>),
 }
 
 impl MessageFaults {
-    /// Creates a source that replays the message faults of `script`. Without a script, it draws
-    /// faults at random, and records them if `keep` is set.
+    /// Chooses where message faults come from. They are replayed from `script`, a recorded run, if
+    /// it is given. Otherwise they are drawn at random, and are recorded if `keep` is set.
     pub fn new<A>(script: Option<&Script<A>>, keep: bool) -> MessageFaults {
         match script {
             Some(script) => MessageFaults::Scripted(script.fates.clone()),
@@ -283,9 +288,9 @@ impl MessageFaults {
         }
     }
 
-    /// Removes and returns the recorded faults for the message sent at `at`, or returns `None` if
-    /// no run is being replayed. A recorded fault applies to the first message that is sent on its
-    /// link at or after the fault's time.
+    /// Removes and returns the recorded faults for the message that is sent on `link` at `at`.
+    /// Returns `None` if no run is being replayed. If no message is sent at exactly a fault's
+    /// recorded time, the fault applies to the next message on the link.
     pub fn scripted(&mut self, link: Link, at: SendTime) -> Option<Vec<MessageFault>> {
         let MessageFaults::Scripted(links) = self else { return None };
         let Some(queue) = links.get_mut(&link) else { return Some(Vec::new()) };
@@ -296,7 +301,8 @@ impl MessageFaults {
         Some(now)
     }
 
-    /// Records a randomly drawn message fault, if the run is being recorded.
+    /// Adds a randomly drawn message fault to the recording of this run. Does nothing if the run is
+    /// not being recorded.
     pub fn keep(&mut self, link: Link, at: SendTime, fate: MessageFault) {
         if let MessageFaults::Drawn(Some(kept)) = self {
             kept.push(Decision::Message { at, link, fate });
@@ -313,7 +319,8 @@ macro_rules! plan {
         $(#[$meta])*
         pub struct Plan { $($(#[$about])* pub $field: $type,)* }
         impl Plan {
-            /// Returns the `plan` lines of a `Tape`, one for each field.
+            /// Returns the run's parameters in their recorded form: one `Decision::Plan` for each
+            /// field of this struct.
             pub fn decisions(&self) -> Vec<$crate::kit::tape::Decision> {
                 vec![$($crate::kit::tape::Decision::Plan {
                     field: stringify!($field).to_owned(),

@@ -47,8 +47,8 @@ pub enum ClientEvent {
 /// One transmission of a client's call. Each retry is a new attempt.
 pub struct Attempt {
     pub call: usize,
-    /// The random seed that decides whether this attempt's response is lost, and to which member a
-    /// retry goes.
+    /// The random seed of this attempt. It decides whether the response is lost, and which member
+    /// the client tries next if it retries.
     word: u64,
     /// The error with which the attempt failed, if that error guarantees that the attempt will
     /// never take effect.
@@ -105,7 +105,8 @@ impl<M: Machine> Clients<M> {
         self.tokens
     }
 
-    /// Advances and returns the logical clock that orders the events of the history.
+    /// Advances and returns the logical clock. This counter orders the beginnings, commits and ends
+    /// of all calls for the linearizability check.
     pub fn next_time(&mut self) -> u64 {
         self.time += 1;
         self.time
@@ -122,9 +123,9 @@ impl<M: Machine> World<'_, M> {
         (0..self.plan.clients).for_each(|c| self.schedule_call(c));
     }
 
-    /// Schedules client `c`'s next call, which is random or comes from the run being replayed.
-    /// While faults are being injected, a call that would begin after they end is not scheduled.
-    /// The client then stays idle until `wake_clients`.
+    /// Schedules client `c`'s next call, which is random or comes from the run being replayed. If
+    /// fault injection is still in progress but would be over when the call begins, nothing is
+    /// scheduled. The client then stays idle until the final checks call `wake_clients`.
     fn schedule_call(&mut self, c: usize) {
         let state = &self.clients.states[c];
         if state.is_scheduled || state.token.is_some() {
@@ -134,8 +135,8 @@ impl<M: Machine> World<'_, M> {
         let rng = &mut Prng::new(seed::at(seed::at(self.clients.key, c as u64), nth));
         let mut groups = self.groups();
         groups.retain(|group| !self.clients.served.contains(group));
-        // Send to only half of the non-root groups in each second, so that the others quiesce and
-        // are evicted.
+        // In each second, send requests to only half of the non-root groups. The other half are
+        // idle for that second, so they can quiesce and be evicted.
         let second = self.now_us / crate::kit::SECOND;
         if self.phase == Phase::Faults {
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + second).is_multiple_of(2));
@@ -212,8 +213,8 @@ impl<M: Machine> World<'_, M> {
         self.send_attempt(self.clients.calls.len() - 1, to, word);
     }
 
-    /// Sends the call at index `number` of `calls` to member `m`. If `m` has no replica of the
-    /// call's group, sends it to a member that has one.
+    /// Sends the call `self.clients.calls[number]` to member `m`. If `m` has no replica of the
+    /// call's group, sends the call to a member that has one.
     fn send_attempt(&mut self, number: usize, m: usize, word: u64) {
         let token = self.clients.unused_token();
         let call = &self.clients.calls[number];
@@ -232,8 +233,8 @@ impl<M: Machine> World<'_, M> {
         (state.token, state.is_waiting) = (Some(token), true);
         let delay_us = self.client_delay_us();
         self.input_after(delay_us, m, Input::Request(token));
-        // A member that is down or wiped refuses the connection. Model that as a timeout after one
-        // tick.
+        // A real client would notice at once that a member is down or wiped, because its connection
+        // is refused. Model that as a short timeout of one tick.
         let timeout_us = match self.phase {
             _ if self.members[m].live.is_none() || self.members[m].is_wiped => self.plan.tick_us,
             Phase::Faults => self.plan.timeout_us,

@@ -19,8 +19,9 @@ impl<M: Machine> World<'_, M> {
         self.note(|| "final check: all members lose power".to_owned());
         (0..self.members.len()).for_each(|m| self.crash(m, MS));
         self.read_everything_back()?;
-        // Replay the commands now that some real time has passed since they were first applied.
-        // This exposes an `apply` that reads the real clock.
+        // Apply all committed commands again, on new state machines. Some real time has passed
+        // since they were first applied, so an `apply` that reads the real clock may now give
+        // different results.
         self.references.values().try_for_each(|reference| reference.replay())?;
         self.groups().into_iter().try_for_each(|group| self.check_linearizability(group))
     }
@@ -108,8 +109,9 @@ impl<M: Machine> World<'_, M> {
         }
     }
 
-    /// Checks that a replica has all acknowledged writes and the expected state. Called when it has
-    /// passed a read barrier after the final power failure.
+    /// Checks that member `m`'s replica of `group` has all acknowledged writes and the expected
+    /// state. A run ends with a power failure on all members. This is called when the restarted
+    /// replica has completed a linearizable read barrier.
     pub(super) fn read_back(&mut self, m: usize, group: GroupId) -> Checked {
         let Some((applied, _)) = self.view(m, group)? else { return Ok(()) };
         let acknowledged = self.clients.acknowledged.get(&group).map_or(LogIndex::ZERO, |it| it.0);

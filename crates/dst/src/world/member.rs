@@ -1,4 +1,5 @@
-//! Starts and stops members, runs their cores, and performs the resulting effects.
+//! Starts and stops members, and runs each member's core (the engine's synchronous event handler).
+//! Performs the effects that the core requests, such as sending a message or writing to the WAL.
 
 use super::messages::Frame;
 use super::{CLUSTER, Event, Input, World};
@@ -45,17 +46,18 @@ pub struct Member<M: Machine> {
     /// Set while this member is down and a member of another cluster is listening at its address.
     pub foreign: Option<Endpoint>,
     pub slow_until_us: u64,
-    /// Duplicate messages that are held back until this member next becomes leader. Each has the
-    /// delay in microseconds after which it then arrives.
+    /// Duplicate messages that the `turn-replay` fault holds back until this member next becomes
+    /// leader. Each is paired with the time in microseconds from that moment to its arrival.
     pub held: Vec<(u64, Frame)>,
 }
 
-/// A pending crash or disk fault. It takes effect at one of the member's next effects or disk
-/// operations.
+/// A crash or disk error that has been set up but has not happened yet. It happens a random number
+/// of disk operations or engine `Effect`s later.
 #[derive(Clone, Copy)]
 pub struct Armed {
     pub fault: Fault,
-    /// For `Fault::CrashBetween`, the number of effects that the member performs before it crashes.
+    /// For `Fault::CrashBetween`, the number of engine `Effect`s, such as message sends and WAL
+    /// jobs, that the member still performs before it crashes.
     pub effects_left: u64,
     pub down_us: u64,
 }
@@ -65,7 +67,7 @@ pub struct Live<M: Machine> {
     pub engine: Engine<M>,
     pub endpoint: Endpoint,
     started_us: u64,
-    /// Whether each worker has a step scheduled.
+    /// For each worker (WAL, apply and store), whether its next step is already in the event queue.
     pub is_busy: [bool; 3],
     is_iteration_end_due: bool,
     /// `Some` while the process is paused. Holds the events that the process will handle when it
@@ -174,8 +176,9 @@ impl<M: Machine> World<'_, M> {
             armed: None,
         });
         if !member.is_wiped {
-            // Check against a copy of the disk that holds only synced data, because the member must
-            // not start from anything that is not durable.
+            // Check that the WAL still has everything that the member synced before it stopped.
+            // Read the WAL from a copy of the disk without unsynced writes, because the member must
+            // not rely on data that is not durable.
             let durable = Wal::open(Arc::new(member.disk.fork()), &wal_path, wal_options);
             let (_, logs) = durable.map_err(|error| failed(error.into()))?;
             let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
@@ -226,8 +229,8 @@ impl<M: Machine> World<'_, M> {
         if self.members[m].disk.is_off() || self.noise.chance(1, 2) {
             self.crash(m, armed.down_us);
         } else {
-            // Kill only the process. The page cache survives, with whatever the failed write or
-            // sync left in it.
+            // Kill the process without cutting the power. The page cache survives, including any
+            // data that the failed write or sync left there.
             self.stop(m);
             self.after(armed.down_us, Event::Start { m });
         }
@@ -256,7 +259,8 @@ impl<M: Machine> World<'_, M> {
         self.act(m, Action::Tick { now_ms })
     }
 
-    /// Passes one action to the core. Its effects are performed when the iteration ends.
+    /// Passes one action to member `m`'s core. The resulting effects are performed later, when
+    /// `end_iteration` ends this iteration of the core's loop.
     pub(super) fn act(&mut self, m: usize, action: Action<M>) -> Checked {
         let (now_ms, turn_us) = (self.clock_ms(m), self.plan.turn_us);
         let live = self.live(m);
@@ -288,7 +292,8 @@ impl<M: Machine> World<'_, M> {
         self.perform(m, effects)
     }
 
-    /// Performs the effects of the core or a worker in order, then schedules the workers.
+    /// Performs, in order, the effects that member `m`'s core or one of its workers has requested.
+    /// Then schedules the next step of each idle worker.
     pub(super) fn perform(&mut self, m: usize, effects: Vec<Effect<M>>) -> Checked {
         for effect in effects {
             let Some(live) = &mut self.members[m].live else { return Ok(()) };
@@ -345,8 +350,8 @@ impl<M: Machine> World<'_, M> {
             Effect::Refuse(peer, _) => self.disconnect(m, peer),
             Effect::Report(event) => self.on_log_event(m, &event)?,
             Effect::Stop(reason) => self.stops_itself(m, reason)?,
-            // These need no action here. In particular, simulated reads fetch the state machine's
-            // view directly from the applier.
+            // The simulator ignores these effects. It does not need the read-only view in
+            // `Effect::View`, because simulated reads fetch that view directly from the applier.
             Effect::View { .. } | Effect::Pressure(_) | Effect::Wake(_) => {}
             Effect::Extension(never) => match never {},
         }

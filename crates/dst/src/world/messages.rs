@@ -108,8 +108,8 @@ impl<M: Machine> World<'_, M> {
         let fate = match self.net.arrives(from, to, frame.stream) {
             _ if member.live.is_none() => Delivery::Down,
             Err(fault) if !is_late || !self.net.open(from, to) => Delivery::Lost(fault.name()),
-            // Drop late duplicates once the faults have ended, because an old message could make a
-            // former leader look alive.
+            // Once the faults have ended, drop the duplicates that a replay fault has delayed. Such
+            // an old message could make a former leader look alive.
             _ if is_late && self.phase != Phase::Faults => Delivery::Reset,
             _ if (!is_late || member.is_wiped) && frame.process != member.process => {
                 Delivery::Reset
@@ -153,7 +153,8 @@ impl<M: Machine> World<'_, M> {
         };
         let roots = [a.engine.core.root().clone(), b.engine.core.root().clone()];
         for (live, own, other) in [(&mut *a, &roots[0], &roots[1]), (b, &roots[1], &roots[0])] {
-            // A member that is joining learns the membership from its peers.
+            // A member that is still joining does not have the current membership yet, so it learns
+            // the members from its peer's cluster state.
             let row = own.members.get(&live.endpoint.identity.node);
             if row.is_none_or(|row| row.incarnation.is_none()) {
                 live.endpoint.learn_members(other);
@@ -175,14 +176,15 @@ impl<M: Machine> World<'_, M> {
         Ok(true)
     }
 
-    /// Reports to member `m` that member `by` refused its handshake, and checks that the refusal
-    /// was justified.
+    /// Handles the result of a handshake, in which member `by` may have refused member `m`. Checks
+    /// that a refusal was justified. If the reason is that `m` was removed or wiped, reports that
+    /// to `m`.
     fn refused(&mut self, m: usize, by: usize, refusal: Option<Refusal>) -> Checked {
         let (node, peer) = (self.members[m].node, self.members[by].node);
         let is_wiped = self.members[m].is_wiped;
         match refusal {
-            // An unknown member is expected: the refusing member may not have applied its addition
-            // yet.
+            // `UnknownMember` is legitimate: member `by` may not have applied the entry that adds
+            // member `m` yet.
             None | Some(Refusal::UnknownMember { .. }) => {}
             Some(Refusal::RemovedMember { .. }) if self.operator.root.removed.contains(&node) => {
                 let agreed = self.live(m).endpoint.book.refused_by(node, peer);
@@ -202,8 +204,8 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// If a member of another cluster is using the address of member `at`, checks that this foreign
-    /// member and member `m` refuse each other.
+    /// Checks that member `m` and a member of another cluster refuse each other's handshake. Does
+    /// nothing unless such a foreign member is listening at the address of member `at`.
     pub(super) fn meet_foreign(&mut self, m: usize, at: usize) -> Checked {
         let [member, other] =
             self.members.get_disjoint_mut([m, at]).expect("two different members");

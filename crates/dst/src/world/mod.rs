@@ -47,13 +47,13 @@ enum Input<M: Machine> {
     Action(Box<Action<M>>),
     EndIteration,
     Work(Worker),
-    /// A client's request arrives. The number is the request's unique ID (its token).
+    /// A client's request arrives at the member. The number is the request's unique ID.
     Request(u64),
 }
 
 enum Event<M: Machine> {
-    /// An input for member `m`. It is dropped if the member has stopped or restarted since, so that
-    /// the process with ID `process` no longer runs.
+    /// An input for the process with ID `process` of member `m`. The input is dropped if that
+    /// process is no longer running when the input is due.
     Input {
         m: usize,
         process: u64,
@@ -77,7 +77,8 @@ enum Event<M: Machine> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Faults,
-    /// The faults have ended, and every group must serve a command.
+    /// The second phase, after the faults have ended. It lasts until every group has acknowledged a
+    /// client's command.
     Service,
     /// The last phase, in which all data is read back after a power failure. Clients begin no more
     /// calls.
@@ -139,7 +140,8 @@ pub fn run<M: Machine>(
         Ok(result) => result.err(),
         Err(detail) => Some(Violation { rule: "panic", detail }),
     };
-    // After a panic, reading the final state may panic again.
+    // If the run panicked, the members may be in an inconsistent state, so `final_state` may panic
+    // too.
     let last = is_traced.then(|| catch_panic(|| world.final_state()).ok()).flatten();
     let describer = tracing::describer::<M>();
     let (lines, renderings) =

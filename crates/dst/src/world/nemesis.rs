@@ -17,8 +17,8 @@ use quorate_storage::io::mem_disk::{Fault as DiskFault, FaultKind, FaultOp};
 const FOREIGN_CLUSTER: ClusterId = ClusterId(0xf0e);
 
 impl<M: Machine> World<'_, M> {
-    /// Injects the fault that `act` describes. `word` seeds its details, such as which links are
-    /// cut.
+    /// Injects the fault that `act` describes. `word` is the random seed for the fault's details,
+    /// such as which links are cut.
     pub(super) fn inject(&mut self, word: u64, act: Act) -> Checked {
         let text = format!("{act:?}");
         self.decisions.push(Decision::Act { at_us: self.now_us, word, text });
@@ -103,8 +103,8 @@ impl<M: Machine> World<'_, M> {
         self.after(act.for_us, Event::HealLinks);
     }
 
-    /// Sets up a crash or disk fault that takes effect at one of the member's next effects or disk
-    /// operations.
+    /// Sets up a crash or disk error on member `m`. It does not happen at once, but a random number
+    /// of disk operations or engine `Effect`s later.
     fn arm(&mut self, m: usize, act: Act, rng: &mut Prng) {
         if self.live(m).armed.is_some() {
             return;

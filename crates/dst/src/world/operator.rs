@@ -33,16 +33,16 @@ const CREATED_MAX: u64 = 2;
 /// The simulated operator: what it knows about the cluster, and which changes it has requested.
 #[derive(Default)]
 pub struct Operator {
-    /// The newest cluster state that any member has applied in the root group. `index` is its log
-    /// index.
+    /// The newest cluster state (the members and groups) that any member has applied. The field
+    /// `index` below is the root group's log index of that state.
     pub root: Arc<ClusterState>,
     index: LogIndex,
-    /// For each member, a log index of the root group by which the cluster had recorded the ID of
-    /// the member's data directory (its incarnation).
+    /// For each member, a log index of the root group at which the cluster state already contained
+    /// the member's incarnation (the random ID of its data directory).
     incarnation_recorded_at: BTreeMap<NodeId, LogIndex>,
     additions: usize,
-    /// The members whose removal was ever requested. They stay in the set, because a request may
-    /// commit long after it has timed out.
+    /// The members whose removal was ever requested. A member stays in this set even if the request
+    /// times out, because the request may still commit much later.
     removals: BTreeSet<NodeId>,
     has_reconfigured: bool,
     has_wiped: bool,
@@ -90,9 +90,10 @@ impl<M: Machine> World<'_, M> {
         true
     }
 
-    /// Replaces a member's disk with an empty one, and returns whether it did. This requires that a
-    /// quorum keeps its disks, and that every member has checkpointed the ID of the old data
-    /// directory. The others then refuse the wiped member even after they restart.
+    /// Replaces member `m`'s disk with an empty one if that is safe, and returns whether it did. It
+    /// is safe only if the other members still form a quorum, and all have checkpointed the ID of
+    /// `m`'s old data directory. With that ID, they refuse the wiped member even after they
+    /// restart.
     fn wipe(&mut self, m: usize, rng: &mut Prng) -> bool {
         let Operator { has_reconfigured, has_wiped, incarnation_recorded_at, .. } = &self.operator;
         let Some(&incarnation_recorded_at) = incarnation_recorded_at.get(&self.members[m].node)
@@ -120,8 +121,8 @@ impl<M: Machine> World<'_, M> {
         true
     }
 
-    /// Starts tracking the groups and members that are new in `root`, the cluster state that a
-    /// member has applied at `index`.
+    /// Handles `root`, a cluster state that some member has applied at log index `index`. Sets up
+    /// the checkers for each new group in that state, and schedules the start of each new member.
     pub(super) fn on_root(&mut self, index: LogIndex, root: &Arc<ClusterState>) -> Checked {
         if index <= self.operator.index {
             return Ok(());

@@ -18,8 +18,9 @@ fn is_outcome_unknown(error: &Error) -> bool {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// If a newly committed entry is a client's command, computes its expected result. Also checks
-    /// that the command was not refused, and that a retry does not take effect twice.
+    /// Handles a newly committed entry. If it is a client's command, computes the expected reply
+    /// and state. Also checks that the engine had not refused the command, and that a retried
+    /// command does not take effect twice.
     pub(super) fn on_commit(&mut self, group: GroupId, entry: &Entry) -> Checked {
         let proposal = (entry.kind == EntryKind::Command)
             .then(|| decode_serde_proposal::<M::Command>(&entry.data));
@@ -64,8 +65,8 @@ impl<M: Machine> World<'_, M> {
         if let Some(group) = self.clients.final_reads.remove(&token) {
             return if answer.is_ok() { self.read_back(m, group) } else { Ok(()) };
         }
-        // A request ID that no client used belongs to an administrative operation, whose answer is
-        // ignored.
+        // If no client used this request ID, the request was an administrative operation such as a
+        // membership change. Its answer is ignored.
         let Some(attempt) = self.clients.attempts.get_mut(&token) else { return Ok(()) };
         match answer {
             Ok(AnswerOf::Applied { response, index, .. }) => {
@@ -83,9 +84,9 @@ impl<M: Machine> World<'_, M> {
         Ok(())
     }
 
-    /// Returns the applied index and the state machine's read-only view of member `m`'s replica of
-    /// `group`, loading the replica if it was evicted. Returns `None` if the member has no replica,
-    /// or has stopped at an injected fault.
+    /// Returns the applied index of member `m`'s replica of `group`, and a read-only view of that
+    /// replica's state machine. Loads the replica if it was evicted. Returns `None` if the member
+    /// has no such replica, or if an injected disk fault stops the member during the load.
     pub(super) fn view(
         &mut self,
         m: usize,

@@ -1,5 +1,6 @@
-//! Reports the simulated cluster's state to the trace. This code changes nothing in the simulation,
-//! and runs only when the event log is recorded.
+//! Reports the simulated cluster's state to the event log, from which the timeline and the text
+//! trace are built. This code changes nothing in the simulation, and runs only when the event log
+//! is recorded.
 
 use super::World;
 use super::workers::Worker;
@@ -25,7 +26,8 @@ pub fn describer<M: Machine>() -> Describer {
 }
 
 impl<M: Machine> World<'_, M> {
-    /// Records the faults with a duration that are active now. Each gets a bar in the timeline.
+    /// Records which lasting faults, such as partitions and pauses, are active now. The HTML
+    /// timeline draws each as a bar.
     pub(super) fn trace_faults(&mut self) {
         if !self.trace.is_on() {
             return;

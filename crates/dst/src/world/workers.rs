@@ -80,8 +80,9 @@ impl<M: Machine> World<'_, M> {
                 Err(error) => self.storage_error(m, &error)?,
             },
         }
-        // The injected power failure may have hit a disk operation whose error the engine ignores.
-        // No error is reported then, so crash the member here.
+        // An injected power failure normally shows up as a storage error, whose handler crashes the
+        // member. But the engine ignores the errors of some disk operations. If the power failed
+        // during one of those, crash the member here.
         if self.members[m].disk.is_off() {
             let down_us = self.live(m).armed.map_or(MS, |armed| armed.down_us);
             self.crash(m, down_us);
@@ -107,7 +108,8 @@ impl<M: Machine> World<'_, M> {
                 if is_checked {
                     self.safety.on_synced(node);
                 }
-                // The core runs on the WAL worker's thread, so it learns of the sync without delay.
+                // In production the core and the WAL worker share a thread, so report the sync to
+                // the core without a delay.
                 self.act(m, action)?;
             }
             Ok(Some(action)) => self.action_after(HAND_OVER_US, m, action),
@@ -142,12 +144,14 @@ impl<M: Machine> World<'_, M> {
         self.perform(m, effects)
     }
 
-    /// Checks the committed entries that a member is about to apply. The entries that no member has
-    /// applied before also go to the group's `Reference`, which computes the expected results.
+    /// Checks the committed entries that member `m` is about to apply. If no member has applied an
+    /// entry before, also passes it to the group's `Reference`, which computes the expected reply
+    /// and state.
     pub(super) fn on_apply_job(&mut self, m: usize, job: &ApplyJob) -> Checked {
         ensure!(!self.members[m].is_wiped, "wiped-applies", "member {m} was wiped and applies");
-        // `on_apply` needs an upper bound on the term in which the entries were committed. A
-        // replica that is being dropped has no current term, so use the maximum.
+        // `on_apply` needs an upper bound on the term in which the entries were committed, and the
+        // replica's current term is one. A replica that is being dropped has no current term, so
+        // use `u64::MAX` instead.
         let soft = self.live(m).engine.core.soft(job.group);
         let term = soft.map_or(Term(u64::MAX), |soft| soft.term);
         for entry in self.safety.on_apply(self.members[m].node, job.group, term, &job.entries)? {
@@ -160,8 +164,9 @@ impl<M: Machine> World<'_, M> {
     /// Checks a replica that has applied a batch. `before` is its applied index before the batch.
     fn on_applied(&mut self, m: usize, batch: &AppliedBatch<M>, before: LogIndex) -> Checked {
         let node = self.members[m].node;
-        // Ignore the configuration changes that the replica had applied before this batch. The
-        // applier skips them, so their results do not show whether they were accepted.
+        // Check that the members agree on which configuration changes are accepted. Leave out the
+        // changes that this replica had applied before this batch. The applier skips those, so the
+        // batch does not show whether they were accepted.
         for (index, change) in batch.confs.iter().filter(|(index, _)| *index > before) {
             self.safety.confs.on_verdict(node, batch.group, *index, change.as_ref())?;
         }

@@ -16,8 +16,8 @@ pub struct Connections {
     /// connection, because neither side notices the cut.
     handshakes: BTreeMap<(usize, usize), (u64, u64)>,
     dialled_us: BTreeMap<(usize, usize), u64>,
-    /// Members whose machine died without closing its connections, each with the time until which
-    /// its peers consider those connections open.
+    /// The members whose machine has died without closing its connections. Each maps to the time at
+    /// which the other members notice that the connections are dead.
     vanished: BTreeMap<usize, u64>,
     /// Members that have stopped reading from their sockets, each with the ID of the affected
     /// process and the time when it resumes reading.
@@ -40,8 +40,8 @@ impl<F: LinkFault> Net<F> {
     pub fn connect(&mut self, from: usize, to: usize, processes: (u64, u64)) {
         for (a, b, pair) in [(from, to, processes), (to, from, (processes.1, processes.0))] {
             if self.connections.handshakes.insert((a, b), pair) != Some(pair) {
-                // A new connection starts with an empty queue. Otherwise its messages could wait
-                // for many seconds behind those that were held back on the old connection.
+                // A new connection does not inherit the old connection's clog. Otherwise new
+                // messages could wait for many seconds behind the messages that the clog held back.
                 let link = self.link(a, b);
                 if link.clogged.take().is_some() {
                     link.busy_until_us = 0;
@@ -49,8 +49,9 @@ impl<F: LinkFault> Net<F> {
             }
         }
     }
-    /// Prevents `a` and `b` from redialing each other until after `at_us`, the time at which their
-    /// broken connection is noticed. A member thus sees the disconnect before the reconnect.
+    /// Prevents members `a` and `b` from redialing each other until after `at_us`. Pass the time at
+    /// which they notice their broken connection, so that each member sees the disconnect before
+    /// the reconnect.
     pub fn delay_redial(&mut self, a: usize, b: usize, at_us: u64) {
         for pair in [(a, b), (b, a)] {
             let last = self.connections.dialled_us.entry(pair).or_insert(0);
@@ -84,8 +85,8 @@ impl<F: LinkFault> Net<F> {
     pub fn vanished(&self, now_us: u64, member: usize) -> bool {
         self.connections.vanished.get(&member).is_some_and(|until| now_us < *until)
     }
-    /// Returns whether process `sender` of member `from` still has a connection to member `to`,
-    /// whose machine has died unnoticed.
+    /// Returns whether member `to`'s machine has died unnoticed, and member `from` still considers
+    /// its connection to `to` open. `sender` is the ID of `from`'s current process.
     pub fn half_open(&self, now_us: u64, from: usize, to: usize, sender: u64) -> bool {
         let handshakes = self.connections.handshakes.get(&(from, to));
         self.vanished(now_us, to) && handshakes.is_some_and(|(process, _)| *process == sender)

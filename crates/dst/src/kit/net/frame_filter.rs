@@ -1,10 +1,10 @@
-//! Drops some of a frame's messages on an open link: those of one group, those of one class, and
-//! those that overflow the sender's outbox.
+//! Drops some of the messages in a frame (a batch of messages for one peer), although the link is
+//! not cut. A message is dropped if a fault targets its group or its class, such as heartbeats, or
+//! if it overflows the sender's outbox.
 //!
-//! A frame carries messages of several groups and classes, and each fault drops only the messages
-//! that it targets. The outbox works like the real transport's. Urgent messages are limited by
-//! count, and the others also by bytes. On overflow the message is dropped and the core is
-//! notified. The simulated limits are small, so that runs reach them.
+//! The outbox is the queue of messages for one peer, and works like the real transport's. Urgent
+//! messages are limited by count, and the others also by bytes. On overflow the message is dropped
+//! and the core is notified. The simulated limits are small, so that runs reach them.
 
 use super::ExtensionGroup;
 use crate::kit::debug_parser::listed;
@@ -13,7 +13,7 @@ use quorate_engine::transport::frame::{is_urgent, message_cost};
 use quorate_engine::types::{GroupId, Message, MessageBody};
 
 listed! {
-/// Classes of messages that the `drop-class` fault drops together.
+/// A class of messages, by purpose. The `drop-class` fault drops messages of only one class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Class {
     Appends,
@@ -57,7 +57,8 @@ pub struct OutboxBounds {
 }
 
 impl Waiting {
-    /// Queues one more message if it fits, and returns whether it did.
+    /// Counts one more message of `cost` bytes as queued in the outbox, if it fits within `bounds`.
+    /// Returns whether it fits.
     pub fn take(&mut self, bounds: OutboxBounds, urgent: bool, cost: usize) -> bool {
         let fits = self.messages < bounds.messages
             && (urgent || self.bytes == 0 || self.bytes + cost <= bounds.bytes);

@@ -31,7 +31,7 @@ pub const SLOTS_MAX: usize = 12;
 /// Maximum delay that the `heavy-tail` fault gives a message.
 const HEAVY_US_MAX: u64 = 2 * SECOND;
 /// Maximum time between a member becoming leader and the arrival of a duplicate message that the
-/// `leader_replay-replay` fault has held back for that moment.
+/// `turn-replay` fault has held back for that moment.
 const LEADER_REPLAY_US_MAX: u64 = 400 * MS;
 
 /// Delays of one link, in microseconds.
@@ -78,7 +78,7 @@ struct Link<F> {
     /// Number of the current connection. A reset increments it, and messages sent on an earlier
     /// connection are lost.
     stream: u64,
-    /// The fault that caused the latest reset.
+    /// The fault that most recently reset the link's connection.
     reset_by: Option<F>,
 }
 
@@ -134,8 +134,8 @@ pub struct Net<F> {
     classes_key: u64,
     fates: MessageFaults,
     extension_group: ExtensionGroup,
-    /// The class of messages that the `drop-class` fault affects, and `n`: it drops one in `n` of
-    /// them.
+    /// The class of messages that the `drop-class` fault affects, and its rate `n`. The fault drops
+    /// one in `n` messages of that class.
     drop_class: Option<(Class, u64)>,
     outbox: OutboxBounds,
     /// Whether a fault-free phase is in progress. Links are then open, ordered and lossless.
@@ -145,11 +145,11 @@ pub struct Net<F> {
 /// A message in flight: the original, or a duplicate that a fault created.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Flight<F> {
-    /// The arrival time. A duplicate from the `leader_replay-replay` fault is an exception: it is held until
-    /// its receiver becomes leader, and then arrives after `arrives_us` minus its send time.
+    /// The arrival time. A duplicate from the `turn-replay` fault is an exception: it is held until
+    /// its receiver becomes leader, and is then delayed by `arrives_us` minus its send time.
     pub arrives_us: u64,
     /// The fault that created this duplicate, or `None` for the original message. A duplicate from
-    /// `late-replay` or `leader_replay-replay` is delivered even after its connection has closed.
+    /// `late-replay` or `turn-replay` is delivered even after its connection has closed.
     pub copy: Option<F>,
     /// The number of the connection that carries the message. Pass it to `Net::arrives`.
     pub stream: u64,
@@ -277,7 +277,7 @@ impl<F: LinkFault> Net<F> {
     }
     /// Returns each link that a fault affects, as sender, receiver and fault.
     pub fn active_faults(&self) -> impl Iterator<Item = (usize, usize, F)> + '_ {
-        // This runs after every step, so it makes a single pass over the links.
+        // Keep this to a single pass over the links, because it runs after every simulated event.
         let troubled = |(at, link): (usize, &Link<F>)| {
             link.active_fault().map(|fault| (at / SLOTS_MAX, at % SLOTS_MAX, fault))
         };
@@ -286,15 +286,16 @@ impl<F: LinkFault> Net<F> {
     /// Draws a message's normal delay. On a slow link, every message is slow.
     fn usual_us(&self, noise: &mut Prng, slow: bool) -> u64 {
         let delay = self.delay;
-        // The product of two uniform random numbers gives a skewed distribution cheaply. Its mean
-        // is `mean_us`.
+        // Multiplying two uniform random numbers is a cheap way to get a skewed distribution. The
+        // mean of `skewed` is `mean_us`.
         let skewed = noise.below(2 * delay.mean_us + 1) * (1 + noise.below(3)) / 2;
         let base = delay.min_us + skewed;
-        // Compute the heavy-tail delay without the factor of 20 for a slow link. Both together
-        // would block an ordered link until long after the network heals.
+        // A slow link multiplies the delay by 20, and the `heavy-tail` fault by up to 512. Use the
+        // larger of the two delays. Multiplying by both factors would block an ordered link until
+        // long after the network heals.
         let heavy = if self.heavy_tail && !self.is_fault_free {
-            // Half of the messages keep their delay, a quarter take twice as long, an eighth four
-            // times, and so on.
+            // Multiply the delay by 1 with probability 1/2, by 2 with probability 1/4, by 4 with
+            // probability 1/8, and so on.
             (base << noise.next_u64().leading_zeros().min(9)).min(HEAVY_US_MAX)
         } else {
             0
@@ -313,8 +314,8 @@ impl<F: LinkFault> Net<F> {
         }
         let mut rng = Prng::new(message_seed(self.faults_key, from, to, at));
         let mut roll = |one_in: u64| {
-            // Always draw a number, so that disabling one fault does not change the numbers that
-            // the other faults get.
+            // Draw a number even for a disabled fault (`one_in` is 0), so that disabling one fault
+            // does not change the random numbers of the other faults.
             let draw = rng.next_u64();
             (one_in > 0 && draw.is_multiple_of(one_in)).then_some(draw / one_in.max(1))
         };
@@ -323,8 +324,9 @@ impl<F: LinkFault> Net<F> {
         fates.extend(roll(self.duplicate_one_in).map(|_| MessageFault::Duplicate));
         let replay = roll(self.replay_one_in);
         fates.extend(replay.map(|draw| MessageFault::Replay(10 * MS + draw % (8 * SECOND))));
-        // This extra delay is not multiplied on a slow link. If it were, it would block an ordered
-        // link until long after the network heals.
+        // Occasionally add up to `tail_us` to the message's delay. A slow link does not multiply
+        // this addition, because the result would block an ordered link until long after the
+        // network heals.
         let tail = roll(self.delay.tail_one_in);
         fates.extend(tail.map(|draw| MessageFault::Late(draw % self.delay.tail_us.max(1))));
         let leader_replay = roll(self.leader_replay_one_in);
@@ -455,8 +457,8 @@ impl<F: LinkFault> Net<F> {
         out
     }
 
-    /// Returns a bitmask that summarizes the links among the first `members` members. Bit 0 is set
-    /// if any link is cut, and bit 2 if any is slow.
+    /// Returns a bitmask that summarizes the links among the first `members` members, for coverage
+    /// tracking. Bit 0 is set if any link is cut, and bit 2 if any is slow. The other bits are 0.
     pub fn fault_bits(&self, members: usize) -> u64 {
         let links = self.links.chunks(SLOTS_MAX).take(members).flat_map(|from| &from[..members]);
         links.fold(0, |bits, link| bits | u64::from(link.cut.is_some()) | u64::from(link.slow) << 2)
@@ -488,7 +490,8 @@ fn is_repeatable(message: &NodeMessage) -> bool {
     }
 }
 
-/// Returns whether the frame has a message that only a leader or candidate acts on.
+/// Returns whether `message` contains a Raft reply that only a leader or candidate acts on, such as
+/// a vote or an acknowledgement.
 fn is_for_leaders(message: &NodeMessage) -> bool {
     let NodeMessage::Raft(messages) = message else { return false };
     messages.iter().any(|message| {

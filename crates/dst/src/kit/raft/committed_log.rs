@@ -15,7 +15,7 @@ use quorate_engine::types::{Entry, GroupId, LogIndex, NodeId, Term};
 struct Committed {
     term: Term,
     hash: u64,
-    /// The entry was committed in this term or an earlier one.
+    /// An upper bound on the term in which the entry was committed.
     by: Term,
 }
 
@@ -47,9 +47,9 @@ impl CommittedLog {
         LogIndex(self.entries.partition_point(|entry| entry.by < term) as u64)
     }
 
-    /// Checks that a member may append `entries`. An entry may conflict with a committed entry only
-    /// if it comes from a stale leader, whose term is below the term in which that entry was
-    /// committed.
+    /// Checks that `entries`, which a member is appending, do not conflict with committed entries.
+    /// A conflict is allowed only if the new entry's term is older than the term in which the
+    /// committed entry was committed. The new entry then comes from a stale leader.
     pub fn check_append(&self, node: NodeId, group: GroupId, entries: &[Entry]) -> Checked {
         for entry in entries {
             let Some(there) = self.entries.get(entry.index.0 as usize - 1) else { continue };
@@ -97,7 +97,8 @@ impl CommittedLog {
             entry.index,
             self.entries.len() + 1
         );
-        // Committing an entry also commits all entries before it.
+        // This entry was committed in `term` or earlier, and so were all entries before it. Lower
+        // their upper bounds (`by`) accordingly.
         for before in self.entries.iter_mut().rev().take_while(|before| before.by > term) {
             before.by = term;
         }
@@ -117,9 +118,9 @@ pub fn self_check() {
     let (node, group) = (NodeId(1), GroupId(1));
     let mut log = CommittedLog::bootstrapped();
     let first = BOOT_INDEX.0 + 1;
-    // The leader of term 5 commits an entry of term 2 and one of its own. A member in term 7
-    // applies the first, and a member in term 5 the second. That shows that both were committed by
-    // term 5.
+    // The leader of term 5 commits two entries, of terms 2 and 5. A member in term 7 applies the
+    // first entry. Then a member in term 5 applies the second, from which the checker must conclude
+    // that both entries were committed in term 5 or earlier.
     for (index, term, by) in [(first, 2, 7), (first + 1, 5, 5)] {
         log.on_apply(node, group, &entry(index, term), Term(by)).expect("the first to apply it");
     }

@@ -1,8 +1,9 @@
 //! Derives each group's configuration from its committed log.
 //!
 //! This module has its own implementation of configuration changes and quorums, because the
-//! engine's is under test. It leaves to the members whether a committed change is accepted or
-//! rejected, and checks only that they all decide alike.
+//! engine's implementation is under test. The module does not decide whether a committed change is
+//! accepted or rejected. It follows the members' decision, and checks that all members decide
+//! alike.
 
 use super::{Checked, ensure};
 use quorate_engine::multiraft::output::BOOT_INDEX;
@@ -116,17 +117,17 @@ impl Confs {
         self.groups.get(&group).is_some_and(|track| track.pending.is_empty())
     }
 
-    /// Returns the configuration that preceded `conf` in the group's history.
+    /// Returns the configuration that `group` had just before it most recently changed to `conf`.
     pub fn before(&self, group: GroupId, conf: &ConfState) -> Option<&ConfState> {
         let history = &self.groups.get(&group)?.history;
         let at = history.iter().rposition(|(_, there)| there == conf)?;
         Some(&history[at.checked_sub(1)?].1)
     }
 
-    /// Returns the configurations whose quorum may have committed the entry at `index`: the last
-    /// two before that index. The leader may not have applied the latest change yet, so it may
-    /// still use the configuration before it. It cannot be further behind, because it proposes a
-    /// change only after applying the previous one.
+    /// Returns the last two configurations before `index`. A quorum of either one may have
+    /// committed the entry at `index`, because the leader may not have applied the latest change
+    /// yet. The leader cannot be two changes behind, because it proposes a change only after
+    /// applying the previous one.
     pub fn deciding(&self, group: GroupId, index: LogIndex) -> impl Iterator<Item = &ConfState> {
         let history = self.groups.get(&group).map_or(&[][..], |track| &track.history);
         let behind = history.partition_point(|(at, _)| *at < index);
@@ -152,8 +153,8 @@ impl Confs {
         }
     }
 
-    /// Records that some member has applied the entry at `index`. Configuration changes at earlier
-    /// indexes can no longer commit, so they stop being pending.
+    /// Records that some member has applied the entry at `index`. A configuration change that is
+    /// still pending at an earlier index can no longer commit, so it is forgotten.
     pub fn on_commit(&mut self, group: GroupId, index: LogIndex) {
         if let Some(track) = self.groups.get_mut(&group)
             && track.pending.first_key_value().is_some_and(|(first, _)| *first < index)
@@ -162,8 +163,8 @@ impl Confs {
         }
     }
 
-    /// Records that a member accepted (`Some`) or rejected (`None`) the committed change at
-    /// `index`, and checks that all members agree.
+    /// Records whether member `node` accepted the committed configuration change at `index`, and
+    /// checks that all members agree. `change` is `None` if the member rejected the change.
     pub fn on_verdict(
         &mut self,
         node: NodeId,

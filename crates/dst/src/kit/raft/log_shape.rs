@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 pub struct LogShape {
     /// The term, vote and commit index.
     pub hard: HardState,
-    /// The index and term before the first entry.
+    /// The index and term of the entry just before the log's first entry.
     pub start: (LogIndex, Term),
     /// Term of each entry after the start.
     pub terms: BTreeMap<LogIndex, Term>,
@@ -33,15 +33,18 @@ impl LogShape {
     pub fn last(&self) -> LogIndex {
         self.terms.keys().next_back().copied().unwrap_or(self.start.0)
     }
-    /// Returns the term at `index`, if the log has it.
+    /// Returns the term of the entry at `index`, or `None` if that index is outside the log.
+    /// `self.start` counts as part of the log.
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.start.0 { Some(self.start.1) } else { self.terms.get(&index).copied() }
     }
-    /// Returns whether the log contains the entry, or has already been trimmed past its index.
+    /// Returns whether the log contains the entry with this index and term. Also returns true if
+    /// the entry at `index` has already been trimmed.
     pub(super) fn holds(&self, index: LogIndex, term: Term) -> bool {
         index <= self.start.0 || self.terms.get(&index) == Some(&term)
     }
-    /// Appends entries, which replace any from the first one's index on.
+    /// Appends entries. First discards any existing entries at or after the index of the first new
+    /// entry.
     pub fn append(&mut self, entries: impl Iterator<Item = (LogIndex, Term)>) {
         let mut first = true;
         for (index, term) in entries {

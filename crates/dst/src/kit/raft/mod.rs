@@ -1,9 +1,15 @@
-//! Checks Raft's safety properties from outside, at every step.
+//! Checks Raft's safety properties from outside the members, at every step.
 //!
-//! These are election safety, log matching, state machine safety, leader completeness, committed
-//! entries on a quorum of disks, monotonic terms and commit indexes, equal states at equal indexes,
-//! and that no vote or acknowledgement is sent before it is synced. The checks use only what
-//! members write, send, apply and report, and never trust a member's own checks.
+//! The properties of the Raft paper are election safety, log matching, state machine safety and
+//! leader completeness. In addition:
+//!
+//! - A committed entry is on a quorum of disks.
+//! - Terms and commit indexes never decrease within a process.
+//! - Replicas have equal states at equal indexes.
+//! - A vote or an entry is synced before a message acknowledges it.
+//!
+//! The checks use only what members write, send, apply and report. They never trust a member's own
+//! checks.
 
 pub mod committed_log;
 pub mod configurations;
@@ -98,9 +104,9 @@ pub struct Safety {
     seen: Map<(NodeId, GroupId), Seen>,
     /// The logs that each member has synced.
     durable: BTreeMap<NodeId, BTreeMap<GroupId, LogShape>>,
-    /// The groups that were destroyed. They are exempt from the quorum checks: a member that knows
-    /// of the destruction drops its log, while a member that does not know yet may still count that
-    /// member's vote and entries toward a quorum.
+    /// The groups that were destroyed, which are exempt from the quorum checks. A member drops a
+    /// group's log when it learns of the destruction. A member that has not learned of it yet may
+    /// still count votes and entries from the dropped log toward a quorum.
     destroyed: BTreeSet<GroupId>,
     /// The records that each member has written since its last sync.
     unsynced: BTreeMap<NodeId, Vec<Record>>,
@@ -130,7 +136,7 @@ impl Safety {
         self.destroyed.insert(group);
     }
 
-    /// Returns the last index of the group that any member has applied.
+    /// Returns the highest log index that any member has applied in `group`.
     pub fn committed_index(&self, group: GroupId) -> LogIndex {
         self.committed.get(&group).map_or(LogIndex::ZERO, CommittedLog::last)
     }
@@ -190,7 +196,7 @@ impl Safety {
             expected
         );
         // When a leader advances its commit index, a quorum of its current configuration must have
-        // synced that entry.
+        // synced the entry at the new commit index.
         let was_leader = seen.process == process && seen.leads && seen.term == raft_state.term;
         let lives = !self.destroyed.contains(&group);
         if raft_state.is_leader
@@ -234,9 +240,9 @@ impl Safety {
             if known.is_none() {
                 self.leaders.insert((group, raft_state.term), node);
                 self.elections += 1;
-                // Accept a quorum of the leader's current configuration or of the previous one,
-                // because the leader may have learned of a configuration change since it was
-                // elected.
+                // A new leader must have the votes of a quorum. It may have learned of a
+                // configuration change since its election, so a quorum of the previous
+                // configuration counts too.
                 let durable = &self.durable;
                 let voted = |id: NodeId| {
                     let log = durable.get(&id).and_then(|m| m.get(&group));
@@ -307,8 +313,8 @@ impl Safety {
         Ok(())
     }
 
-    /// Checks entries that a member in `term` passes to its state machine. Returns the entries that
-    /// no member had applied before.
+    /// Checks the entries that member `node` is about to apply. `term` is that member's current
+    /// term. Returns the entries that no member had applied before.
     pub fn on_apply<'e>(
         &mut self,
         node: NodeId,
@@ -319,8 +325,8 @@ impl Safety {
         let mut fresh = Vec::new();
         let own = self.durable.get(&node).and_then(|m| m.get(&group));
         for entry in entries {
-            // Once the entry is applied, a checkpoint may include it. A checkpoint must never be
-            // ahead of the member's WAL, so the entry must be synced on this member.
+            // A member must sync an entry before applying it. Otherwise a checkpoint could include
+            // the entry, and would be ahead of the member's WAL after a crash.
             ensure!(
                 own.is_some_and(|l| l.holds(entry.index, entry.term)),
                 "applied-is-durable-here",
@@ -398,9 +404,9 @@ impl Safety {
         }
     }
 
-    /// Records that a member's disk was wiped, after which no peer accepts the member. The checker
-    /// still remembers the logs that the member had synced, because earlier commits counted on
-    /// them.
+    /// Records that a member's disk was wiped. The checker forgets the member's unsynced writes. It
+    /// keeps the logs that the member had synced, because they were part of the quorums of earlier
+    /// commits. No peer accepts the member after the wipe.
     pub fn on_wiped(&mut self, node: NodeId) {
         self.unsynced.remove(&node);
     }
@@ -414,8 +420,9 @@ impl Safety {
         for (group, had) in self.durable.get(&node).into_iter().flatten() {
             let Some(has) = found.get(group) else {
                 ensure!(
-                    // A group's log may be missing if it was empty, or if the member had written a
-                    // record to drop it, even an unsynced one.
+                    // A group's log may be missing after a restart in two cases: the log was empty,
+                    // or the member had written a `DropGroup` record, whether or not it synced that
+                    // record.
                     !intended.contains_key(group)
                         || had.hard.term == Term::ZERO && had.last() == LogIndex::ZERO,
                     "durable-after-restart",
@@ -435,12 +442,13 @@ impl Safety {
                 has.hard.term,
                 has.hard.vote
             );
-            // `intended` is the log with all unsynced writes applied. Those writes may have
-            // survived, and may have replaced synced entries.
+            // `intended` is the log as it would be if all unsynced writes had survived the crash.
+            // Such writes may legitimately have replaced synced entries.
             let intended = intended.get(group);
-            // The member may restart from a fetched Raft snapshot that its WAL does not record yet.
-            // If the old log has a different term at the snapshot's index, the entries after that
-            // index were never committed, so they may be gone.
+            // The member may restart from a Raft snapshot that it fetched but had not yet recorded
+            // in its WAL. If its synced log has a different term at the snapshot's index, that log
+            // had diverged from the committed log. Its entries after that index were then never
+            // committed, so they may be gone.
             let has_diverged = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
@@ -488,11 +496,13 @@ impl Safety {
                     disk.hard.vote
                 );
             }
-            // Index 0 acknowledges nothing: it only tells a stale leader of a newer term.
+            // A reply with index 0 acknowledges no entries, so it is not checked. Such a reply only
+            // informs a stale leader of a newer term.
             MessageBody::AppendReply { index, reject: None } if index.0 > 0 => {
-                // The acknowledged entries may never reach the disk: a member handles many messages
-                // per WAL write, so a newer leader can replace the entries first. This is safe. To
-                // the old leader, it looks as if the entries were synced and the reply was delayed.
+                // Accept the reply if the disk already has entries of a newer term. A member
+                // handles many messages per WAL write, so a newer leader can replace the
+                // acknowledged entries before they reach the disk. That is safe: it is equivalent
+                // to syncing the entries, delaying the reply, and then replacing the entries.
                 let replaced = disk.term_at(disk.last()).is_some_and(|term| term > message.term);
                 ensure!(
                     disk.hard.term >= message.term && (disk.last() >= *index || replaced),

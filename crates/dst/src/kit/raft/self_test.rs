@@ -39,8 +39,8 @@ fn hold(safety: &mut Safety, node: NodeId, term: u64, vote: NodeId, entries: Vec
 }
 
 /// Returns a checker for three members, of which those in `have` have synced `entry`. All three
-/// have synced term 90. The `election-quorum` check counts a later term as a vote, so it accepts
-/// any leader of an earlier term.
+/// have also synced the high term 90, so that tests need not set up votes. (The `election-quorum`
+/// check counts a member with a later term than the leader's as a vote for that leader.)
 fn three(have: &[NodeId], entry: &Entry) -> Safety {
     let mut safety = Safety::new(1, &ALL);
     for node in ALL {
@@ -148,7 +148,8 @@ fn statuses() {
     control("monotone-term", |corrupt| {
         let mut safety = Safety::new(1, &ALL);
         safety.on_status(1, A, G, &raft_state(3, false, 0, 0))?;
-        // The term may fall only across a restart (process 2), which can lose an unsynced term.
+        // A member's term may decrease only across a restart, which can lose an unsynced term. The
+        // valid case therefore reports the lower term from a new process, with ID 2.
         safety.on_status(if corrupt { 1 } else { 2 }, A, G, &raft_state(2, false, 0, 0))
     });
     control("monotone-commit", |corrupt| {
@@ -218,8 +219,9 @@ fn disks(a: &Entry) {
         let other = [(1, 1), (2, 3)];
         found(log(5, B, if corrupt { &other } else { &whole }))
     });
-    // After a restart, the entries that follow a fetched Raft snapshot may be gone if the snapshot
-    // conflicts with the log, and must remain if it matches.
+    // A member restarts from a Raft snapshot that it fetched. If the snapshot matches the member's
+    // log, the entries after the snapshot must remain. If it conflicts with the log, they may be
+    // gone.
     control("durable-log", |corrupt| {
         let mut logs = log(5, B, &[]);
         let fetched = (index(1), Term(if corrupt { 1 } else { 2 }));

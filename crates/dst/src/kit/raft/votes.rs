@@ -21,8 +21,8 @@ type Ballot = (GroupId, NodeId, NodeId, Term, bool);
 /// term.
 #[derive(Clone, Copy, Debug)]
 struct VoteRequest {
-    /// Whether the candidate's log was at least as up to date as the voter's in any of the
-    /// requests.
+    /// Whether at least one of the candidate's requests showed a log that was as up to date as the
+    /// voter's log.
     is_up_to_date: bool,
     announced: LogEnd,
     own: LogEnd,
@@ -35,10 +35,10 @@ pub struct Votes {
 }
 
 impl Votes {
-    /// Records the vote requests among `messages`, a frame that `voter` has received. `log_end`
-    /// returns the voter's last term and index before it handles the frame. If a request follows
-    /// another message of the same group, the voter's log counts as unknown, because that message
-    /// may have changed it.
+    /// Records the vote requests among `messages`, a batch that `voter` has received. `log_end`
+    /// returns the last term and index of the voter's log before the batch. If an earlier message
+    /// in the batch is for the same group as a request, that message may have changed the log. The
+    /// request is then recorded with an unknown voter's log.
     pub fn on_frame(
         &mut self,
         voter: NodeId,

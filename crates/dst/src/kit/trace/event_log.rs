@@ -29,13 +29,13 @@ pub enum Delivery {
     Unconnected,
     /// The fault with this name dropped the frame.
     Lost(&'static str),
-    /// A fault dropped the messages of this group or of this message class, or the sender's outbox
-    /// was full.
+    /// Messages were removed from the frame before it was sent. Either a fault targeted their group
+    /// or their class, such as heartbeats, or the sender's outbox was full.
     Filtered,
     /// The receiver was down.
     Down,
-    /// The receiver restarted after the frame was sent. Also used for a late duplicate that is
-    /// discarded because the faults have ended.
+    /// The receiver restarted after the frame was sent. This variant also covers a delayed
+    /// duplicate frame that the simulator discards because the fault-free phase has begun.
     Reset,
 }
 
@@ -86,8 +86,8 @@ pub struct CallResult {
     pub ok: bool,
     /// The log index of a write, or zero for other results.
     pub index: LogIndex,
-    /// The version of the state that the call saw. The HTML timeline links a read to the commit
-    /// that produced this version.
+    /// The version of the replicated state that the call observed, such as a revision or a log
+    /// index. The HTML timeline uses it to link a read to the commit that produced that version.
     pub revision: i64,
     /// The response in full.
     pub debug: String,
@@ -217,8 +217,7 @@ pub struct FinalReplica {
     pub row: Option<RaftStatus>,
     /// The applied index and state hash, if the replica is running.
     pub state: Option<(LogIndex, u64)>,
-    /// The terms of the replica's durable Raft log: the index before the first entry, the (index,
-    /// term) of each term change, and the last index.
+    /// The term of each entry in the replica's synced Raft log, run-length encoded.
     pub log: LogTerms,
 }
 
@@ -250,9 +249,10 @@ impl LogTerms {
 /// The state of the cluster at the end of the run.
 #[derive(Clone, Debug, Default)]
 pub struct FinalState {
-    /// The ID of each member, by its number.
+    /// The ID of each member, indexed by the member's number in the simulation (0, 1, 2 and so on).
     pub nodes: Vec<NodeId>,
-    /// Number of client rows in the timeline. The watchers' rows come last.
+    /// Number of clients, each of which has a row in the HTML timeline. The clients that watch keys
+    /// are included, and their rows come last.
     pub clients: usize,
     /// How many of the timeline's client rows belong to clients that watch keys.
     pub watchers: usize,
@@ -304,7 +304,8 @@ impl EventLog {
 
     pub fn begin_work(&mut self, now_us: u64, m: usize, work: &'static str) {
         let queue = self.working.entry((m, work)).or_default();
-        // The jobs of a crashed process are never removed from this queue, so limit its length.
+        // `end_work` is never called for the pending jobs of a process that crashes, so limit the
+        // queue's length.
         if queue.len() == 64 {
             queue.pop_front();
         }
@@ -375,13 +376,14 @@ impl EventLog {
     pub fn dropped(&self) -> u64 {
         self.dropped - self.landmarks.len() as u64
     }
-    /// Returns the timeline's bars: each fault that has a duration, with its start time and, unless
-    /// it is still active, its end time.
+    /// Returns each fault that lasts for some time, such as a partition, with its start and end
+    /// times. The end is `None` if the fault is still active. The HTML timeline draws these faults
+    /// as bars.
     pub fn bars(&self) -> impl Iterator<Item = (ActiveFault, u64, Option<u64>)> {
         let over = self.bars.iter().map(|(s, from, to)| (*s, *from, Some(*to)));
         over.chain(self.active_faults.iter().map(|(s, from)| (*s, *from, None)))
     }
 }
 
-/// Name of the timeline bar for a member that has no running process.
+/// The fault name under which the timeline shows that a member has no running process.
 pub const DOWN: &str = "down";

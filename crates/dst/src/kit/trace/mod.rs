@@ -1,12 +1,16 @@
 //! The trace of one run: a hash and, on demand, an event log for the text and timeline views.
 //!
 //! Every event is mixed into one hash, so two runs of a seed were identical exactly when their
-//! hashes agree. The event log (`EventLog`) is recorded only in verbose runs. It affects neither
-//! the hash nor any decision.
+//! hashes agree. The event log (`EventLog`) is recorded only in verbose runs. Recording it changes
+//! neither the hash nor the course of the run.
 //!
-//! To trace something new, call `note` for a line of text or `client` for a mark in a client's row
-//! of the timeline. A note that begins with a member's number is drawn in that member's row. For
-//! faults that have a duration, pass all the active ones to `set_active_faults`.
+//! To trace something new, use one of these methods of `Trace`:
+//!
+//! - `note` adds a line of text. If the line begins with a member's number, the timeline shows it
+//!   in that member's row.
+//! - `client` adds an event to a client's row of the timeline.
+//! - `set_active_faults` records faults that last for some time. Pass all faults that are active
+//!   now.
 
 mod describe;
 mod event_log;
@@ -199,8 +203,8 @@ impl Trace {
         self.events
     }
 
-    /// Takes the event log, and returns its full text as lines, plus its key events and timeline
-    /// data. All are empty if the event log is off.
+    /// Takes the event log out of the trace and renders it. Returns the full text as lines, and the
+    /// other `Renderings`. Both are empty if no event log was recorded.
     pub fn take_event_log(
         &mut self,
         now_us: u64,
@@ -219,7 +223,8 @@ impl Trace {
     }
 }
 
-/// The key events and the timeline data of an event log. The full text is returned separately.
+/// Two renderings of an event log: a short text with only the most important events, and the data
+/// for the HTML timeline.
 #[derive(Debug, Default)]
 pub struct Renderings {
     /// The text lines of the most important events: lines added with `Trace::note`, commits, and

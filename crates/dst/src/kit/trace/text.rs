@@ -71,7 +71,8 @@ fn frame(
     out: &mut Vec<Line>,
 ) {
     let lost = fate != Delivery::Arrived;
-    // Show a delivered frame at its arrival time, which is when it takes effect.
+    // Show a delivered frame at the time when it arrived, and a lost frame at the time when it was
+    // sent.
     let when_us = if lost { at_us } else { until_us };
     let end = match (lost, copy.fault) {
         (true, _) => format!("  x {}", fate.reason()),
