@@ -1,14 +1,18 @@
 //! Coverage of protocol states and of rare code paths.
 //!
-//! A group's *abstract state* is its state without absolute numbers. It consists of the faults that
-//! are active and, for each member: its role, whether it is running, the rank of its term and of
-//! its log among the members, whether its log is fully committed, whether it is sending or
-//! receiving a snapshot, whether it is transferring leadership, and the kind of its configuration.
-//! States are collected per run. A seed that reaches a rare state is worth exploring further
-//! (`runner::corpus`).
+//! A group's *abstract state* leaves out absolute terms and indexes, so that states from different
+//! runs can be compared. It consists of the active faults and, for each member:
 //!
-//! A *probe* names a rare code path (`Coverage::reached`). The events that Raft and the members log
-//! count as probes too. The final report lists the probes that no seed reached.
+//! - its role, and whether it is running;
+//! - how its term and its log rank among the members, and whether its log is fully committed;
+//! - whether it is sending or receiving a snapshot, or transferring leadership;
+//! - the kind of its configuration.
+//!
+//! Each run collects the states that it reaches. A seed that reaches a rare state is worth
+//! exploring further (`runner::corpus`).
+//!
+//! A *probe* is a named marker on a rare code path (`Coverage::reached`). The events that Raft and
+//! the members log count as probes too. The final report lists the probes that no seed reached.
 
 use quorate::kv::types::{ConfState, GroupId, LogIndex, Term};
 use quorate_raft::{PeerState, Role};

@@ -43,8 +43,8 @@ fn lease_message(bytes: &Bytes) -> String {
     LeaseMessage::decode(bytes).map_or_else(|_| format!("{bytes:?}"), |it| format!("{it:?}"))
 }
 
-/// Formats bytes as text, or as hex if they are not printable. Removes the padding dots and
-/// truncates long values.
+/// Formats bytes as text, or as hex if they are not printable. Drops the trailing dots with which
+/// the workload pads its values, and truncates the result to 40 characters.
 pub fn bytes(bytes: &[u8]) -> String {
     let text = match std::str::from_utf8(bytes) {
         Ok(text) if !text.chars().any(char::is_control) => text.to_owned(),

@@ -27,7 +27,8 @@ pub fn install_panic_hook() {
     }));
 }
 
-/// Runs a future on madsim's executor, where time and randomness depend only on `seed`.
+/// Runs the future `play` to completion on madsim's executor. The time and the random numbers that
+/// it sees depend only on `seed`.
 pub fn simulated<F: Future>(seed: u64, play: F) -> F::Output {
     let config = madsim::Config::default();
     madsim::runtime::Runtime::with_seed_and_config(seed, config).block_on(play)

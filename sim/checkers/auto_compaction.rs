@@ -12,9 +12,9 @@ use quorate_engine::cluster::state::ClusterState;
 use quorate_raft::types::prng::Prng;
 use std::collections::BTreeMap;
 
-/// Returns how many milliseconds of history the members keep, or `None` if automatic compaction is
-/// off, as it is in two thirds of the runs. The time is short enough for a run to have several
-/// compactions.
+/// Returns the run's retention period for automatic compaction, in milliseconds. The period is
+/// short enough for several compactions per run. Returns `None` in two thirds of the runs, which
+/// have automatic compaction off.
 pub fn retention_ms(plan: &Plan) -> Option<u64> {
     let mut draw = plan.stream("auto-compaction");
     (draw.below(3) == 0).then(|| draw_retention_ms(plan, &mut draw))
@@ -24,8 +24,8 @@ fn draw_retention_ms(plan: &Plan, draw: &mut Prng) -> u64 {
     draw.between(10, 60) * plan.tick_us / MS
 }
 
-/// Draws the history limits of one keyspace: its own retention, unlimited history, or the members'
-/// default.
+/// Draws how much history one keyspace keeps, and returns it as keyspace limits. The keyspace gets
+/// a retention period of its own, keeps everything, or uses the members' default retention.
 pub fn draw_limits(plan: &Plan, draw: &mut Prng) -> Vec<(Limit, u64)> {
     let (ms, revisions) = match draw.below(4) {
         0 => (0, u64::MAX),

@@ -68,7 +68,8 @@ impl World {
         self.crash_replica_holder()?;
         self.settle()?;
         self.free_space()?;
-        // Compare immediately, because leases keep expiring as time passes.
+        // Compare now, while the replicas are caught up. If more time passed, an expiring lease
+        // could put them behind the model again.
         self.compare_with_model()?;
         self.verify_stores()?;
         self.watchers_catch_up(self.bound_us())?;
@@ -216,9 +217,9 @@ impl World {
                     let Some(live) = &slot.live else {
                         return slot.is_gone();
                     };
-                    // A removed member may still be running, but must know of its removal. It stops
-                    // once the others know too, or after a minute if too few of them are left to
-                    // confirm it.
+                    // A removed member may still be running, but must have applied its own removal.
+                    // It stops once its peers confirm the removal, or after a minute if too few
+                    // peers are left to do so.
                     if !root.members.contains_key(&slot.node) {
                         return !slot.wiped && !live.root().members.contains_key(&slot.node);
                     }

@@ -30,8 +30,8 @@ pub fn check_clusters_refuse_each_other(a: &Live, b: &Live) -> Result<(), String
     let before = (a.fingerprint(), b.fingerprint());
     for kind in KINDS {
         for (dialer, acceptor) in [(a, b), (b, a)] {
-            // A hello names the member that the dialer expects to reach. Try the ID of each of the
-            // dialer's peers, and the acceptor's real ID.
+            // The dialer's hello names the member ID that it expects to reach. Dial once for each
+            // peer that the dialer knows, and once for the acceptor's real ID.
             let meant = dialer.peers().chain([acceptor.identity().node]);
             for to in meant {
                 dial(dialer, acceptor, to, kind)?;
@@ -53,14 +53,16 @@ fn dial(dialer: &Live, acceptor: &Live, to: NodeId, kind: StreamKind) -> Result<
     let answer = acceptor.identity().hello(hello.from, kind, ACCEPTOR_NONCE);
     let reply = HelloReply { hello: answer, verdict: there };
     let reply = round_trip_reply(&reply)?;
-    // The reply tells the dialer of the mismatch, but the dialer must also detect it by itself.
+    // Check that the reply reports the cluster ID mismatch, and that the dialer also detects the
+    // mismatch with its own check.
     mismatch(&reply.verdict, acceptor.identity().cluster, dialer.identity().cluster)?;
     let here = check_reply(dialer.identity(), dialer.book(), to, DIALER_NONCE, &reply);
     mismatch(&here, dialer.identity().cluster, acceptor.identity().cluster)
 }
 
-/// Checks that a member refuses a known peer that presents the cluster ID `other`. This happens
-/// with settings from before a restore, or with different lists of initial members.
+/// Checks that a member refuses one of its own peers if that peer presents the wrong cluster ID
+/// `other`. In practice, such a peer has settings from before a restore, or a different list of
+/// initial members.
 pub fn check_wrong_cluster_id(live: &Live, other: ClusterId) -> Result<(), String> {
     let before = live.fingerprint();
     let local = live.identity();

@@ -1,12 +1,14 @@
 //! The list of all invariants, and the support for their self-tests.
 //!
-//! The list includes the Raft invariants of `quorate_dst`. `ensure!` and `broken!` do not compile with any other ID,
-//! and `cargo test --features sim --test sim -- tables` prints the list. The self-tests fail if any
-//! invariant was never seen to be violated.
+//! The list includes the Raft invariants of `quorate_dst`, and `cargo test --features sim --test
+//! sim -- tables` prints it. `ensure!` and `broken!` compile only with an ID from the list.
 //!
-//! A self-test (`control::control`) feeds a checker a corrupted observation. The checker must
-//! report it, must accept the uncorrupted observation, and must stay silent when the invariant is
-//! disabled. An invariant that only a whole run can violate names a canary run instead.
+//! Every invariant needs a self-test that violates it, or the self-tests fail. A self-test
+//! (`control::control`) runs a checker three times. The checker must report a corrupted
+//! observation, accept the correct one, and report nothing while the invariant is disabled.
+//!
+//! Some invariants can be violated only by a whole run. Each of those names a *canary*, which is a
+//! run that is broken on purpose.
 
 use quorate_dst::kit::invariants::Violation;
 pub use quorate_dst::kit::invariants::{control, is_rule_disabled, with_rule_disabled};
@@ -15,9 +17,11 @@ use std::cell::Cell;
 /// How an invariant's checker is tested.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Control {
-    /// A self-test passes a hand-built, corrupted observation to the checker.
+    /// A self-test feeds the checker a deliberately wrong observation, which the checker must
+    /// report.
     Fed,
-    /// A whole run is broken on purpose. The string is its name in `runner::self_tests::CANARIES`.
+    /// The checker must detect a whole run that is broken on purpose. The string is that run's name
+    /// in `runner::self_tests::CANARIES`.
     Canary(&'static str),
 }
 
@@ -236,12 +240,13 @@ macro_rules! rule {
 }
 pub(crate) use rule;
 
-/// Returns a violation from the enclosing function, unless the condition holds or the invariant is
-/// disabled.
+/// Like `assert!` for an invariant: if the condition is false, the enclosing function returns a
+/// `Violation`. Does nothing while the invariant is disabled.
 ///
-/// The timeline viewer (`quorate_dst::kit::trace`) parses the message to decide what to show. It
-/// looks for "group N", "index N", "N had been answered", and a line that begins with "answered" or
-/// "has" followed by one that begins with "expected".
+/// The wording of the message matters, because the timeline viewer (`quorate_dst::kit::trace`)
+/// parses it to decide what to show. The viewer looks for "group N", "index N" and "N had been
+/// answered". It also looks for a line that begins with "answered" or "has", followed by a line
+/// that begins with "expected".
 macro_rules! ensure {
     ($cond:expr, $rule:literal, $($arg:tt)+) => {
         if !$cond && !$crate::checkers::invariants::is_rule_disabled($rule) {
@@ -279,9 +284,9 @@ thread_local! {
     static CORRUPTED_RULE: Cell<&'static str> = const { Cell::new("") };
 }
 
-/// Returns whether a self-test on this thread wants the checker of invariant `rule` to be given
-/// wrong input. Code that gathers a checker's input during a whole run calls this, because a
-/// self-test cannot construct such input directly.
+/// Returns whether this thread is running the self-test of invariant `rule`. If so, the caller must
+/// corrupt the input that it gathers for that invariant's checker. This is for input that only a
+/// whole run produces, and that a self-test cannot build by hand.
 pub fn is_corrupted(rule: &'static str) -> bool {
     CORRUPTED_RULE.get() == rule
 }

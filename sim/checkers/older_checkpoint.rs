@@ -11,8 +11,9 @@ use std::sync::Arc;
 
 const PAGE: u64 = 4096;
 
-/// Erases the newest meta page of the store at `path`, and verifies the previous checkpoint and
-/// that `logs` continue from it. This modifies `disk`, which must be a copy.
+/// Checks that the store at `path` could recover from its older checkpoint. Erases the newest meta
+/// page, verifies the checkpoint that remains, and checks that the Raft `logs` continue from it
+/// without a gap. `disk` is modified, so pass a copy.
 pub fn without_newest_meta(
     disk: &MemDisk,
     path: &Path,
@@ -53,8 +54,8 @@ pub fn without_newest_meta(
         let (Some(old), Some(new)) = (held.get(group), metas.get(group)) else { continue };
         let decode = |bytes| GroupMeta::decode(bytes, path).map_err(|error| error.to_string());
         let (old, new) = (decode(old)?, decode(new)?);
-        // A gap between the older checkpoint and the log is allowed only if a Raft snapshot was
-        // installed since that checkpoint.
+        // The Raft log must hold every entry after the older checkpoint, unless the member has
+        // installed a Raft snapshot since that checkpoint.
         if log.start.0 > old.applied && new.installed.0 <= old.applied {
             return Err(format!(
                 "group {group}: the Raft log begins after {}, but checkpoint {} has applied only \

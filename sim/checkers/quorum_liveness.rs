@@ -15,12 +15,12 @@ use crate::faults::Fault;
 use crate::world::{Event, World};
 use quorate::kv::types::GroupId;
 
-/// The kind of fault that leaves a member connected, in both directions, to just one member of the
+/// The `kind` of lasting fault in which a member can talk to only one peer, which belongs to the
 /// healed quorum.
 ///
-/// The faulty member may remain leader, if it and that one peer form a majority. The other healed
-/// members cannot reach it and start elections, but lose them because the peer still hears from a
-/// leader. Service continues, which is all that Raft promises in this case.
+/// The faulty member may remain leader if it forms a majority with that peer. The other healed
+/// members cannot reach it and start elections. They lose them, because the peer still hears from
+/// its leader and refuses to vote. Service continues, which is all that Raft promises in this case.
 const ONE_PEER: u64 = 4;
 
 impl World {
@@ -88,9 +88,9 @@ impl World {
 
     /// Waits until no membership change is in flight, and returns false on timeout.
     ///
-    /// The quorum to heal can be chosen only afterward. Otherwise a pending change might remove a
-    /// member of that quorum while the members outside it fail permanently. The product could not
-    /// have foreseen that loss of quorum.
+    /// Call this before choosing which members to heal. Otherwise a pending change might remove one
+    /// of the healed members, and leave too few for a quorum. That would be the simulator's fault,
+    /// because the product cannot know that the other members will stay broken.
     fn wait_for_membership_changes(&mut self) -> Result<bool, Violation> {
         if !Fault::ALL.iter().any(|fault| fault.changes_members() && self.plan.on(*fault)) {
             return Ok(true);
@@ -122,7 +122,8 @@ impl World {
 
     fn break_permanently(&mut self, m: usize, kind: u64, only_peer: usize) {
         // Without pre-vote, a member that can send but not receive (kind 2) forces new elections
-        // forever. That is a known limit of Raft without pre-vote, so use kind 1 instead.
+        // forever. That is a known limit of Raft, so isolate the member completely (kind 1)
+        // instead.
         let kind = if kind == 2 && !self.plan.pre_vote { 1 } else { kind };
         self.note(|| format!("{m} stays faulty: kind {kind}"));
         match kind {
@@ -155,8 +156,8 @@ impl World {
         let bound_us = self.bound_with_backlog_us() + 4 * self.plan.timeout_us;
         self.resume_keyspaces(bound_us)?;
         if !self.all_groups_answer(bound_us)? {
-            // A group may have received hardly any calls, if there are few clients and they were
-            // waiting on faulty members. Retry each such group with a dedicated client.
+            // A group may have answered too few calls only because all clients were waiting on
+            // faulty members. Before reporting a violation, send such a group a read of its own.
             let acks = self.service.acks.clone();
             for group in self.groups() {
                 let enough = acks.get(&group).is_some_and(|n| *n >= 3);

@@ -34,9 +34,11 @@ impl World {
         self.deliver_after(1, m, Action::Defragment { token: Token(0) });
     }
 
-    /// Checks that member `m` stores no more than the quota plus two allowances. First, every
-    /// member may admit a full quota of writes, because it does not see the others' writes until
-    /// they are applied. Second, deleting keys uses space for tombstones before it frees any.
+    /// Checks that member `m` does not exceed the storage quota by more than two allowances.
+    ///
+    /// The first is one extra quota per member. A member does not see the writes that others have
+    /// admitted until they are applied, so each may admit a full quota of writes at once. The
+    /// second is for tombstones, because a delete uses space before it frees any.
     ///
     /// Runs with the `freeze-all` fault, which pauses all members, are exempt. In those runs,
     /// requests time out but stay in the Raft logs, where no member counts them against the quota.
@@ -62,9 +64,9 @@ impl World {
         Ok(())
     }
 
-    /// Fills one disk, then all disks. Puts, a deletion of all keys and a compaction may be
-    /// refused, but must not stop a member (`stop_for_space`). Once space is free again, the alarms
-    /// must clear and puts must succeed.
+    /// Checks that members survive full disks. Fills one disk and then all disks, while a client
+    /// puts, deletes all keys and compacts. These requests may be refused, but no member may stop
+    /// (`stop_for_space`). Once space is free again, the alarms must clear and puts must succeed.
     fn survives_full_disks(&mut self) -> Checked {
         let is_corrupt = self.checkers.history.model(GroupId::ROOT).has_alarm(AlarmKind::Corrupt);
         if !self.plan.on(Fault::NoSpace) || self.plan.auth.on || is_corrupt {
@@ -124,8 +126,8 @@ impl World {
         }
         let bound_us = self.bound_us();
         if !self.run_to(self.now_us + bound_us, World::has_free_space)? {
-            // Deleting everything freed too little, because even empty groups fill most of this
-            // quota. Skip the check.
+            // Skip the remaining checks. The quota is so small that the groups use most of it even
+            // with all keys deleted.
             return Ok(());
         }
         for group in groups {
@@ -147,8 +149,8 @@ impl World {
         self.held_bytes().max().is_some_and(|held| quota == 0 || held < quota / 4 * 3)
     }
 
-    /// Checks that the members' NOSPACE alarms clear by themselves. An operator must clear the
-    /// alarm of a member that is unknown or gone.
+    /// Checks that the group's NOSPACE alarms clear by themselves. Alarms of members that are
+    /// unknown or permanently down are ignored, because only an operator can clear those.
     pub fn check_alarms_clear(&mut self, group: GroupId, bound_us: u64) -> Checked {
         let members = self.chaos.roster.root.members.clone();
         let done = |w: &World| {
@@ -174,7 +176,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the group accepts a put, unless an alarm remains.
+    /// Checks that the group accepts a put within `bound_us`. Does nothing if the group still has
+    /// an alarm.
     pub fn check_accepts_put(&mut self, group: GroupId, bound_us: u64) -> Checked {
         if !self.checkers.history.model(group).alarms().is_empty() {
             return Ok(());

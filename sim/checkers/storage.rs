@@ -19,17 +19,17 @@ use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-/// A WAL of up to this many segments always passes the size check. A larger one may be at most
-/// `SLACK` times the size of the data that it must keep.
+/// The WAL's size is checked only once it has more segments than this. It may then occupy at most
+/// `SLACK` times the bytes of the records that are still needed.
 const SEGMENTS_ALWAYS_ALLOWED: usize = 4;
 const SLACK: u64 = 3;
-/// Maximum number of files in the WAL directory besides the segments in use: two preallocated spare
-/// segments, one spare being prepared, and one segment that was just released.
+/// Maximum number of files in the WAL directory besides the segments in use. The sum stands for two
+/// preallocated segments, one that is being preallocated, and one that was just released.
 const SPARES_MAX: usize = 2 + 1 + 1;
 /// Maximum number of open handles besides the WAL's, for the store and a snapshot's reader.
 const EXTRA_HANDLES: usize = 4;
-/// Memory allowed beyond the limit, for the B-tree nodes that one apply job adds before the limit
-/// is checked, and for those that old read snapshots keep alive.
+/// Bytes by which the B-tree nodes in memory may exceed the cache limit. An apply job adds nodes
+/// before the limit is checked, and old read snapshots keep some nodes alive.
 const DIRTY_SLACK_BYTES: usize = 1 << 20;
 /// While a new checkpoint is being written, one in this many steps verifies the older checkpoint.
 const OLDER_ONE_IN: u64 = 8;
@@ -111,7 +111,8 @@ impl World {
                 _ => continue,
             };
             for metas in metas {
-                // A group that is being created or destroyed exists only in the WAL.
+                // The checkpoint may lack a group that is being created or destroyed. There is then
+                // nothing to compare.
                 let Some(held) = applied(&metas, group) else { continue };
                 ensure!(
                     held >= index,

@@ -1,15 +1,20 @@
 //! Tracks a member's individual effects, so that it can be crashed between any two of them.
 //!
-//! A *step* is one iteration of the core's loop, one unit of a worker's work, or a start, including
-//! the creation of the data directory. Its effects, in order, are sent messages, queued jobs,
-//! responses, notifications to the core, and disk operations. For each pair of consecutive effects,
-//! including the beginning and end of the step, the simulator counts how often the pair occurred
-//! and how often a crash fell between the two. The final report lists the pairs that occurred but
-//! never had a crash.
+//! A *step* is one unit of a member's work: an iteration of the core's loop, a job of a worker, or
+//! a start (which includes creating the data directory). Its *effects* are sent messages, queued
+//! jobs, responses, notifications to the core, and disk operations. The beginning and the end of
+//! the step count as effects too.
 //!
-//! Four things cause such crashes: the fault `crash-between` (counts the member's effects),
-//! `crash-in-write` (counts its disk operations), `crash-rare` (waits for a pair that has rarely
-//! occurred in this run), and a `Point` chosen by the crash-point enumerator.
+//! For each pair of consecutive effects, the simulator counts how often the pair occurred and how
+//! often a crash fell between the two. The final report lists the pairs that occurred but never had
+//! a crash.
+//!
+//! Four things crash a member between two effects:
+//!
+//! - the fault `crash-between`, after a given number of effects;
+//! - the fault `crash-in-write`, after a given number of disk operations;
+//! - the fault `crash-rare`, at a pair that has rarely occurred in this run;
+//! - a `Point` chosen by the crash-point enumerator (`runner::crash_points`).
 
 use quorate::kv::{Effect, KvEffect};
 use quorate_engine::io::MemDisk;
@@ -25,9 +30,9 @@ use std::str::FromStr;
 
 macro_rules! kinds {
     ($($name:ident $text:literal,)*) => {
-        /// A point in a member's work at which it can be crashed: the beginning or end of a unit of
-        /// work (a *step*), or an effect such as sending a message. Disk operations are not
-        /// included (see `Kind`).
+        /// A point in a member's work at which it can be crashed. It is the beginning or end of a
+        /// unit of work (a *step*), or an effect such as sending a message. Disk operations are
+        /// crash points too, but only `Kind` represents them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         #[repr(u8)]
         pub enum Moment { $($name,)* }
@@ -36,7 +41,7 @@ macro_rules! kinds {
 }
 
 kinds! {
-    // Beginnings of steps.
+    // These mark the beginning of a step (one unit of a member's work), by kind of step.
     Turn "turn",
     LogWrite "log-write",
     LogSync "log-sync",
@@ -162,8 +167,8 @@ pub struct CrashPosition {
     pub member: usize,
     /// Number of the event, as counted by the trace.
     pub event: u64,
-    /// Index of the following effect within the event. Disk operations and other effects are
-    /// numbered separately.
+    /// Position, within its simulation event, of the effect that the crash prevents. Disk
+    /// operations are counted separately from other effects.
     pub nth: u64,
     pub pair: Pair,
 }
@@ -239,8 +244,9 @@ impl EffectPairCounts {
         }
     }
 
-    /// Adds an effect to the current step. Returns the pair that it forms with the previous effect,
-    /// and its index among the disk or non-disk effects.
+    /// Adds an effect to the unit of work that member `m` is running. Returns the pair (previous
+    /// effect, this effect), and this effect's position in that unit of work. Disk operations are
+    /// counted separately from other effects.
     fn next(&mut self, m: usize, kind: Kind) -> Option<(Pair, u64)> {
         let (_, newest, counts) = self.step.as_mut().filter(|s| s.0 == m)?;
         let pair = (std::mem::replace(newest, kind), kind);
@@ -253,8 +259,8 @@ impl EffectPairCounts {
         Some((pair, nth))
     }
 
-    /// Records an effect that is about to happen. Returns the pair that it forms with the previous
-    /// effect, and its index in the event.
+    /// Records an effect that member `m` is about to perform. Returns the pair (previous effect,
+    /// this effect), and the number of earlier non-disk effects in the current unit of work.
     pub fn before(&mut self, m: usize, disk: &MemDisk, kind: Moment) -> Option<(Pair, u64)> {
         self.drain(m, disk);
         self.next(m, kind.into())
@@ -270,8 +276,8 @@ impl EffectPairCounts {
             .map(|(pair, count)| (count.seen, *pair))
             .collect();
         open.sort_unstable();
-        // `open` is sorted rarest first, so taking the smaller of two random indexes favors rare
-        // pairs.
+        // `open` lists the pairs without a crash, rarest first. Take the smaller of two random
+        // indexes, which favors the rare pairs.
         let n = open.len() as u64;
         let at = (draw % n.max(1)).min((draw >> 16) % n.max(1));
         open.get(at as usize).map(|(_, pair)| *pair)
@@ -313,7 +319,7 @@ pub fn report(pairs: &BTreeMap<Pair, PairCount>) -> String {
     )
 }
 
-/// A crash at one position of a run, with the mode that decides which unsynced writes survive.
+/// A crash to inject into a run: where it happens, and which unsynced writes survive it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Point {
     pub place: CrashPosition,

@@ -136,8 +136,8 @@ impl Fault {
         )
     }
 
-    /// Returns whether the fault is enabled in fewer runs than usual. Such a fault dominates a run,
-    /// so at the usual rate of one run in three, too few runs would test anything else.
+    /// Returns whether the fault is enabled in fewer runs than the usual one in three. These faults
+    /// dominate a run and leave it little chance to test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
         matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited)
@@ -182,8 +182,8 @@ impl Fault {
 /// ("mattered").
 pub type Counters = quorate_dst::kit::faults::Counters<Fault>;
 
-/// Defines `Act`, and the parser that reads an `Act` from a tape (a run's recorded decisions). Each
-/// field must implement `Field`.
+/// Defines the `Act` enum, and a parser that reads an `Act` back from a recorded run (a tape). The
+/// type of each field of each variant must implement `Field`.
 macro_rules! acts {
     ($(#[$meta:meta])* pub enum Act {
         $($(#[$about:meta])* $variant:ident $({ $($field:ident: $type:ty),* $(,)? })?,)*
@@ -296,8 +296,8 @@ pub enum Act {
     SpaceBack {
         member: usize,
     },
-    /// Copies the disk of `member` as a source of stale data, and schedules `Act::Damage` for
-    /// `wait_us` later.
+    /// Prepares to corrupt the disk of `member`. Takes a copy of the disk, from which stale pages
+    /// can later be taken, and schedules `Act::Damage` for `wait_us` later.
     LookAtDisk {
         member: usize,
         fault: Fault,
@@ -395,12 +395,13 @@ pub enum Act {
         tries: u64,
         down_us: u64,
     },
-    /// Removes a member that has lost its disk, and adds a replacement.
+    /// Repairs the cluster as an operator would: removes a member whose disk is permanently lost,
+    /// and adds a new member in its place.
     Remedy {
         draw: u64,
         tries: u64,
     },
-    /// Crashes one member, as one step of `Waves`, which crashes all members in turn.
+    /// Crashes one member. `Act::Waves` schedules this for each member in turn.
     Wave {
         member: usize,
         down_us: u64,

@@ -1,8 +1,10 @@
 //! Separate small clusters with their own disks, for experiments that must not disturb the main
-//! run, such as whether a restored cluster starts or which members refuse each other.
+//! run. They test, for example, whether a restored cluster starts, or which members refuse each
+//! other.
 //!
-//! The cores, WALs and stores are the product's. The network is lossless and the disks are
-//! instantaneous, so these clusters run in rounds instead of events.
+//! The members use the product's real core, WAL and store. The network loses nothing and the disks
+//! have no latency, so no event queue is needed. A cluster advances in *rounds*: every member ticks
+//! once, and then all members run until they are idle.
 
 use crate::plan::{MS, Plan};
 use crate::world::live_member::{Live, MemberSetup, shake_hands};
@@ -25,8 +27,8 @@ struct SideMember {
     incarnation: Incarnation,
 }
 
-/// A small cluster that runs separately from the main simulation. No member lags, so none ever
-/// needs a Raft snapshot.
+/// A small cluster that runs separately from the main simulation. Its network loses no messages, so
+/// no member falls behind or needs a Raft snapshot.
 #[derive(Default)]
 pub struct SideCluster {
     members: Vec<SideMember>,
@@ -40,11 +42,12 @@ pub struct SideCluster {
     pub stopped: BTreeMap<usize, StopReason>,
     /// The member that applies `DIVERGED_VALUE` where the others apply `AGREED_VALUE`.
     pub diverging_member: Option<usize>,
-    /// The entries that the first member has applied.
+    /// The Raft log entries that member 0 has applied, each with its group.
     pub applied: Vec<(GroupId, Entry)>,
 }
 
-/// The value to put in a divergence test. `SideCluster::diverging_member` applies `DIVERGED_VALUE` instead.
+/// The value to put when testing that diverged replicas are detected. The member named by
+/// `SideCluster::diverging_member` stores `DIVERGED_VALUE` in its place.
 pub const AGREED_VALUE: &[u8] = b"as it was agreed";
 const DIVERGED_VALUE: &[u8] = b"something entire";
 
@@ -104,8 +107,8 @@ impl SideCluster {
         self.members.len()
     }
 
-    /// Connects the members and runs until every group has a leader. Returns whether that happened
-    /// within ten election timeouts, or an error if the members refuse each other.
+    /// Connects the members and runs until every group has a leader. Returns false if that takes
+    /// more than ten election timeouts, and an error if two members refuse each other's handshake.
     pub fn settle(&mut self, groups: &[GroupId]) -> Result<bool, String> {
         for a in 0..self.members.len() {
             for b in a + 1..self.members.len() {

@@ -1,7 +1,8 @@
-//! Parses the list of mutants, and inserts them into the source.
+//! Parses the list of mutants (deliberate bugs), and inserts them into the source.
 //!
-//! A `find` text must occur exactly once in its file, ignoring whitespace. No two may overlap, so
-//! that all mutants fit into one copy of the tree, each behind its own switch.
+//! Each mutant has a `find` text, which is the code that it replaces. That text must occur exactly
+//! once in its file, ignoring whitespace. The texts of two mutants must not overlap, because all
+//! mutants go into one copy of the source tree, each behind a run-time switch.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -17,7 +18,7 @@ pub struct Mutant {
     pub why: String,
     /// The invariants that should detect the mutant.
     pub by: String,
-    /// For an undetected mutant, what the simulator would need in order to detect it.
+    /// If the simulator cannot detect this mutant, a note on which capability it lacks.
     pub lacks: String,
 }
 

@@ -19,8 +19,8 @@ const MEMORY_KIB_MAX: u64 = 8 << 20;
 const SWITCH: &str = "MUTANT";
 /// Name of the generated source file that tells the mutated code which mutant is active.
 const SWITCHES: &str = "mutant.rs";
-/// The directory in the copied source tree that gets the generated `SWITCHES` file. Every crate
-/// with mutants depends on this directory's crate.
+/// The directory in the copied source tree where the generated file `SWITCHES` is written. It is in
+/// the Raft crate, because every other crate with mutants depends on that crate.
 const SWITCH_DIRECTORY: &str = "crates/raft/src";
 /// Code appended to the `lib.rs` in `SWITCH_DIRECTORY`. It declares the generated module, and makes
 /// the path `quorate_raft::mutant` work inside that crate too.
@@ -42,7 +42,8 @@ struct Args {
     built: bool,
     /// Restart all mutants at the first seed, ignoring saved results.
     again: bool,
-    /// Restart the undetected mutants at the first seed, for use after the simulator has changed.
+    /// Test the undetected mutants from seed 1 again, instead of continuing after the seeds already
+    /// tried. Use this after the simulator has changed.
     unseen: bool,
     /// Run only the mutants that were detected before, and fail if one of them now survives.
     detected: bool,
@@ -187,7 +188,8 @@ fn run_seeds(
     }
 }
 
-/// Reads the simulator's output until it reports a violation or ends.
+/// Reads the output of `child`, a simulator process that runs seeds `from..to`. Returns as soon as
+/// it reports a violation, or when it ends.
 fn watch(child: &mut Child, began: Instant, from: u64, to: u64) -> MutantResult {
     let out = child.stdout.take().expect("stdout is piped");
     let mut passed = 0;
@@ -262,9 +264,9 @@ fn copy(from: &Path, to: &Path, overrides: &BTreeMap<PathBuf, String>) -> std::i
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let (path, name) = (entry.path(), entry.file_name());
-        // Skip build output, hidden files and symlinks. The copied tree is inside the repository,
-        // so the original `.cargo/config.toml` applies to it. Symlinks are only for packaging, and
-        // would dangle in the copy.
+        // Skip build output, symlinks and hidden files. Symlinks are only for packaging, and would
+        // dangle in the copy. The hidden `.cargo/config.toml` still applies to the copy, which is
+        // inside the repository.
         if name == "target" || path.is_symlink() || name.to_string_lossy().starts_with('.') {
             continue;
         }

@@ -23,13 +23,14 @@ pub const ROLES: [&str; 2] = ["reader", "writer"];
 pub struct AuthPlan {
     /// Whether this seed enables auth.
     pub on: bool,
-    /// Whether auth is occasionally disabled for a while.
+    /// Whether the operator client occasionally disables auth for a while, and then enables it
+    /// again.
     pub toggles: bool,
     /// Whether some requests name an unknown user, carry an old auth revision, or use a stale
     /// token.
     pub strangers: bool,
-    /// Relative frequency of the calls that change users and roles. The weights of all kinds of
-    /// calls add up to about 60.
+    /// The weight with which clients pick a call that changes users or roles. For comparison, the
+    /// weights of all kinds of calls add up to about 60.
     pub changes: u64,
     pub token_ttl_ms: u64,
     /// Whether clients test the boundaries of their permissions, with ranges that begin or end

@@ -1,10 +1,12 @@
 //! The plan of a run: its cluster, limits, workload and faults, all drawn from the seed before the
 //! first event.
 //!
-//! This is swarm testing. Each operation is disabled in about half of the seeds, the number of
-//! faults ranges from none to many (`swarm`), and limits range from tiny to generous, because an
-//! average mix rarely reaches unusual states. Each purpose has its own random stream, so that
-//! removing one decision does not shift the others.
+//! Plans differ widely from seed to seed (swarm testing), because an average mix rarely reaches
+//! unusual states. Each client operation is disabled in about half of the seeds. The number of
+//! faults ranges from none to many (`swarm`), and limits range from tiny to generous.
+//!
+//! Unrelated choices use separate random streams, so that removing one choice does not change the
+//! others.
 
 pub mod auth;
 pub mod releases;
@@ -53,7 +55,7 @@ pub enum OpKind {
     LeaseKeepAlive,
     LeasePut,
     LeaseTtl,
-    /// LeaseLeases, along with the keys of every lease.
+    /// Lists all leases, as etcd's LeaseLeases RPC does, and also the keys attached to each.
     Leases,
     Alarm,
     /// The next step of a client program that spans several calls.
@@ -267,7 +269,8 @@ impl Plan {
         Plan::of(&tape.seed()?).with_fields_of(tape)
     }
 
-    /// Returns the hot or cold key with this number.
+    /// Returns the key with this `number` from one of the workload's two sets: the few hot keys
+    /// that most requests use, or the many cold keys.
     pub fn key(&self, hot: bool, number: u64) -> Bytes {
         key(self.key_stem_bytes, hot, number)
     }
@@ -304,8 +307,8 @@ impl Plan {
             turn_entries: pick(draws, &[1, 3, 64]),
         }
     }
-    /// Returns how long clients leave a non-root group idle at a time during the fault phase, if
-    /// they do.
+    /// Returns the length of the periods in which clients send no calls to a non-root group, so
+    /// that it can quiesce during the fault phase. Returns `None` if the run has no such periods.
     pub fn idle_period_us(&self) -> Option<u64> {
         pick(&mut self.stream("lulls"), &[None, None, Some(1), Some(4)])
             .map(|n| n * self.election_us())

@@ -11,7 +11,7 @@ pub const NEW: ClusterVersion = ClusterVersion::LATEST;
 /// The cluster version of the previous release.
 pub const OLD: ClusterVersion = ClusterVersion(NEW.0 - 1);
 
-/// Returns the release and flags for the first start of the member in slot `m`.
+/// Returns the release (old or new) and the upgrade flags with which member `m` first starts.
 pub fn first_binary(plan: &Plan, m: usize) -> UpgradeConfig {
     let mut config = UpgradeConfig::default();
     if plan.on(Fault::Upgrade) {

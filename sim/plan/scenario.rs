@@ -24,9 +24,9 @@ pub enum Scenario {
     /// Raft logs are trimmed aggressively, so a member that was down fetches snapshots of all
     /// groups at once, from changing leaders.
     Fetches,
-    /// Keyspaces move between members. Permanent member loss and the `quorum_liveness` check are
-    /// off, because the cluster might move a keyspace's only replica to a member that has just been
-    /// lost.
+    /// Keyspaces move between members. No member may fail permanently, because the cluster might be
+    /// moving a keyspace's only replica to it. This also rules out the `quorum_liveness` check,
+    /// which leaves some members broken.
     Moves,
 }
 
@@ -220,8 +220,8 @@ impl Scenario {
                 plan.snapshot_chunk_bytes = pick(&[512, 4 << 10]) as usize;
                 plan.think_us = pick(&[2, 10]) * MS;
                 plan.in_step = pick(&[0, 1]) == 1;
-                // Sometimes apply very slowly, so that a queued batch can destroy a group while
-                // that group's Raft snapshot waits behind it.
+                // Sometimes make applying very slow, to provoke a race: a group's Raft snapshot
+                // waits in the apply queue behind entries that destroy the group.
                 plan.apply_us = pick(&[300, 3_000, 20_000, 60_000]);
             }
             Scenario::Moves => {

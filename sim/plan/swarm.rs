@@ -1,17 +1,20 @@
 //! Chooses which faults a seed enables, how many, and how often they are injected.
 //!
-//! If each fault were enabled in half of the seeds, all runs would look alike: constant elections
-//! would crowd out the rare interleavings. So a seed first draws *how many* kinds of fault actions
-//! it enables, from none to many, then which ones, then how often they occur. Each fault has its
-//! own random stream for this choice, so adding a fault does not change the draws of the others.
+//! If each fault were enabled in half of the seeds, every run would have dozens of faults. All runs
+//! would then consist of constant elections, and would miss the rare interleavings. So a seed first
+//! draws *how many* kinds of fault actions it enables, from none to many. It then draws which ones,
+//! and how often they occur.
+//!
+//! Each fault uses its own random stream for this, so adding a fault does not change the draws of
+//! the others.
 
 use super::scenario::Scenario;
 use crate::faults::Fault;
 use crate::plan::Seed;
 use std::collections::BTreeMap;
 
-/// The distribution of how many kinds of fault actions a run enables. A pair `(n, w)` means that
-/// `w` runs out of 16 enable `n` kinds. `usize::MAX` stands for about half of all kinds.
+/// How many kinds of fault actions a run enables, as a weighted list. An entry `(n, w)` means that
+/// `w` out of 16 runs enable `n` kinds. An `n` of `usize::MAX` means about half of all kinds.
 const DENSITIES: [(usize, u64); 6] = [(0, 1), (1, 3), (2, 4), (4, 4), (8, 2), (usize::MAX, 2)];
 
 pub struct Swarm {

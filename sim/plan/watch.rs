@@ -6,7 +6,7 @@ use quorate_dst::kit::debug_parser::fields_of;
 /// The watch parameters of one run, drawn from its seed.
 #[derive(Clone, Debug)]
 pub struct WatchPlan {
-    /// Number of watchers; 0 in some seeds.
+    /// Number of simulated clients that watch keys. It is 0 in some runs.
     pub watchers: u64,
     /// Maximum number of watches on one stream.
     pub per_stream: u64,
@@ -16,8 +16,8 @@ pub struct WatchPlan {
     pub buffer_bytes: usize,
     /// Maximum number of history records read in one catch-up pass.
     pub records: usize,
-    /// Size of one message that a stream takes from the server's send buffer. `window` is the
-    /// maximum number of such messages in flight.
+    /// Bytes that a watch stream takes from the server's send buffer to build one message. At most
+    /// `window` such messages are in flight.
     pub take_bytes: usize,
     pub window: usize,
     pub progress_ms: u64,

@@ -27,8 +27,9 @@ pub struct Corpus {
 }
 
 impl Corpus {
-    /// Records a finished seed that was the first to reach `fresh` protocol states, and may add it
-    /// to the corpus.
+    /// Records that `seed` has finished. `fresh` is the number of protocol states that it reached
+    /// and no earlier seed had. If there are any, the seed may be kept so that variants of it are
+    /// run.
     pub fn finished(&mut self, seed: &Seed, fresh: u64) {
         self.finished += 1;
         if self.finished > WARM_UP && fresh > 0 && seed.reseeded.len() < 4 {

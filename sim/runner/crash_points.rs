@@ -1,9 +1,10 @@
-//! The crash-point enumerator, which reruns one seed with a crash after a different effect each
-//! time.
+//! The crash-point enumerator, which reruns one seed many times and crashes a member at a different
+//! point each time.
 //!
-//! A first run lists every crash point between two effects. Each point is then run with every crash
-//! mode of the disk, which keeps all unsynced writes, none, only the latest, or a random subset.
-//! Unless all points are requested, a few are sampled for each pair of effect kinds.
+//! A *crash point* lies between two consecutive effects of a member, such as a disk write and a
+//! send. A first run lists all crash points. Each point is then run four times, with the disk
+//! keeping all unsynced writes, none, only the latest, or a random subset. Unless all points are
+//! requested, only a few are run for each combination of two kinds of effect.
 
 use super::failure::Class;
 use super::run_seed::run_isolated;
@@ -95,8 +96,8 @@ pub fn enumerate(tier: &'static Tier, first: &Job, all: bool) -> ExitCode {
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// Number of arbitrary passing seeds that `fill` tries, after the seeds known to contain an
-/// untested kind of crash point.
+/// `fill_coverage_gaps` first reruns the seeds that are known to contain an untested kind of crash
+/// point. It then tries up to this many other passing seeds.
 const OTHERS_MAX: usize = 20;
 
 /// Fills the gaps in crash coverage. A gap is a pair of consecutive effects between which no member

@@ -17,7 +17,8 @@ use std::process::{Command, ExitCode, Stdio};
 /// The trace's hash and the number of events.
 type History = (u64, u64);
 
-/// Maximum number of seeds rerun in a child process. More would add little confidence.
+/// Maximum number of seeds that the determinism check reruns in a child process. A larger sample
+/// would add little confidence.
 const PROCESS_SEEDS_MAX: usize = 64;
 
 /// Runs seeds in a child process of this executable, and returns their results in output order.
@@ -33,8 +34,8 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
         .env("QUORATE_CHILD", "1")
         .env("QUORATE_TIER", tier.name)
         .env("QUORATE_SEEDS", list.join(","))
-        // Pad the environment, to expose any dependence on stack addresses. The environment is
-        // stored at the top of the stack, so its size shifts them.
+        // Add a large environment variable, to expose code that depends on stack addresses. The
+        // environment is stored above the stack, so a larger one moves the stack.
         .env("QUORATE_NOISE", "x".repeat(4_000))
         .stderr(Stdio::inherit())
         .output()
@@ -52,8 +53,8 @@ fn run_in_child(tier: &Tier, seeds: &[&Seed]) -> Result<Vec<(Seed, History)>, St
     Ok(found)
 }
 
-/// Takes a sample of the seeds that already ran twice, reruns it in a child process, and reports
-/// any trace that differs.
+/// Checks determinism across processes. Reruns some of the seeds that already ran twice in this
+/// process in a child process, and reports each seed whose trace differs there.
 pub fn compare_processes(scheduler: &Scheduler) {
     let twice = lock(&scheduler.totals).twice.clone();
     if twice.is_empty() || scheduler.replays_tape() {

@@ -1,11 +1,12 @@
 //! The runner: selects seeds, runs them on worker threads, and reports the results.
 //!
-//! Each seed gets a fresh OS thread, because madsim's libc overrides keep hash keys and clocks per
-//! thread, and so that a panic ends only one seed. Workers take seeds from a shared source. The
-//! main thread watches the wall clock, because virtual time cannot detect a real deadlock.
+//! Workers take seeds from a shared source, and run each seed on a fresh OS thread. This resets the
+//! hash keys and clocks that madsim keeps per thread, and confines a panic to one seed. The main
+//! thread detects hung seeds by the wall clock, because virtual time cannot detect a real deadlock.
 //!
-//! A tier (`TIERS`) is one way to run a seed, and the runner treats all tiers alike. `args` reads
-//! the options from the environment, and `scheduler` prints the final report.
+//! The simulator has several *tiers* (`TIERS`), which simulate different amounts of a member. The
+//! runner treats all tiers alike. `args` reads the options from the environment, and `scheduler`
+//! prints the final report.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -37,7 +38,8 @@ use scheduler::Scheduler;
 use std::process::ExitCode;
 use std::time::Duration;
 
-/// A simulator tier, which is one way to run seeds.
+/// One level of simulation. The `members` tier runs consensus and storage, and the `servers` tier
+/// adds the async runtime, the peer connections and gRPC.
 pub struct Tier {
     pub name: &'static str,
     /// Runs one seed to its end. It is called on a dedicated thread, and may panic.
@@ -56,8 +58,9 @@ pub const TIERS: &[Tier] = &[MEMBERS, SERVERS];
 const MEMBERS: Tier = Tier {
     name: "members",
     run: |job| {
-        // This tier does not use madsim's executor for scheduling. It runs inside madsim so that an
-        // accidental use of the clock or of randomness still depends only on the seed.
+        // The `members` tier has its own event loop and does not need madsim's executor. It runs
+        // inside madsim anyway, so that code that accidentally uses the system's clock or
+        // randomness stays deterministic.
         simulated(job.seed.number, async {
             let plan = match &job.tape {
                 Some(tape) => {
@@ -81,8 +84,8 @@ const SERVERS: Tier = Tier {
     budget: Duration::from_secs(30),
 };
 
-/// Maximum time spent on extra runs that crash members at kinds of crash points that no seed has
-/// hit (see `crash_points::fill_coverage_gaps`).
+/// Time limit for the extra runs that close gaps in crash coverage. Each crashes a member at a kind
+/// of point where no seed has crashed one (see `crash_points::fill_coverage_gaps`).
 const FILL_MAX: Duration = Duration::from_secs(600);
 
 pub fn main() -> ExitCode {
@@ -98,7 +101,8 @@ pub fn main() -> ExitCode {
         }
     };
     install_panic_hook();
-    // Cache the commit now, because the working tree may change during a long run.
+    // Look up and cache the git commit for the reports now, because the working tree may change
+    // during a long run.
     failure::commit();
     match args.mode {
         Mode::Same(times) => determinism::compare_many(&args, times),

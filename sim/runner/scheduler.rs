@@ -52,7 +52,8 @@ struct Source {
     /// random streams reseeded.
     corpus: Option<Corpus>,
     taken: u64,
-    /// Whether all seeds were taken. If not, the time budget ended the run.
+    /// Whether every requested seed has been handed to a worker. If this is false at the end, the
+    /// time budget ran out first.
     exhausted: bool,
 }
 

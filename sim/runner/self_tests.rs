@@ -39,7 +39,8 @@ const SELF_TESTS: &[(&str, fn())] = &[
 /// Self-tests that take seconds, and so run only in full runs.
 const SLOW_SELF_TESTS: &[(&str, fn())] = &[("members tier", world::self_check)];
 
-/// A canary's name, the invariant that it must violate, and the function that runs it.
+/// A deliberately broken run, as (its name, the invariant that it must violate, the function that
+/// runs it).
 type Canary = (&'static str, &'static str, fn() -> Outcome);
 
 /// Canaries: deliberately broken runs that must violate a given invariant. `checkers::invariants`
@@ -51,8 +52,8 @@ const CANARIES: &[Canary] = &[
     ("a server that does not stop", "stop-hangs", server_canary),
 ];
 
-/// Runs the self-tests and returns the number of failures. With `full`, also runs the slow
-/// self-tests and the deliberately broken runs in `CANARIES`.
+/// Runs the checker self-tests and returns the number that failed. If `full` is set, also runs the
+/// slow self-tests and the deliberately broken runs in `CANARIES`.
 pub fn run(full: bool) -> usize {
     let mut failed = 0;
     let long = SLOW_SELF_TESTS.iter().filter(|_| full);
@@ -100,7 +101,8 @@ fn server_canary() -> Outcome {
     simulated(SERVERS_SEED, servers::run_seed(Job::new(Seed::new(SERVERS_SEED))))
 }
 
-/// Asserts that SIMULATION.md stays short, because everyone who replays a seed has to read it.
+/// Asserts that the simulator's manual, SIMULATION.md, has at most `MANUAL_BYTES`. It must stay
+/// short, because everyone who replays a seed has to read it.
 fn manual() {
     let bytes = include_str!("../../SIMULATION.md").len();
     assert!(bytes <= MANUAL_BYTES, "SIMULATION.md has {bytes} bytes, more than {MANUAL_BYTES}");

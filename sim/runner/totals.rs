@@ -45,8 +45,8 @@ pub struct Totals {
     pub states: Map<u64, u32>,
     pub probes: BTreeMap<&'static str, u64>,
     pub failures: Vec<(Seed, Class)>,
-    /// Number of seeds that were the first to reach some protocol state. `derived` counts the
-    /// variants of such seeds that were run.
+    /// Number of seeds that reached a protocol state that no earlier seed had reached. Such seeds
+    /// are rerun with small random changes, and `derived` counts those reruns.
     pub novel: u64,
     pub derived: u64,
     /// The seeds that passed, excluding variants derived from other seeds.

@@ -1,9 +1,14 @@
 //! Checks applied entries and gRPC responses against the reference model.
 //!
-//! A gRPC response does not include its command's log index. The checker matches it to the first
-//! unclaimed entry that has the same command and outcome, and that follows everything acknowledged
-//! before the call began. Calls are checked in the order in which they end, so the first match is
-//! always a valid choice. The remaining checks are in `history`, as for the `members` tier.
+//! A gRPC response does not include its command's log index, so the checker has to find the entry.
+//! It takes the first entry that:
+//!
+//! - has the same command and outcome,
+//! - follows everything acknowledged before the call began, and
+//! - is not yet matched to another response.
+//!
+//! Calls are checked in the order in which they end, so the first such entry is always a valid
+//! choice. The remaining checks are in `history`, as for the `members` tier.
 
 use crate::checkers::call::{Answer, Call, CallId};
 use crate::checkers::history::History;
@@ -192,8 +197,8 @@ impl Checker {
         Ok(answer)
     }
 
-    /// Abandons a call whose response cannot be interpreted. This is reached only if the invariant
-    /// that would report the response is disabled.
+    /// Treats a call as timed out, because its response makes no sense. Such a response normally
+    /// ends the run with a violation, so this is reached only if that invariant is disabled.
     fn abandon_call(&mut self, id: CallId) -> Answer {
         self.history.abandon(id);
         Answer::Failed { error: ApiError::Timeout, never: false }
@@ -234,7 +239,8 @@ fn api_error(status: &Status) -> Option<ApiError> {
     errors::ALL.iter().find(is_it).cloned()
 }
 
-/// Returns whether the error guarantees that the command was not and will not be applied.
+/// Returns whether a command that failed with `error` is guaranteed never to be applied. These
+/// errors are all raised before the command is proposed.
 fn is_never(error: &ApiError) -> bool {
     use ApiError::*;
     matches!(

@@ -1,8 +1,9 @@
-//! Clients that send the `members` tier's workload over gRPC, with occasional administrative RPCs.
+//! Clients that send the random workload (`workload`) over gRPC, with occasional administrative
+//! RPCs.
 //!
 //! A client has one outstanding call, gives up after a timeout, and switches to another member when
-//! a call fails. It never learns the result of a call that it gave up on; the Raft log shows
-//! whether the call took effect.
+//! a call fails. It never learns the result of a call that it gave up on. The checker uses the Raft
+//! log to find out whether that call took effect.
 
 use super::checker::Response;
 use super::rpc::Channel;
@@ -151,8 +152,8 @@ pub async fn perform(channel: Channel, call: Call) -> Result<Response, Status> {
     })
 }
 
-/// Sends an administrative RPC, and checks its response separately from the history. Errors and
-/// timeouts are allowed.
+/// Sends an administrative RPC and checks its response directly, without adding the call to the
+/// linearizability history. Errors and timeouts are allowed.
 async fn admin_call(world: &Arc<World>, host: usize, channel: Channel, which: u64) -> Checked {
     let timeout = world.sleep_us(world.plan.timeout_us);
     match race(check_admin_call(world, host, channel, which), timeout).await {
@@ -262,9 +263,9 @@ async fn check_admin_call(
             let response = perform(channel, Call::Range(count)).await;
             if let Ok(Response::Range(response)) = response {
                 let revision = response.header.map_or(0, |header| header.revision);
-                // Check only that the revision is committed. It may be older than `before`, the
-                // newest revision when the call began, because no client may have seen that
-                // revision yet.
+                // Check only that the response's revision is committed. It need not reach `before`,
+                // the newest committed revision when the call began. Linearizability requires that
+                // only if some client had already seen `before`.
                 let now = lock(&world.checker).revision();
                 ensure!(
                     revision <= now,

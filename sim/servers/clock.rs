@@ -25,7 +25,8 @@ pub struct SimClock {
 }
 
 impl SimClock {
-    /// Creates the clock of the process with the given `number`.
+    /// Creates a process's clock. `number` identifies the process, and selects the clock's random
+    /// offset and drift.
     pub fn new(wheel: Arc<Wheel>, recorder: &Recorder, plan: &Plan, number: u64) -> SimClock {
         let mut rng = plan.stream(&format!("clock-{number}"));
         let offset = rng.below(10 * 24 * 3_600 * NANOS);

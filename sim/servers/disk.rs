@@ -1,10 +1,12 @@
 //! A process's view of its disk: a `MemDisk` that adds latency and rejects operations once the
 //! process is dead.
 //!
-//! An operation takes effect immediately, and its latency is added to a total. The task that
-//! performed it then sleeps for that total (see `process`), so a slow disk delays only its own
-//! member. If the power fails during an operation, the process is killed at once. Nothing that it
-//! does afterward, including its tasks' destructors, reaches the disk or the network.
+//! An operation takes effect immediately, but its latency is charged to the calling task. The task
+//! later sleeps for the sum of those charges (see `process`), so a slow disk delays only its own
+//! member.
+//!
+//! If the power fails during an operation, the process is killed at once. Nothing that the process
+//! does afterward, even in its tasks' destructors, reaches the disk or the network.
 
 use super::process::SimProcess;
 use quorate::kv::types::StorageError;
@@ -52,8 +54,9 @@ impl SimDisk {
         Ok(())
     }
 
-    /// Accounts for an operation that may have changed the disk: charges its latency, traces it,
-    /// and kills the process if the power has failed.
+    /// Must be called after each operation that may have changed the disk. Charges the operation's
+    /// latency to the process, adds the operation to the trace, and kills the process if the power
+    /// failed during it.
     fn done(&self, op: Op, path: &Path, bytes: usize) {
         let costs = &self.sim_process.costs;
         self.sim_process.charge_us(match op {

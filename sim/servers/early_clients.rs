@@ -25,8 +25,9 @@ enum Request {
     WatchFromNow,
 }
 
-/// Sends one request of each kind, without a token, to each keyspace that the member has served
-/// before.
+/// Sends requests to the member that has just started on `host`: a serializable range, a status, a
+/// lease list and a watch. They go to each keyspace that the member served before its restart, and
+/// carry no auth token.
 pub fn connect(world: &Arc<World>, host: usize) {
     for (keyspace, before) in world.with(host, |machine| machine.served.clone()) {
         use Request::*;

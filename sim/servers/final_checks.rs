@@ -51,8 +51,9 @@ impl FinalChecks {
     /// member, backoffs and a Raft snapshot.
     fn bound_us(&self) -> u64 {
         let plan = &self.world.plan;
-        // A half-open bulk stream is detected only after 30 s (`transport::dial`). A Raft snapshot
-        // that was using the stream is then fetched again.
+        // Allow 30 s more in runs with half-open connections. A member needs that long to detect a
+        // dead bulk stream (`transport::dial`), and only then restarts the Raft snapshot transfer
+        // that used it.
         let is_half_open = plan.faults.get(&Fault::HalfOpen) == Some(&true);
         let dead_bulk = if is_half_open { 30 * SECOND } else { 0 };
         plan.election_us() * 10 + plan.timeout_us * 2 + 15 * SECOND + dead_bulk
@@ -309,8 +310,9 @@ impl FinalChecks {
                 let model = checker.history.model(GroupId::ROOT);
                 let expected: Vec<i64> = model.lease_ttls().map(|(id, _)| id.0).collect();
                 let now = checker.revision();
-                // Compare only if nothing was committed during the calls. Otherwise, as when a
-                // lease expires, the responses may be older than the model.
+                // Compare the responses with the model only if nothing was committed during the
+                // calls. A commit, such as a lease's expiry, could leave the responses older than
+                // the model.
                 let still = is_caught_up && checker.committed() == before;
                 if let Ok(leases) = leases
                     && still

@@ -89,7 +89,8 @@ impl World {
             machine.end = Some((role, format!("{end:?}")));
             (machine.disk.clone(), machine.armed_disk_fault, machine.stopping)
         });
-        // A process exit loses no data, except what a failed sync has dropped.
+        // Unlike a power failure, a process exit keeps unsynced writes. Only writes that a failed
+        // sync has dropped are lost.
         disk.clear_faults();
         disk.kill_process();
         let expected = match (&end, role) {
@@ -129,7 +130,8 @@ enum End {
     Member(ExitReason),
 }
 
-/// Runs one server process from start to exit, as the CLI's `server::serve` does.
+/// Runs one server process from start to exit. This is the simulator's version of `server::serve`
+/// in the CLI crate.
 async fn run(world: &Weak<World>, host: usize, number: u64, role: Role, io: Io) -> End {
     let Some((config, plan)) = world.upgrade().map(|w| {
         let config = flags(&w.plan, host, role, w.with(host, |machine| machine.flags.clone()));

@@ -1,16 +1,16 @@
-//! The `servers` tier (tier 2), which runs all of a member except its sockets: the async runtime,
-//! the peer connections with their handshake, dialing and framing, and the gRPC services. It uses
-//! madsim's executor and virtual time, with the simulator's own network, disk, clock and
-//! randomness.
+//! The `servers` tier (tier 2), which runs whole server processes and replaces only their sockets.
+//! It covers the async runtime, the gRPC services, and the peer connections with their handshake,
+//! dialing and framing. It uses madsim's executor and virtual time, with the simulator's own
+//! network, disk, clock and randomness.
 //!
-//! The `members` tier covers consensus and storage. This tier tests the code around the synchronous
-//! core, looking for work that is lost, duplicated or forgotten between tasks, streams and
-//! services. It reuses the `members` tier's checkers where possible: it observes the Raft log as
-//! members apply it, and compares every response with the reference model.
+//! The `members` tier already covers consensus and storage. This tier tests the code around them,
+//! looking for work that is lost, duplicated or forgotten between tasks, streams and services. It
+//! reuses the `members` tier's checkers where possible: it observes the Raft log as members apply
+//! it, and compares every response with the reference model.
 //!
 //! Start with `world` (machines and processes), `net` and `process`, then read `checker` and
-//! `nemesis`. Half of the seeds continue with `operator`, which backs up, loses and restores a
-//! second cluster.
+//! `nemesis`. Half of the seeds then run `operator`, which backs up, loses and restores a second
+//! cluster.
 
 mod checker;
 mod clients;

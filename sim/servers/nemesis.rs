@@ -66,7 +66,7 @@ pub async fn run(world: Arc<World>) {
 struct Draw {
     what: u64,
     host: usize,
-    /// Offset that is added to `host` to choose a second machine, for faults that involve two.
+    /// For faults that involve two machines, the second is `(host + other) % members`.
     other: usize,
     number: u64,
     for_us: u64,
@@ -125,8 +125,8 @@ fn inject_fault(world: &Arc<World>, fault: Fault, draw: Draw) {
         Fault::Stranger => {
             let world = world.clone();
             madsim::task::spawn(async move {
-                // Ignore whether the member closes the connection in time, because links may be cut
-                // and processes paused.
+                // Do not check that the member closes the connection in time. Other faults may cut
+                // the link or pause the member meanwhile.
                 unknown_peer::call(
                     &world,
                     other,
@@ -171,8 +171,8 @@ fn transfer(world: &Arc<World>, to: usize) {
     });
 }
 
-/// Injects a fault that takes over a machine. The machine is marked `busy` until its real member
-/// runs again.
+/// Injects a fault that stops or replaces the member on one machine. The machine is marked `busy`
+/// until its real member runs again, which keeps other such faults off it.
 fn inject_on_machine(world: &Arc<World>, fault: Fault, draw: Draw) {
     let host = draw.host;
     if world.node(host).is_none() || world.with(host, |machine| machine.busy) {
@@ -344,8 +344,8 @@ fn has_leader(world: &World, host: usize) -> bool {
 
 /// Restarts the member on an empty disk for a while, and then restores the original disk.
 ///
-/// The wiped member must be refused and exit, and must receive no Raft messages. It accepts any
-/// peer that dials it, so the peers have to detect the wipe.
+/// The peers must refuse the wiped member and send it no Raft messages, and it must then exit. Only
+/// the peers can detect the wipe, because a member with an empty disk accepts any handshake.
 async fn wipe(world: &Arc<World>, draw: Draw) {
     let host = draw.host;
     world.kill(host, true);

@@ -39,8 +39,8 @@ struct Link {
 
 #[derive(Default)]
 struct Host {
-    /// Whether the machine has power. Only then does it answer with a reset on behalf of a dead
-    /// process.
+    /// Whether the machine has power. A machine with power answers data for a dead process with a
+    /// connection reset. One without power does not answer at all.
     up: bool,
     /// Whether the machine's processes have stopped reading from their streams.
     deaf: bool,
@@ -127,7 +127,8 @@ impl State {
     fn is_open(&self, from: usize, to: usize) -> bool {
         self.cut(from, to).is_none()
     }
-    /// Uses the random number `draw` to pick a stream that is open at both ends.
+    /// Returns a random stream that is open at both ends, if there is one. `draw` is the random
+    /// number that selects it.
     fn pick(&mut self, draw: u64) -> Option<&mut Stream> {
         let used = |s: &Stream| !s.lost && s.ends.iter().all(|e| e.reading && e.writing);
         let count = self.streams.values().filter(|s| used(s)).count() as u64;
@@ -250,8 +251,8 @@ impl Fabric {
         }
     }
 
-    /// Closes a dead process's listeners and streams. The peers get a FIN, unless the machine also
-    /// lost `power`.
+    /// Closes a dead process's listeners and streams. The peers get a FIN, unless `power` is true,
+    /// which means that the machine has lost power.
     pub fn process_gone(&self, host: usize, pid: u64, power: bool) {
         let now = self.wheel.now();
         let mut state = self.state();
@@ -311,7 +312,8 @@ impl Fabric {
         true
     }
 
-    /// Black-holes a random stream. Returns false if there is no open stream.
+    /// Makes a random stream silently drop all data, without notifying either end. Returns false if
+    /// there is no open stream.
     pub fn black_hole(&self, draw: u64) -> bool {
         let mut state = self.state();
         let Some(stream) = state.pick(draw) else { return false };
@@ -323,7 +325,8 @@ impl Fabric {
 /// The result of a non-blocking read or write.
 enum Attempt<T> {
     Done(io::Result<T>),
-    /// Retry at this time in virtual nanoseconds, or earlier if the pipe is notified.
+    /// The operation would block. Retry it at this virtual time in nanoseconds, or earlier if the
+    /// pipe's state changes.
     Wait(u64),
 }
 
@@ -460,7 +463,8 @@ impl Fabric {
             pipe.readable.notify_one();
         } else {
             stream.ends[side].reading = false;
-            // Wake a writer that is blocked on the window, so that its next write is refused.
+            // The peer may be blocked in a write because the send window is full. Wake it, so that
+            // the write fails instead of waiting for a reader that is gone.
             stream.pipes[1 - side].writable.notify_one();
         }
         if stream.ends.iter().all(|end| !end.reading && !end.writing) {

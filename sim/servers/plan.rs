@@ -48,8 +48,9 @@ pub fn plan(seed: &Seed) -> Plan {
     let mut plan = Plan::of(seed);
     let mut rng = seed.stream("plan-servers");
     plan.groups = 1;
-    // Programs, lease queries, alarms and auth changes are left to the `members` tier. Clients here
-    // have one outstanding call, and remember only its response.
+    // Disable multi-call programs, lease queries, alarms and auth changes, which the `members` tier
+    // tests. This tier's clients are too simple for them: they send one call at a time and remember
+    // only its response.
     for kind in [OpKind::Program, OpKind::Alarm, OpKind::LeaseTtl, OpKind::Leases, OpKind::Users] {
         plan.ops.insert(kind, 0);
     }
@@ -60,7 +61,8 @@ pub fn plan(seed: &Seed) -> Plan {
     plan.chaos_us = rng.between(6, 16) * SECOND;
     plan.think_us = plan.think_us.max(5 * MS);
     plan.fault_gap_us = plan.tick_us * rng.between(4, 30);
-    // Enable a few faults, half of them, or none. `swarm` explains why.
+    // Enable no faults, a sixth of them or half of them. Varying the number keeps the runs from all
+    // looking alike (see `swarm`).
     let few = rng.chance(1, 3);
     let is_fault_free = rng.chance(1, 24);
     plan.faults = BTreeMap::new();

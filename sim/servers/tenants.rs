@@ -41,10 +41,11 @@ pub const TENANTS: u64 = 2;
 const COUNT: &str = "count";
 const KEYS: usize = 4;
 const ROOT: &str = "root";
-/// The rate limit in the flood test. It is imposed either directly or through an equivalent limit
-/// on bytes.
+/// The keyspace rate limit that `flood` tests. It is set either as a limit on requests, or as a
+/// limit on bytes per second that admits this many requests.
 const REQUESTS_PER_SECOND: u64 = 20;
-/// A key that never exists. Deleting it counts against the byte limit and changes nothing.
+/// A long key that is never written. A request to delete it changes nothing, but uses up part of
+/// the keyspace's limit on bytes per second.
 const LONG_KEY: &[u8] = &[b'k'; 1_000];
 
 /// A key, its value and its mod revision.
@@ -377,7 +378,8 @@ impl Tenant {
             self.retry_in_keyspace("watches twice", (), watch_twice).await,
         )?;
         self.write().await?;
-        // Lift the watcher limit, because closed watchers may still count against it for a while.
+        // Lift the limit on watchers before the next tests. The watchers that were just closed may
+        // still count against it for a while.
         let limits = Some(own::KeyspaceLimits { watchers: Some(0), ..Default::default() });
         let change =
             own::KeyspaceChangeRequest { limits, quota_bytes: Some(1), ..Default::default() };
@@ -410,9 +412,10 @@ impl Tenant {
         }
     }
 
-    /// Floods one member far beyond the keyspace's rate limit, and checks that the member throttles
-    /// the flood but not `neighbour`. The limit is on requests, bytes read or bytes written. Runs
-    /// in the fault-free phase.
+    /// Tests the keyspace's rate limit, which is set on requests, bytes read or bytes written.
+    /// Sends one member far more requests than the limit allows, and checks that the member
+    /// throttles them. The keyspace of the tenant `neighbour` must not be throttled. Runs in the
+    /// fault-free phase.
     pub async fn flood(&self, neighbour: &Tenant) -> Checked {
         let held = self.content(self.revision());
         let held_bytes = held.iter().map(|(key, value, _)| key.len() + value.len()).sum();
@@ -489,11 +492,12 @@ fn check_limited(name: &str, what: &str, was_taken: bool) -> Checked {
     Ok(())
 }
 
-/// Checks a flood in which `served` requests succeeded within `took_us`, and the neighbour's
-/// request finished after `neighbour_us`.
+/// Checks the result of flooding a rate-limited keyspace, in which `served` requests succeeded
+/// within `took_us`. `neighbour_us` is the time until a concurrent request to another keyspace
+/// succeeded, which must be well before the flood ended.
 fn check_rate_limit(served: u64, took_us: u64, neighbour_us: Option<u64>) -> Checked {
-    // Allow for a burst worth 0.1 s of requests, and 25 % more in case the member's clock runs
-    // fast.
+    // The most requests that the rate limit may admit. Add 25 % to the elapsed time in case the
+    // member's clock runs fast, and 0.1 s for the burst that the limiter allows.
     let most = (took_us + took_us / 4 + SECOND / 10) * REQUESTS_PER_SECOND / SECOND + 1;
     ensure!(
         (1..=most).contains(&served) && neighbour_us.is_some_and(|us| us < took_us * 3 / 4),

@@ -83,8 +83,9 @@ fn bad_greeting(kind: u64, rng: &mut Prng) -> Bytes {
     out.freeze()
 }
 
-/// Sends a bad greeting from machine `from` to the member on `to`. Returns false if the connection
-/// is still open after `CLOSE_TIMEOUT_US`.
+/// Connects from machine `from` to the member on machine `to`, and sends an invalid handshake of
+/// the given `kind`. `word` seeds its random bytes. Returns false if the member has not closed the
+/// connection after `CLOSE_TIMEOUT_US`.
 pub async fn call(world: &Arc<World>, from: usize, to: usize, kind: u64, word: u64) -> bool {
     let number = world.process_count.fetch_add(1, Ordering::Relaxed) + 1;
     let node = Handle::current().create_node().name(format!("stranger-{number}")).build();

@@ -79,7 +79,8 @@ impl Watcher {
         let mut rng = world.plan.stream(&format!("watcher-moves-{number}"));
         let delays = world.plan.stream(&format!("watcher-line-{number}"));
         let delays = Arc::new(Mutex::new(delays));
-        // In the self-test for `watch-silent`, the watchers never connect, so that the check fails.
+        // The self-test of the `watch-silent` invariant skips this loop. The watchers then receive
+        // nothing, which the final checks must report.
         while !world.recorder.is_broken() && !is_corrupted("watch-silent") {
             let host = rng.below(world.plan.members as u64) as usize;
             *lock(&self.host) = host;
@@ -268,9 +269,11 @@ impl Watcher {
         Ok(true)
     }
 
-    /// Returns the changes that the watcher must receive in revisions `(after, to]`. At a compact
-    /// revision only the last change of each key is sure to survive, and `thinned` omits the
-    /// others.
+    /// Returns the changes that the watcher must receive in revisions `(after, to]`.
+    ///
+    /// A revision may change one key several times. After a compaction at exactly that revision,
+    /// only the last of those changes is sure to survive. If `thinned` is set, the earlier ones are
+    /// omitted.
     fn expected(&self, model: &Model, after: i64, to: i64, thinned: bool) -> Vec<Change> {
         let wanted = |c: &Change| if c.kv.is_some() { !self.no_put } else { !self.no_delete };
         let changes = model.changes(&self.range, after, to);

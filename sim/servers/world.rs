@@ -21,7 +21,7 @@ use std::sync::{Arc, Mutex};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Member,
-    /// A process with the member's flags and an empty disk.
+    /// The machine's own member, restarted with its usual flags but on an empty disk.
     Wiped,
     /// A member of another cluster, at this member's address.
     Foreign,

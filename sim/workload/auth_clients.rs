@@ -1,11 +1,14 @@
 //! Client identities and credentials, for seeds that enable auth.
 //!
-//! Client 0 is the operator, which authenticates as root by certificate. In each group it creates
-//! users and roles and enables auth. It starts over if another client undoes a step, and may
-//! disable auth for a while. Programs, lease keepers, and the calls that must succeed after fault
-//! injection also run as root. The other clients authenticate with a simple token, a signed token
-//! or a certificate. Like etcd's client, they request a new token if theirs is unknown or has an
-//! old auth revision.
+//! Client 0 is the *operator*, which authenticates as root by certificate. In each group it creates
+//! users and roles and then enables auth. It repeats this setup if another client deletes part of
+//! it, and it may disable auth for a while.
+//!
+//! Root also makes the calls of multi-call programs (`programs`) and of lease keepers
+//! (`lease_holders`), and the calls that must succeed after fault injection.
+//!
+//! The other clients authenticate with a simple token, a signed token or a certificate. Like etcd's
+//! client, they request a new token if theirs is unknown or has an old auth revision.
 
 use super::programs::PROGRAM_LEASES;
 use super::{Client, LATE_CALLS, LEASES_EACH, LEASES_MAX};
@@ -234,9 +237,9 @@ impl Client {
         known.drain(..known.len().saturating_sub(LEASES_MAX));
     }
 
-    /// Generates a random change to users and roles, for runs that enable auth. It never disables
-    /// auth, which is left to the operator. After fault injection ends it changes nothing, so that
-    /// the final checks' calls are not rejected.
+    /// Generates a random change to users and roles, for runs that enable auth. The command never
+    /// disables auth, which only the operator (client 0) does. After fault injection ends, the
+    /// command changes nothing, so that the calls of the final checks keep their permissions.
     pub(super) fn auth_change(&mut self, plan: &Plan) -> AuthCommand {
         let name = |name: &str| name.to_owned();
         let user = match self.rng.below(9) {

@@ -1,8 +1,9 @@
-//! Keepers: clients that send each keepalive at about the time when the lease would expire.
+//! Lease keepers: clients that send each keepalive at about the time when the lease would expire.
 //!
-//! Lease bugs appear at that moment: a keepalive races with the revoke, an old leader expires a
-//! lease that its successor has renewed, or a new leader has missed a renewal. A keeper therefore
-//! holds a few short leases, lets some expire, and retries immediately if it gets no response.
+//! Lease bugs appear at that moment. A keepalive may race with the revoke, an old leader may expire
+//! a lease that its successor has renewed, or a new leader may have missed a renewal. To reach that
+//! moment often, a keeper holds a few short leases and lets some of them expire. It retries
+//! immediately if it gets no response.
 
 use super::{Client, LEASES_EACH};
 use crate::checkers::call::{Answer, Call};

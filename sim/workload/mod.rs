@@ -1,9 +1,11 @@
 //! Simulated clients, which generate the requests.
 //!
-//! Each client has one outstanding call, or several in seeds that use pipelining. It has its own
-//! random stream and writes unique values. It uses one member until a call fails, and then tries
-//! another. Most requests go to a few hot keys, so that calls race. The rest are spread over a
-//! larger set of cold keys, which the final checks read back.
+//! Each client has one outstanding call, or several in seeds that use pipelining. A client has its
+//! own random stream and never writes the same value twice. It uses one member until a call fails,
+//! and then tries another.
+//!
+//! Most requests go to a few *hot* keys, so that calls race. The rest are spread over a larger set
+//! of *cold* keys, which the final checks read back.
 
 mod auth_clients;
 mod lease_holders;
@@ -63,9 +65,9 @@ pub struct Client {
     calls: u64,
     late_calls: u64,
     rng: Prng,
-    /// The number of the current call. `values` counts the values generated for that call. Every
-    /// generated value includes both numbers, which makes it unique and independent of earlier
-    /// calls.
+    /// The sequence number of the current call. Each value that the client writes contains this
+    /// number and `values`, a counter that restarts with each call. Values are therefore unique,
+    /// and do not depend on earlier calls.
     nth: u64,
     values: u64,
     memory: BTreeMap<GroupId, Memory>,
@@ -75,8 +77,8 @@ pub struct Client {
     pub waits: bool,
     /// A failed call to retry.
     retry: Option<(GroupId, Call)>,
-    /// The last call and its group, if the call is to be repeated in each later group
-    /// (`Plan::in_step`).
+    /// A call that is still to be repeated in the remaining groups, and the group that got it last.
+    /// Used only in runs that send every call to all groups (`Plan::in_step`).
     fan_out: Option<(GroupId, Call)>,
     running: Option<Running>,
     keeper: Option<Keeper>,
@@ -111,11 +113,11 @@ impl Client {
         }
     }
 
-    /// Advances to the next call, and returns its number and random seed.
+    /// Reseeds the client's random generator for its next call. Returns the call's sequence number
+    /// and the new seed, which is derived from that number.
     ///
-    /// The client's random generator is reseeded for each call, from the call's number. When a
-    /// recorded run is replayed, `replayed` gives the number and the seed. Calls made after fault
-    /// injection has ended (`acting` is false) are numbered separately.
+    /// In the replay of a recorded run, `replayed` supplies both. `acting` is false once fault
+    /// injection has ended, and calls made from then on have a separate range of numbers.
     pub fn reseed_for_next(&mut self, replayed: Option<(u64, u64)>, acting: bool) -> (u64, u64) {
         let place = if acting { &mut self.calls } else { &mut self.late_calls };
         *place += 1;
@@ -133,7 +135,8 @@ impl Client {
 
     /// Returns a random pause between two calls.
     pub fn think_us(&mut self, plan: &Plan) -> u64 {
-        // An occasional long pause lets the client return with stale knowledge.
+        // Occasionally pause for a long time, so that the client's next calls use outdated
+        // revisions and leases.
         if self.rng.chance(1, 300) {
             return 3 * crate::plan::SECOND;
         }
@@ -165,10 +168,11 @@ impl Client {
             return call;
         }
         let drawn = groups[self.rng.below(groups.len() as u64) as usize];
-        // A call that is repeated in every group starts with the first group.
+        // With `in_step`, each call is sent to all groups in order, so start with the first group.
         let drawn = if plan.in_step { groups[0] } else { drawn };
-        // An auth call uses the randomly drawn group even when a recorded run is replayed. The
-        // recorded group may belong to a different kind of call, such as a retry.
+        // Send an auth call to `drawn`, even in the replay of a recorded run. The recording may
+        // have had another kind of call here, such as a retry, so its group may not suit an auth
+        // call.
         if let Some(call) = self.auth_call(plan, drawn) {
             return (drawn, call);
         }
@@ -220,7 +224,8 @@ impl Client {
             }
             OpKind::DeleteRange => {
                 let mut range = self.range(plan);
-                // Do not delete the keys that `programs` uses, which sort before "b".
+                // Start a range from the beginning of the keyspace at "b" instead. This spares the
+                // keys of the client programs (`programs`), which sort before "b".
                 if range.key.as_ref() == [0] {
                     range.key = Bytes::from_static(b"b");
                 }

@@ -100,8 +100,8 @@ impl ProgramChecker {
 
     fn updated(&mut self, client: u64, group: GroupId, key: &Bytes, seen: i64) -> Checked {
         self.updated += 1;
-        // `seen` is 0 if the key was missing. Several clients may replace that state, because the
-        // key can be deleted and created again.
+        // `seen` is the mod revision that the update replaced, or 0 if the key was missing. Several
+        // updates may replace revision 0, because the key can be deleted and created again.
         if seen == 0 {
             return Ok(());
         }
@@ -278,7 +278,8 @@ impl Client {
             }
             _ => None,
         };
-        // The key's current state, if the response includes a read of it, as a failed txn's does.
+        // The key-value pair that the response read, if it read the key. A range request does, and
+        // so does a txn whose compare failed.
         let current = match answer {
             Answer::Wrote { reply: Ok(Reply::Txn(txn)), .. } => match txn.replies.first() {
                 Some(ReplyOp::Range { reply, .. }) => Some(reply.kvs.first()),
@@ -314,7 +315,8 @@ impl Client {
                 }
                 None => Program::Acquire { lock, lease },
             },
-            // The client may hold the lock without knowing, so it starts again with a new lease.
+            // The attempt got no usable response, so the client may hold the lock without knowing
+            // it. Start again with a new lease.
             (Program::Acquire { lock, .. }, _) => Program::Grant { lock },
             (Program::Hold { lock, lease, fence }, Answer::KeptAlive { ttl_seconds }) => {
                 if *ttl_seconds > 0 {
@@ -374,8 +376,8 @@ pub fn self_check() {
     control("mutual-exclusion", |corrupt| {
         let mut promises = ProgramChecker::default();
         promises.guarded(g, &lock, 20, 13)?;
-        // A write with a lower fencing revision is valid if it committed earlier, even though it is
-        // reported later.
+        // This write is reported second, with a lower fencing revision (12) than the first (13).
+        // That is valid, because it committed first (at revision 15, before 20).
         promises.guarded(g, &lock, 15, 12)?;
         promises.guarded(g, &lock, 30, if corrupt { 12 } else { 13 })
     });

@@ -187,8 +187,9 @@ impl Client {
         ops
     }
 
-    /// Picks the revision for a range inside a txn: the newest one seen, one that this or another
-    /// txn is about to create, an old one that may be compacted, or one that is never reached.
+    /// Picks the revision at which a range inside a txn reads. `newest` is the newest revision that
+    /// the client has seen. The result is `newest`, a slightly later revision, an old one that may
+    /// be compacted, or one too high to be reached.
     fn revision_in_txn(&mut self, newest: i64) -> i64 {
         match self.rng.below(8) {
             0 | 1 => newest,

@@ -33,11 +33,12 @@ enum AuthOutcome {
     NotYet,
 }
 
-/// Returns the permission that a call needs before it reaches the core. Reads are checked when they
-/// are served.
+/// Returns the permission that a call needs before it reaches the core. Reads need none yet,
+/// because they are checked when they are served.
 ///
-/// The access level of an RPC comes from the server's `rpc_table`. The first arms stand in for the
-/// checks that the services make themselves, which depend on the request.
+/// For most calls, the permission comes from the server's `rpc_table`. For alarms and for calls on
+/// a lease, it depends on the request. The gRPC services check those themselves, and this function
+/// imitates them.
 fn required_permission(call: CallId, what: &Call) -> RequiredPermission {
     match what {
         Call::Write(Command::Alarm(alarm)) => match alarm.action {
@@ -129,8 +130,8 @@ pub(super) fn always_reaches_core(credential: &Credential, what: &Call) -> bool 
 }
 
 impl Live {
-    /// Checks that `caller` has the permission `demand` in this member's applied state. Calls the
-    /// same checks of the product as the gRPC services do.
+    /// Checks that `caller` has the permission `demand` in this member's applied state. It uses the
+    /// product's own permission checks, as the gRPC services do.
     fn permits(
         &self,
         group: GroupId,
@@ -252,8 +253,9 @@ impl World {
         };
         let demand = required_permission(call, what);
         if matches!(demand, RequiredPermission::Lease(..)) && self.is_auth_enabled(m, group) {
-            // The permission depends on the lease's keys, and this member may not have applied the
-            // latest one. Wait for a read barrier (ReadIndex) before checking.
+            // The permission depends on which keys are attached to the lease, and this member may
+            // not have applied the latest attachment. Wait for a read barrier (ReadIndex) before
+            // checking.
             if !waited {
                 let held = Held { group, what: what.clone(), step: Step::Authorize(by) };
                 self.slots[m].reads.insert(call, held);
@@ -310,8 +312,8 @@ impl World {
             && self.live(m).auth(group).is_some_and(|auth| auth.is_enabled())
     }
 
-    /// Checks `demand` on member `m`, and compares the result with the model at the member's
-    /// applied index.
+    /// Returns member `m`'s decision on whether `caller` has the permission `demand`. Reports a
+    /// violation if the reference model decides differently at the member's applied index.
     pub(super) fn permits(
         &mut self,
         m: usize,

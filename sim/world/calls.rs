@@ -50,8 +50,8 @@ impl World {
         if let Some((group, call)) = self.next_call(c) {
             self.clients[c].before_send(group, &call, &mut self.checkers.promises);
             self.start_call(c, group, call);
-            // Give each further call its own event, so that replaying a recorded run produces the
-            // same events.
+            // If the client may have more calls outstanding, schedule the next as a separate event.
+            // A replay starts one call per event, and must produce the same events as this run.
             if self.clients[c].open.len() < self.plan.pipeline {
                 self.think_and_call(c);
             } else {
@@ -84,7 +84,8 @@ impl World {
         self.clients[c].open.insert(id, open);
         let due = self.service.began_us + self.plan.election_us() * 9;
         let in_time = self.now_us + self.plan.timeout_us < self.service.ends_us;
-        // Calls that auth may reject do not count toward the liveness check.
+        // A call that may be rejected for lack of permission says nothing about availability, so
+        // the liveness check ignores it.
         let let_in = !self.plan.auth.on || always_reaches_core(&by, &what);
         let asks = let_in && !what.is_serializable();
         if self.service.phase.is_some() && self.now_us >= due && in_time && asks {
@@ -244,8 +245,9 @@ impl World {
         Ok(())
     }
 
-    /// Records that a liveness check's test write was committed (`news.0`) or answered (`news.1`).
-    /// The group counts as accepting writes once both have happened.
+    /// Records the progress of a test write of the liveness check. `value` identifies the write,
+    /// and `news` is (has committed, was answered). The group counts as accepting writes once both
+    /// have been reported.
     pub(super) fn record_probe(&mut self, group: GroupId, value: &Bytes, news: (bool, bool)) {
         let Some(probe) = self.service.probes.get_mut(&(group, value.clone())) else { return };
         *probe = (probe.0 | news.0, probe.1 | news.1);
@@ -260,7 +262,8 @@ impl World {
         self.checkers.history.abandon(call);
         self.clients[c].try_again(open.group, &open.call);
         let m = open.member;
-        // With several open calls, only the first failure moves the client to another member.
+        // Switch members only if the client still uses the one that failed. Another of its
+        // outstanding calls may already have made it switch.
         if self.clients[c].member == m {
             self.switch_member(c);
         }

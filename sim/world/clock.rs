@@ -89,7 +89,8 @@ impl World {
     }
 }
 
-/// Returns the clock drift fault that this run's statistics count drift under.
+/// Returns which of the two clock drift faults, normal or wide, this run's fault statistics should
+/// name.
 pub fn drift_fault(plan: &Plan) -> Fault {
     if plan.on(Fault::ClockDriftWide) { Fault::ClockDriftWide } else { Fault::ClockDrift }
 }

@@ -91,8 +91,8 @@ impl World {
         }
     }
 
-    /// After a power failure has interrupted a start, may schedule another for the next start,
-    /// while the member cleans up.
+    /// Call this after a power failure has interrupted a member's start. It may arm a second power
+    /// failure for the next start, which has to clean up after the first.
     pub(super) fn maybe_crash_next_start(&mut self, m: usize) {
         let in_fault_phase = self.service.phase.is_none() && self.now_us < self.plan.chaos_us;
         if in_fault_phase && self.chaos.details.chance(1, 2) {
@@ -103,16 +103,19 @@ impl World {
         }
     }
 
-    /// Encodes the active faults for coverage.
+    /// Returns a bit mask of the currently active faults. It is part of the abstract state that
+    /// `coverage` collects.
     pub(super) fn fault_bits(&self) -> u64 {
         let phase = self.service.phase.map_or(0, |p| 1 + p as u64);
         let paused = self.slots.iter().filter(|s| s.paused_until_us > self.now_us).count().min(1);
         self.net.fault_bits(self.slots.len()) | phase << 4 | (paused as u64) << 8
     }
 
-    /// Crashes the disk at the crash point that was requested for this run. `Point::mode` selects
-    /// which unsynced writes survive. Also ends fault injection within a second, because the
-    /// restart and the final checks will show any harm from the crash.
+    /// Cuts the power to the disk of member `m`, at the crash point that was requested for this
+    /// run. `Point::mode` selects which unsynced writes survive.
+    ///
+    /// Fault injection then ends within a second. More faults are unnecessary, because the restart
+    /// and the final checks will reveal any harm from this crash.
     pub fn crash_at_point(&mut self, m: usize) {
         let Some(point) = self.decisions.point.take() else { return };
         self.slots[m].armed_disk_fault = None;

@@ -96,7 +96,8 @@ impl World {
         if let Some(idle_period_us) =
             plan.idle_period_us().filter(|_| self.chaos.is_on && self.service.phase.is_none())
         {
-            // Leave the even and the odd groups idle in turn, so that faults hit quiescent groups.
+            // Alternate between sending no calls to the even and to the odd non-root groups. The
+            // idle groups quiesce, so that faults also hit quiescent groups.
             let turn = self.now_us / idle_period_us;
             groups.retain(|group| *group == GroupId::ROOT || (group.0 + turn).is_multiple_of(2));
         }

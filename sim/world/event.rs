@@ -31,7 +31,7 @@ pub struct Envelope {
     pub sent_by: Process,
 }
 
-/// Events between a watcher and its member.
+/// Events of a watch stream between a simulated watch client and a member.
 #[derive(Debug)]
 pub enum Watching {
     Think {
@@ -140,8 +140,8 @@ pub enum Event {
     Restart {
         m: usize,
     },
-    /// The operator takes the next step of an upgrade. `refused` names a member that was refused as
-    /// too old.
+    /// The operator takes the next step of a rolling upgrade. If `refused` is set, the peers have
+    /// refused that member because its release is too old, and the step upgrades it.
     Upgrade {
         refused: Option<usize>,
     },
@@ -158,8 +158,9 @@ impl Event {
         u8::from(!matches!(self, Event::Nemesis))
     }
 
-    /// Returns the event's code for the trace, and the process, if any, that must still be running
-    /// for it to happen.
+    /// Returns the number that identifies this kind of event in the trace. If the event belongs to
+    /// one process, also returns that member and process. The event is dropped if that process has
+    /// ended.
     pub(super) fn code_and_process(&self) -> (u64, Option<(usize, Process)>) {
         match self {
             Event::Tick { m, p } => (1, Some((*m, *p))),
@@ -191,7 +192,8 @@ impl Event {
         }
     }
 
-    /// Returns whether the event needs the core, which is blocked while its WAL syncs.
+    /// Returns whether the member's core handles this event. Such an event has to wait while a
+    /// stalled WAL sync blocks the core.
     pub(super) fn needs_core(&self) -> bool {
         match self {
             Event::Tick { .. }

@@ -14,14 +14,16 @@ const IDLE_MS_MAX: u64 = 1_000;
 
 impl World {
     pub fn check_idle_cluster(&mut self) -> Checked {
-        // A rolling restart may continue after the fault phase.
+        // A rolling restart that began in the fault phase may still be stopping members. Wait for
+        // those stops.
         let last_stop = self.now_us + 2 * self.plan.election_us() * self.slots.len() as u64;
         self.run_to(last_stop, |world| {
             !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
         })?;
         // Allow time for an election, in case the leader has just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
-        // Split votes last longer when every remaining member is needed and pre-vote is off.
+        // Wait until every group has a leader. This can take several rounds of split votes, if
+        // pre-vote is off and the quorum needs every remaining member.
         let is_led = |world: &World| world.groups().iter().all(|g| world.leader_of(*g).is_some());
         self.run_to(self.now_us + self.bound_us(), is_led)?;
         // Count the members' stops, because one may still occur in the idle period: at a requested
@@ -173,8 +175,8 @@ impl World {
                 "member {m} is idle, but has not checkpointed {unsaved} applied entries"
             ));
         }
-        // The store file is shrunk at the end of a checkpoint, so check its size only if nothing
-        // has changed since the last one.
+        // A member shrinks its store file at the end of a checkpoint. So expect a small file only
+        // if nothing has been applied since the last checkpoint.
         if unsaved == 0 && applier.is_too_long() {
             return Some(format!(
                 "member {m} is idle, but has not shrunk its store file: {:?}",

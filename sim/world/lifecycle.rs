@@ -30,7 +30,8 @@ use quorate_raft::{Note, Role};
 use quorate_storage::wal::Record;
 use std::collections::BTreeMap;
 
-/// Interval of watch maintenance, as in production. It serves the watchers that no event wakes.
+/// Interval between two runs of a member's watch maintenance, the same as in production.
+/// Maintenance serves the watchers that would otherwise wait for a new event to wake them.
 pub const UPKEEP_US: u64 = 100 * MS;
 
 /// Maximum duration of one apply step in a fault-free phase.
@@ -90,7 +91,7 @@ impl World {
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
         let (node, wiped) = (slot.node, slot.wiped);
-        // Count the member as damaged even if it has not read the damaged bytes yet.
+        // True if disk damage was injected, even if the member has not read the damaged bytes yet.
         let damaged = slot.damaged.is_some();
         slot.live = Some(live);
         slot.condition = Condition::Up;
@@ -115,7 +116,8 @@ impl World {
         let found = found.logs;
         for (group, log) in &found {
             let Some(raft_state) = self.live(m).raft_state(*group) else { continue };
-            // A sole voter campaigns immediately, so its own vote may not be on disk yet.
+            // The term and vote in memory must equal those on disk. The exception is a sole voter,
+            // which starts an election at once and may not have synced its own vote yet.
             let alone = raft_state.conf.voters == [node] && !raft_state.conf.is_joint();
             let campaigns =
                 alone && (raft_state.term, raft_state.vote) == (log.hard.term.next(), node);
@@ -178,8 +180,9 @@ impl World {
         }
     }
 
-    /// Passes one action to the core. Its effects are performed when the iteration ends:
-    /// immediately, or `turn_us` later together with those of other actions.
+    /// Passes one action to the core of member `m`. The resulting effects are performed when the
+    /// core's loop iteration ends. If `Plan::turn_us` is 0 it ends at once, and otherwise it
+    /// collects further actions for that long.
     pub fn act(&mut self, m: usize, action: Action) -> Checked {
         let turn_us = self.plan.turn_us;
         let now_ms = self.slots[m].now_ms(self.now_us);
@@ -207,7 +210,8 @@ impl World {
         self.perform(m, effects)
     }
 
-    /// Checks a member's replicas: those in `stepped`, or all of them if it is `None`.
+    /// Checks the invariants of member `m` and of its replicas. `stepped` limits the check to the
+    /// groups that the core has just stepped, and `None` checks all groups.
     fn inspect(&mut self, m: usize, stepped: Option<&BTreeMap<GroupId, Stepped>>) -> Checked {
         self.trace_state(m);
         let slot = &self.slots[m];
@@ -303,7 +307,7 @@ impl World {
             _ => {}
         }
         let outside = match effect {
-            // The core receives the action after a short delay.
+            // An effect addressed to the core reaches it as an action, after a short delay.
             Effect::Core(action) => {
                 self.deliver(m, action);
                 None
@@ -363,8 +367,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks that a response is not sent too early. A write must first be published to the
-    /// watchers. An alarm or a change to the root group's state must first be handled by the core.
+    /// Checks that a member does not answer a write before the write's consequences are visible.
+    /// The write's events must have been published to the watchers. If it changes an alarm or the
+    /// root group's state, the core must have handled that change.
     fn check_not_too_early(
         &mut self,
         m: usize,
@@ -444,12 +449,13 @@ impl World {
         Ok(())
     }
 
-    /// Checks an automatic compaction against the retention.
+    /// Checks that an automatic compaction removes no revision that is still within the retention
+    /// period.
     pub fn compacts(&mut self, m: usize, group: GroupId, progress: &Progress) -> Checked {
         self.note(|| format!("{m} group {group}: {progress}"));
-        // Check a compaction only when it starts; `took_ms` is set when it finishes. The check also
-        // applies to a member that has fetched a Raft snapshot or lost its disk, which must wait
-        // for a whole retention period before it compacts.
+        // Check a compaction only when it starts; `took_ms` is set when it finishes. A member that
+        // has fetched a Raft snapshot or lost its disk is not exempt. It must wait for a whole
+        // retention period before it compacts.
         if progress.took_ms.is_some() {
             return Ok(());
         }
@@ -477,7 +483,8 @@ impl World {
         Ok(())
     }
 
-    /// Tells the nemesis of changes that a leader has just proposed.
+    /// Calls `on_change_proposed` for each configuration change in `entries` that member `m` has
+    /// just proposed as leader. That hook may crash or isolate the leader.
     fn changes_proposed(&mut self, m: usize, group: GroupId, entries: &[Entry]) {
         for entry in entries.iter().filter(|entry| entry.kind == EntryKind::ConfChange) {
             let raft_state = self.slots[m].live.as_ref().and_then(|live| live.raft_state(group));
@@ -565,7 +572,8 @@ impl World {
             if is_change {
                 self.stall_apply(m);
             }
-            // In a fault-free phase, applying must be fast enough to keep up with the load.
+            // Cap the apply latency in a fault-free phase, so that the member can keep up with the
+            // load.
             let most_us = if self.net.is_fault_free() { FAULT_FREE_APPLY_US } else { u64::MAX };
             let delay = 1 + self.decisions.latency_rng.below(self.plan.apply_us.min(most_us));
             self.after(delay, Event::Work { m, p, work: Work::State });

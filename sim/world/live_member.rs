@@ -63,9 +63,10 @@ pub struct MemberSetup {
 /// How a data directory is initialized.
 #[derive(Clone, Debug)]
 pub enum Origin {
-    /// By bootstrapping a new cluster of these members.
+    /// The member bootstraps a new cluster of these members, each given with its peer URLs.
     New { members: Vec<(NodeId, Vec<String>)> },
-    /// Empty, to be filled by the cluster that the member joins.
+    /// The member starts with an empty directory, and gets its state from the cluster that it
+    /// joins.
     Join,
 }
 
@@ -136,8 +137,8 @@ pub struct Live {
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
     token_ttl_ms: u64,
-    /// Whether the member began or resumed upgrading its store format at startup, without an
-    /// operator's request.
+    /// Whether this process was already upgrading its store to the new format when it started,
+    /// without a request from an operator.
     pub has_prepared_at_boot: bool,
 }
 
@@ -186,8 +187,8 @@ impl Live {
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;
         member.state.bounds = plan.state_bounds();
-        // Read the state that would survive a power failure right now. A member must start only
-        // from durable state, so the caller compares the two.
+        // Read the state that would survive a power failure right now. The caller checks that the
+        // member's in-memory state equals it, because a member must start only from durable state.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
         let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
@@ -302,8 +303,8 @@ impl Live {
         self.endpoint.follow_root(root);
     }
 
-    /// Returns whether, as far as this member knows, the Raft log records the ID of its data
-    /// directory.
+    /// Returns whether this member has seen its own incarnation (data directory ID) recorded in the
+    /// Raft log.
     pub fn is_bound(&self) -> bool {
         self.recorded_incarnation(self.endpoint.identity.node)
             == Some(self.endpoint.identity.incarnation)
@@ -324,8 +325,9 @@ impl Live {
     pub fn root(&self) -> Arc<ClusterState> {
         self.member.core.root().clone()
     }
-    /// Returns whether the transport's table of known peers has recorded the removal of `node`. The
-    /// table lags the core slightly: the iteration that applies a removal sends its messages first.
+    /// Returns whether this member's transport knows that `node` was removed. The transport learns
+    /// of a removal slightly later than the core, after the messages of the same loop iteration are
+    /// sent.
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.endpoint.book.is_removed(node)
     }
@@ -399,7 +401,8 @@ impl Live {
             || self.status(group).is_some_and(|status| status.progress.iter().any(behind))
     }
 
-    /// Returns the replica's status, for the safety checker and for coverage.
+    /// Returns the status of this member's replica of `group` in two forms: one for the Raft safety
+    /// checker, and one for state coverage.
     pub fn raft_state_and_sample(&self, group: GroupId) -> Option<(RaftState, CoverageSample)> {
         let status = self.status(group)?;
         let is_fetching = self.member.core.is_fetching(group);
@@ -519,7 +522,7 @@ impl Live {
         self.view(group).map(|view| view.auth().clone())
     }
 
-    /// HashKV at the newest revision: (hash, compact revision).
+    /// Returns the group's HashKV at its newest revision, as (hash, compact revision).
     pub fn hash_kv(&self, group: GroupId) -> (u32, i64) {
         let view = self.view(group).expect("the member has the group");
         match view.hash_kv(0) {
@@ -595,7 +598,7 @@ pub fn shake_hands(a: &mut Live, b: &mut Live) -> (Option<Refusal>, Option<Refus
     handshake::shake_hands(&mut a.endpoint, &mut b.endpoint)
 }
 
-/// Whether the error of a proposal promises that the command was not and will not be applied.
+/// Returns whether a proposal that failed with `error` is guaranteed never to be applied.
 pub fn is_never(error: &ApiError) -> bool {
     matches!(error, ApiError::TooManyRequests)
 }

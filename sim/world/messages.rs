@@ -182,14 +182,15 @@ impl World {
             self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Lost(why.name()));
             return Ok(());
         }
-        // Drop the message if the receiver has restarted since it was sent. A delayed duplicate is
-        // still delivered, unless the receiver was wiped, because no peer would connect to it then.
+        // Drop the message if the receiver has restarted since it was sent. A delayed duplicate
+        // survives a restart, but not a wipe of the receiver's disk, because no peer would connect
+        // to a wiped member.
         if (!is_late || slot.wiped) && receiver != slot.process {
             self.report.trace.record_delivery(trace_id, self.now_us, Delivery::Reset);
             return Ok(());
         }
-        // Drop duplicates that make a dead leader look alive in fault-free phases, because the
-        // cluster cannot guarantee liveness while they arrive.
+        // While liveness is being checked, drop delayed duplicates that would make a dead leader
+        // look alive. The cluster cannot guarantee progress as long as they arrive.
         if is_late
             && (self.service.phase.is_some() || !self.chaos.is_on)
             && self.is_from_stale_leader(from, sent_by, what)

@@ -62,8 +62,8 @@ use std::rc::Rc;
 use std::time::Duration;
 use watches::Watchers;
 
-/// One seed in this many also gets the black-box linearizability check, as does every seed that is
-/// run individually.
+/// The black-box linearizability checker, which uses only the clients' history, runs on one seed in
+/// this many. It also runs whenever the event log is recorded.
 const BLACK_BOX_ONE_IN: u64 = 4;
 
 /// One cluster with its network, clients, faults and checkers. Each field's type is defined next to
@@ -85,7 +85,7 @@ pub struct World {
     pub report: Report,
 }
 
-/// The checkers.
+/// The state of all checkers that follow a run.
 pub struct Checkers {
     pub history: History,
     pub safety: Safety,
@@ -252,7 +252,8 @@ impl World {
             self.maybe_crash_at_creation(m);
             self.boot(m)?;
         }
-        // Any of the members may have lost power while starting.
+        // An injected power failure may have interrupted any start, so wait until at least one
+        // member is running.
         while self.up().is_empty() {
             self.next_event()?;
         }
@@ -272,8 +273,8 @@ impl World {
     fn run(&mut self) -> Checked {
         self.begin()?;
         assert!(!is_corrupted("panic"), "deliberate panic for the self-test");
-        // Delay the first fault, so that the members can learn each other's incarnations (data
-        // directory IDs). In some runs the fault still comes before they have.
+        // Delay the first fault by three election timeouts. That usually, but not always, gives the
+        // members time to learn each other's incarnations (data directory IDs).
         self.chaos.nemesis.reseed_for_next();
         let gap = self.chaos.nemesis.gap_us(&self.plan);
         self.schedule_act(self.plan.election_us() * 3 + gap);
@@ -307,9 +308,11 @@ impl World {
         Ok(())
     }
 
-    /// Reseeds the random generator for latencies (`latency_rng`) from the current time, for code that
-    /// runs between events. Otherwise latencies would depend on the previous event. That can differ
-    /// in a replay, which omits the nemesis events that injected no fault.
+    /// Reseeds the random generator for latencies (`latency_rng`) from the current time. Call it
+    /// before code that runs between events.
+    ///
+    /// Without this, latencies would depend on which event ran last. A replay could then differ
+    /// from the original run, because it omits the nemesis events that injected no fault.
     fn reseed_latency_rng(&mut self) {
         self.decisions.latency_rng =
             Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), u64::MAX));
@@ -350,13 +353,12 @@ impl World {
             },
             None => event,
         };
-        // A nemesis event is traced only if it injects a fault, so `run_nemesis` takes care of
-        // that.
+        // Do not trace nemesis events here. `run_nemesis` traces only those that inject a fault.
         if kind != Event::NEMESIS {
             self.report.trace.event(self.now_us, kind);
         }
-        // Seed the latency generator from the event's time, member and kind, so that removing a
-        // decision elsewhere does not change this event's latencies.
+        // Seed the latency generator from the event's time, member and kind. The event then keeps
+        // its latencies when shrinking removes an unrelated fault or call from the run.
         let place = target.map_or(0, |(m, _)| m as u64 + 1) << 8 | kind;
         self.decisions.latency_rng =
             Prng::new(seed::at(seed::at(self.decisions.latency_key, self.now_us), place));

@@ -1,6 +1,8 @@
 //! Runs reads in time slices, as the API does: a few keys at a time, while the member keeps
-//! applying, compacting and checkpointing. The response must still reflect a single state: the one
-//! in which the read began or, for a range in a transaction, the one that the transaction saw.
+//! applying, compacting and checkpointing.
+//!
+//! The response must still reflect a single state. For a plain read, that is the state in which the
+//! read began. For a range inside a transaction, it is the state that the transaction saw.
 
 use super::World;
 use super::event::Event;
@@ -17,17 +19,20 @@ const STEPS_MAX: u64 = 24;
 
 /// A read in progress on a member.
 pub struct Reading {
-    /// The transaction's comparisons, until they are evaluated.
+    /// For a read-only transaction, the evaluation of its compares. It becomes `None` once they are
+    /// evaluated and the ranges to read are known.
     txn: Option<TxnRead>,
     left: VecDeque<RangeRead>,
-    /// Each range is read in two passes, and the first only adds up the sizes of its values. This
-    /// is that total in bytes, or `None` during the first pass.
+    /// The total size in bytes of the values in the current range. Each range is read twice, and
+    /// the first pass only computes this total. It is `None` during that pass.
     measured: Option<usize>,
-    /// Bytes of values seen so far in the current pass over the current range.
+    /// Running total of the value sizes in the current range, in bytes. Each range is read twice,
+    /// and this covers only the current pass.
     bytes: usize,
     kvs: Vec<KeyValue>,
     done: Vec<RangeReply>,
-    /// The response so far. The ranges in `done` have not been added to it yet.
+    /// The response that is being built. The finished ranges in `done` are filled into it when the
+    /// read ends.
     answer: Answer,
     /// The group, applied index and caller, for checking that the caller may see the result.
     shown: Option<(GroupId, LogIndex, Option<Caller>)>,
@@ -47,7 +52,7 @@ impl Reading {
         }
     }
 
-    /// Reads about `steps` more keys, and returns whether the read is complete.
+    /// Continues the read for about `steps` keys, and returns whether it is complete.
     fn advance(&mut self, steps: usize) -> Result<bool, ReadError> {
         if let Some(txn) = &mut self.txn {
             if let (Some((reply, late)), Answer::ReadTxn { reply: found, .. }) =
@@ -90,8 +95,8 @@ impl Reading {
         Ok(self.left.is_empty())
     }
 
-    /// Moves the read to a newer read snapshot (`view`), as happens when a client stalls. If the
-    /// read's revision has been compacted, it keeps the old snapshot.
+    /// Moves the read from its read snapshot to the newer one in `view`, as production does when a
+    /// client stalls. The read keeps its old snapshot if its revision has been compacted in `view`.
     fn suspend_and_resume(&mut self, view: KeyspaceView) {
         if let Some(read) = self.left.front_mut().filter(|_| self.measured.is_some())
             && let Some(Ok(resumed)) = read.suspend().map(|suspended| suspended.resume(view))
@@ -148,7 +153,8 @@ impl World {
         self.read_on(m, call)
     }
 
-    /// Reads the deferred ranges of a transaction that has been applied.
+    /// Starts reading the ranges of a write transaction. Applying the transaction does not read
+    /// them, but returns them as `late`, to be read before the response is sent.
     pub(super) fn read_late(
         &mut self,
         m: usize,

@@ -11,9 +11,10 @@ use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
-/// A replica is compared with the model at one in this many applied indexes.
+/// A replica is compared with the reference model once per this many applied log entries.
 const REPLICA_ONE_IN: u64 = 32;
-/// HashKV, which reads all data, is compared at one in this many applied indexes.
+/// The replicas' HashKV results are compared once per this many applied log entries. The interval
+/// is long because HashKV reads all data.
 const HASH_KV_ONE_IN: u64 = 192;
 /// One seed in this many waits for its leases to expire.
 const LEASE_EXPIRY_ONE_IN: u64 = 4;
@@ -24,8 +25,8 @@ const LEASE_EXPIRY_TTL_MAX: i64 = 30;
 pub type HashKvs = BTreeMap<(GroupId, i64, i64), (u32, usize)>;
 
 impl World {
-    /// Checks, at sampled indexes, that a fully caught-up replica has the model's leases, alarms,
-    /// revisions and users.
+    /// Compares a replica's leases, alarms, revisions and users with the reference model. Does so
+    /// only for a sample of log indexes, and only if the replica has applied everything committed.
     pub fn compare_replica(&mut self, m: usize, group: GroupId, index: LogIndex) -> Checked {
         // Make no extra reads from a disk that is damaged or about to fail.
         let slot = &self.slots[m];
@@ -167,8 +168,8 @@ impl World {
         Ok(())
     }
 
-    /// Appends the black-box checker's verdict to the report of a violation that the log-based
-    /// checker found.
+    /// Adds a second opinion to the report of a linearizability violation. It comes from the
+    /// black-box checker, which uses only the clients' history and not the Raft log.
     pub fn add_black_box_verdict(&self, violation: &mut Violation) {
         const BLACK_BOX_RULES: [&str; 4] =
             ["linearizable-read", "wrong-read", "wrong-reply", "real-time-order"];

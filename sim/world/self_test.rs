@@ -1,9 +1,10 @@
-//! Self-tests of the invariants that need whole members. Each uses a small, fault-free world in
-//! which one thing is wrong.
+//! Self-tests of the invariants whose checkers need running members. Each test builds a small,
+//! fault-free `World`, makes one thing wrong, and expects a violation.
 //!
-//! Most tests modify the world directly. Where the product itself produces the checker's input,
-//! such as a refusal, a restored cluster or an encoded message, the code that gathers the input
-//! calls `invariants::is_corrupted` and corrupts that input, but never the check.
+//! Most tests modify the world directly. That is not possible if the product itself produces the
+//! checker's input, such as a refusal, a restored cluster or an encoded message. In those cases,
+//! the simulator code that gathers the input corrupts it when `invariants::is_corrupted` says so.
+//! The check itself is never altered.
 
 use super::live_member::{Live, STORE};
 use super::{Slot, World};
@@ -110,9 +111,9 @@ fn with_corrupted_world(rule: &'static str, act: impl Fn(&mut World, bool) -> Ch
     run_self_test(rule, |corrupt| act(&mut small(), corrupt));
 }
 
-/// Runs a self-test that calls `act` twice, each time on a new world. In one of the calls
-/// `invariants::is_corrupted(rule)` is true, so the code that gathers the checker's input corrupts
-/// it.
+/// Runs a self-test that calls `act` twice, each time on a new world. One call is normal. During
+/// the other, `invariants::is_corrupted(rule)` is true, which makes the simulator corrupt the input
+/// of that invariant's checker.
 fn with_corrupted_observation(rule: &'static str, act: impl Fn(&mut World) -> Checked) {
     run_self_test(rule, |corrupt| {
         let mut world = small();
@@ -156,8 +157,8 @@ fn releases() {
         root.version = ClusterVersion::V1;
         world.chaos.roster.root = root.clone().into();
         root.version = ClusterVersion::LATEST;
-        // Remove the member's process, so that `check_version` skips its check of the running
-        // release and gets to the invariant under test.
+        // `check_version` would first report that the running release is too old. Remove the
+        // member's process, so that it gets past that check to `version-unprepared`.
         world.slots[0].live = None;
         world.check_version(0, &root)
     });
@@ -172,7 +173,8 @@ fn releases() {
 
 fn starts() {
     with_corrupted_world("boot", |world, corrupt| {
-        // Configure the member with another cluster ID.
+        // In the corrupted case, change the member's cluster ID so that it differs from the one on
+        // its disk.
         world.slots[0].setup.cluster.0 ^= u64::from(corrupt);
         reboot(world, 0)
     });
@@ -195,7 +197,8 @@ fn files() {
         if corrupt {
             empty_store(world, 0);
         }
-        // The check runs only at every n-th event.
+        // `check_older_checkpoint` does nothing unless the event count is a multiple of its
+        // sampling interval, so keep adding events.
         for _ in 0..1_000 {
             world.check_older_checkpoint(0)?;
             world.report.trace.event(world.now_us, 0);
@@ -359,7 +362,8 @@ fn directories() {
     with_corrupted_observation("refused-dir-changed", other_cluster);
     with_corrupted_world("other-member-dir", |world, corrupt| {
         if corrupt {
-            // Make the other member's directory a copy of this member's own.
+            // Give member 1 a copy of member 0's disk. Member 0 will accept that directory, which
+            // the checker must report.
             world.slots[1].disk = world.slots[0].disk.fork();
         }
         world.continue_act(Act::OtherMemberDir { member: 0, of: 1 })
@@ -368,7 +372,8 @@ fn directories() {
         world.continue_act(Act::OlderStore { member: 0 })?;
         later(world, 500 * MS)?;
         if corrupt {
-            // Zero the older copy, so that it is not a valid store.
+            // Zero the store file in the saved older copy of the disk, so that the member cannot
+            // start from it.
             let older = &world.chaos.older[&0];
             let len = older.contents(STORE).expect("the copy has a store").len();
             older.overwrite(STORE, 0, &vec![0; len]);
@@ -379,7 +384,8 @@ fn directories() {
 
 fn restores() {
     let restored = |world: &mut World| {
-        // The draw selects the source: a data directory, a store file or a live copy.
+        // Try several values of `draw`, which selects what is restored: a data directory, a store
+        // file, or a store file copied while the member was writing.
         (0..6).try_for_each(|draw| world.continue_act(Act::Restored { survivor: 0, draw }))
     };
     with_corrupted_world("restore", |world, corrupt| {

@@ -46,14 +46,15 @@ pub struct Held {
 /// What a call does once it has passed its read barrier.
 #[derive(Clone, Debug)]
 pub enum Step {
-    /// Authenticate and authorize again, for example because the token's entry had not been
-    /// applied.
+    /// Repeat the call's authentication and permission checks. For example, the member may not have
+    /// applied the entry that created the call's token before the barrier.
     Authorize(Credential),
     /// Serve the read on behalf of this caller.
     Read(Option<Caller>),
 }
 
-/// One member: its disk, its current process, and the faults that affect it.
+/// The simulator's record of one member, which outlives restarts: its disk, its current process,
+/// and the faults that affect it.
 pub struct Slot {
     pub setup: MemberSetup,
     pub node: NodeId,
@@ -101,8 +102,9 @@ pub struct Slot {
     /// If this is n > 0, the member crashes just before its n-th effect from now, such as a send or
     /// a response.
     pub crash_in_effects: u64,
-    /// If this is `(pair, n)`, the member crashes between the two effects of `pair`, the n-th time
-    /// from now that one follows the other.
+    /// An armed crash, as `(pair, n)`. `pair` is two consecutive effects, such as a disk write and
+    /// a send. When that pair occurs for the n-th time from now, the member crashes between the
+    /// two.
     pub crash_at_pair: Option<(Pair, u64)>,
     /// If set, the `crash-rare` fault is injected again after the next restart. This random number
     /// selects where it crashes.
@@ -121,7 +123,7 @@ pub fn initial_member_id(m: usize) -> NodeId {
     NodeId(0x100 + m as u64 * 0x11)
 }
 
-/// Returns the initial peer URL of slot `m`.
+/// Returns the peer URL with which member `m` first starts.
 pub fn first_url(m: usize) -> String {
     format!("http://sim-{m}:2380")
 }
@@ -198,7 +200,8 @@ impl Slot {
         self.clock.reading_us(now_us - self.started_us - stood_us) / MS
     }
 
-    /// Returns how long the clock has been stopped in the current pause.
+    /// Returns how long the member's clock has stood still during the current pause of its process,
+    /// or 0 if the pause does not stop the clock.
     pub(super) fn clock_stopped_for_us(&self, now_us: u64) -> u64 {
         let until_us = self.paused_until_us.min(now_us);
         self.clock_stopped_at_us.map_or(0, |since_us| until_us.saturating_sub(since_us))
@@ -210,7 +213,8 @@ impl Slot {
         self.clock_stopped_at_us = Some(now_us);
     }
 
-    /// Returns the fault that currently keeps the member from handling an event, if any.
+    /// Returns the fault that forces an event for this member to wait, if any. A pause holds up
+    /// every event, and a stalled WAL sync only events that need the core (`needs_core`).
     pub fn held_by(&self, now_us: u64, needs_core: bool) -> Option<Fault> {
         if self.paused_until_us > now_us {
             Some(self.paused_by)

@@ -15,12 +15,12 @@ use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::WalJob;
 
-/// The member index that stands for the whole cluster.
+/// Used in place of a member index for a fault that affects the whole cluster.
 const WHOLE_CLUSTER: usize = 255;
 
 impl World {
-    /// Returns every fault that is currently active and observable. Each gets a bar in the
-    /// timeline, whichever act started it.
+    /// Returns every fault whose effect is currently observable, such as a member that is down or
+    /// paused. The timeline draws a bar for each, regardless of which fault action caused it.
     fn active_faults(&self) -> Vec<ActiveFault> {
         let mut out = Vec::new();
         let one = |name, m| ActiveFault { name, from: m, to: m };

@@ -1,11 +1,13 @@
-//! Simulates watch streams between clients and members, in place of production's HTTP/2 and two
-//! tasks.
+//! Simulates watch streams between clients and members. It replaces the HTTP/2 connection and the
+//! two async tasks that serve a stream in production.
 //!
-//! A stream delivers requests and responses in order, each after a delay. A member keeps at most a
-//! window of messages in flight. When it has nothing to send, it waits for its hub to wake it,
-//! exactly as `WatchStream::next` does, so a lost wake-up silences the stream and fails the final
-//! checks. A stream breaks when its member's process ends or its client leaves. The client then
-//! resumes on another member, and the old member may notice late.
+//! A stream delivers requests and responses in order, each after a delay. A member has only a
+//! limited number of messages in flight per stream. When it has nothing to send, it waits until the
+//! watch hub wakes it, exactly as `WatchStream::next` does. A lost wake-up therefore silences the
+//! stream, which the final checks detect.
+//!
+//! A stream breaks when its member's process ends or its client leaves. The client then resumes on
+//! another member. The old member may notice only later that the client is gone.
 
 use super::World;
 use super::event::{Event, Process, Watching};
@@ -28,8 +30,8 @@ use tokio::sync::Notify;
 
 /// How long a client waits before it dials the next member.
 const REDIAL_US: u64 = 50 * MS;
-/// Maximum number of consecutive passes that read past events for lagging watchers, as in
-/// production.
+/// A lagging watcher catches up in passes that each read a batch of past events. This is the
+/// maximum number of passes in a row, as in production.
 const PASSES_MAX: usize = 64;
 /// Bytes by which a stream may exceed its buffer limit, because one revision is never split and
 /// responses to requests are always queued.
@@ -257,7 +259,8 @@ impl World {
         stream: u64,
         request: &CreateRequest,
     ) -> Result<bool, Violation> {
-        // Let the hub refuse an invalid start revision.
+        // Skip the permission check for a negative start revision, so that the watch hub rejects
+        // the request as invalid.
         if !self.plan.auth.on || request.start_revision < 0 {
             return Ok(true);
         }

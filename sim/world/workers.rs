@@ -22,8 +22,8 @@ const HAND_OVER_US: u64 = 20;
 /// Interval at which a stalled step checks whether the stall has ended.
 const STALL_SLICE_US: u64 = 10 * MS;
 
-/// Result of a worker step. The value is true if all of the step's effects have already been
-/// handled. The outer error is a violated invariant, and the inner one a storage error.
+/// The result of one step of a worker. The outer error is a violated invariant, and the inner one a
+/// storage error. On success, the `bool` is true if the step has already performed its own effects.
 type Done = Result<Result<bool, StorageError>, Violation>;
 
 impl World {
@@ -37,7 +37,8 @@ impl World {
         if let Some((fault, until_us)) = stall
             && until_us > self.now_us
         {
-            // Wait in short slices, because a fault-free phase ends the stall early.
+            // Check again after a short time instead of waiting for `until_us`, because the start
+            // of a fault-free phase cancels the stall.
             let rest = until_us - self.now_us;
             self.report.faults.mattered(fault);
             let p = self.slots[m].process;
@@ -159,7 +160,8 @@ impl World {
         if !wiped {
             self.checkers.safety.on_synced(node);
         }
-        // The core runs on the WAL worker's thread, so it learns of the sync without delay.
+        // Pass the completed sync to the core at once. In production the core and the WAL worker
+        // share a thread, so there is no delay between them.
         self.act(m, action)?;
         self.schedule_workers(m);
         Ok(Ok(true))
@@ -240,8 +242,8 @@ impl World {
     fn applied(&mut self, m: usize, batch: &AppliedBatch, before: LogIndex) -> Checked {
         let node = self.slots[m].node;
         let group = batch.group;
-        // Check only the configuration changes that are new to this replica. It does not decide
-        // again whether to accept a change that it had applied before.
+        // Skip configuration changes that the replica had already applied (up to index `before`).
+        // It does not decide again whether to accept those, so there is no decision to check.
         for (index, change) in batch.confs.iter().filter(|c| c.0 > before) {
             let leaving = self.checkers.safety.confs.newest(group).learners_next.len();
             self.checkers.safety.confs.on_verdict(node, group, *index, change.as_ref())?;
@@ -281,7 +283,8 @@ impl World {
         Ok(Ok(true))
     }
 
-    /// Checks an event that a member logs for violations, and records it for coverage.
+    /// Handles an event that member `m` writes to its log output. Fails if the event reveals a
+    /// violation, and records the event for coverage.
     pub(crate) fn on_log_event(&mut self, m: usize, event: &EngineEvent) -> Checked {
         match event {
             EngineEvent::SnapshotOffered { group, meta, .. } => {

@@ -1,8 +1,11 @@
-//! Checks leases against true time, which is the simulator's clock and is not visible to members.
+//! Checks leases against true time. True time is the simulator's own clock, which members cannot
+//! see.
 //!
-//! A successful grant or keepalive *renews* a lease as of the time at which the call began. The
-//! leader may expire the lease only once a full TTL has passed since then, less an allowance for
-//! clock drift. Reported remaining TTLs must be consistent with the same renewals.
+//! A successful grant or keepalive *renews* a lease, counting from the time at which the call
+//! began. The leader may expire the lease only when a full TTL has passed since that time, less an
+//! allowance for clock drift. The remaining TTL that a member reports must also agree with these
+//! renewals.
+//!
 //! `World::check_lease_expiry` verifies that leases do expire eventually.
 
 use super::LeaseRules;
@@ -21,7 +24,8 @@ struct Life {
     granted: LogIndex,
     revoked: Option<LogIndex>,
     ttl_seconds: i64,
-    /// When the lease ended, if the leader expired it.
+    /// When the leader expired the lease. `None` if the lease is still alive or a client revoked
+    /// it.
     expired_us: Option<u64>,
 }
 
@@ -34,13 +38,14 @@ pub(super) struct Leases {
     past: Vec<(LeaseId, Life)>,
     /// The start time in microseconds, and the TTL in seconds, of each lease's latest renewal.
     latest_renewal: BTreeMap<LeaseId, (u64, i64)>,
-    /// Each lease's recent renewals, oldest first: when the response arrived, and until when it
-    /// guarantees the lease (both in microseconds).
+    /// Each lease's recent renewals, oldest first. A renewal is a pair of times in microseconds:
+    /// when its response arrived, and until when the lease is guaranteed to live.
     renewals: BTreeMap<LeaseId, VecDeque<(u64, u64)>>,
 }
 
-/// Maximum number of renewals remembered per lease. They give a lower bound for the TTL that a
-/// query may report. A query that began before all remembered renewals has no lower bound.
+/// Maximum number of renewals (grants and keepalives) remembered per lease. A TTL query is checked
+/// against the renewals that preceded it. If all of those are forgotten, its result has no lower
+/// bound.
 const RENEWALS_MAX: usize = 16;
 
 impl Leases {
@@ -58,8 +63,8 @@ impl Leases {
     }
 
     /// Records a successful grant or keepalive that began at `began_us`, and checks that the lease
-    /// did not expire within the promised TTL. The check fails if a leader renews a lease whose
-    /// expiry it has already proposed.
+    /// has not already expired within the TTL that the response promises. This catches a leader
+    /// that renews a lease after proposing its expiry.
     pub fn record_renewal(
         &mut self,
         now_us: u64,
@@ -245,8 +250,9 @@ pub(super) fn self_check() {
     let left = |seconds, granted, left| {
         leases.check_time_left(at(seconds), 5 * SECOND_US + 1, g, id, granted, left)
     };
-    // At 6 s, 9 s of the TTL remain, or 8 s after clock drift and rounding down. A new leader's
-    // grace period may make the reported TTL longer.
+    // The lease was renewed at 5 s with a TTL of 10 s, so 9 s remain at 6 s. A member may report 8
+    // s because of clock drift and rounding, or more than 9 s because a new leader adds a grace
+    // period.
     control("lease-time", |corrupt| left(6.0, 10, if corrupt { 6 } else { 8 }));
     control("lease-time", |corrupt| left(6.0, 10, if corrupt { 13 } else { 12 }));
     control("lease-time", |corrupt| left(6.0, if corrupt { 11 } else { 10 }, 8));
@@ -261,8 +267,8 @@ pub(super) fn self_check() {
     let before = [id];
     leases.changed(Some(at(20.0)), index(3), &before, &Model::default());
     let leases = RefCell::new(leases);
-    // The lease expired at 20 s and has a TTL of 10 s. That is too early if a renewal began at 11
-    // s, but not if it began at 9 s.
+    // The lease, whose TTL is 10 s, expired at 20 s. A renewal that began at 9 s allows that. One
+    // that began at 11 s promised the lease until 21 s.
     control("lease-early", |corrupt| {
         let began_us = at(if corrupt { 11.0 } else { 9.0 });
         leases.borrow_mut().record_renewal(at(21.0), id, began_us, 10)
@@ -271,8 +277,8 @@ pub(super) fn self_check() {
     let behind = |corrupt| index(if corrupt { 3 } else { 2 });
     control("lease-undead", |corrupt| leases.check_alive(g, id, behind(corrupt)));
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));
-    // Grant the same ID again at index 4. A lease list read at an earlier index must still match
-    // the leases of that index.
+    // Grant the revoked lease ID again at index 4. A list of leases that was read at an earlier
+    // index must not be checked against this new lease.
     let mut leases = leases;
     leases.changed(None, index(4), &[], &model);
     control("lease-list", |corrupt| leases.check_list(g, &[id], behind(corrupt)));

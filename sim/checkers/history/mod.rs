@@ -1,12 +1,15 @@
-//! Checks the history of client calls for linearizability as it is recorded, using the committed
-//! Raft log as the witness order.
+//! Checks the history of client calls for linearizability while the run records it. No search is
+//! needed, because the committed Raft log gives the order of the writes.
 //!
-//! Every committed command is applied to the reference model in log order. A reply must equal the
-//! model's reply at the command's index, and that index must respect real time: it must be after
-//! everything that was acknowledged before the call began. A linearizable read's revision must be
-//! no older than anything acknowledged before the call, and its content must match the model at
-//! that revision. An unanswered call may or may not have taken effect, and the log shows which. A
-//! definitely rejected call must not be in the log.
+//! Every committed command is applied to the reference model in log order. A write's reply must
+//! equal the model's reply at the command's log index. That index must also respect real time: it
+//! must follow everything that was acknowledged before the call began.
+//!
+//! A linearizable read's revision must be no older than anything acknowledged before the call, and
+//! its content must match the model at that revision.
+//!
+//! An unanswered call may or may not have taken effect, and the log shows which. A call that was
+//! definitely rejected must not be in the log.
 
 mod leases;
 mod permissions;
@@ -101,8 +104,8 @@ pub struct History {
     /// Whether this run has a storage quota. Members may then reject writes with NOSPACE before any
     /// alarm is committed.
     pub quota: bool,
-    /// Whether any disk has been full. Its member may then reject any write for lack of space, with
-    /// or without an alarm.
+    /// Whether any member's disk has been full during the run. If so, any write may be rejected for
+    /// lack of space, even without a NOSPACE alarm.
     pub full_disk: bool,
     /// All calls and responses, recorded only in runs that use the black-box linearizability
     /// checker.
@@ -142,12 +145,14 @@ impl History {
         self.record = None;
     }
 
-    /// Sets how much longer than its TTL a new leader may let a lease live.
+    /// Sets the grace period for leases: the time that a newly elected leader may add to a lease's
+    /// TTL.
     pub fn lease_grace(&mut self, grace_us: u64) {
         self.grace_us = grace_us;
         self.groups.values_mut().for_each(|keyspace| keyspace.leases.rules.grace_us = grace_us);
     }
-    /// Starts recording all calls and responses for `black_box`.
+    /// Starts recording all calls and responses, as input for the black-box linearizability
+    /// checker.
     pub fn keep_record(&mut self) {
         self.record = Some(Record::default());
     }
@@ -169,8 +174,8 @@ impl History {
     pub fn quorum_lost(&mut self, now_us: u64) {
         self.quorum_lost_in(now_us, BTreeSet::new());
     }
-    /// Marks the quorum of the groups in `groups_without_quorum` as lost. Calls to them that begin after `now_us`
-    /// must not succeed, except for serializable reads.
+    /// Records that the groups in `groups_without_quorum` have lost their quorum. Calls to those
+    /// groups that begin after `now_us` must not succeed, except for serializable reads.
     pub fn quorum_lost_in(&mut self, now_us: u64, groups_without_quorum: BTreeSet<GroupId>) {
         self.silence_since_us = Some(now_us);
         self.groups_without_quorum = groups_without_quorum;

@@ -1,10 +1,13 @@
-//! Checks auth decisions against the model, at the log index that the member answers from.
+//! Checks each auth decision of a member against the reference model at the same log index.
 //!
-//! A command is checked at its own index, together with the rest of its response (in `responses`).
-//! Decisions that a member makes from its applied state (reads, keepalives, watches, root-only
-//! RPCs) are compared with the model's auth state at that applied index. As in etcd, a lagging
-//! member may still allow something that has since been forbidden, but nothing else. Independently
-//! of those decisions, no response may contain a key that its caller may not read.
+//! A write is checked at the index of its own log entry, together with the rest of its response (in
+//! `responses`).
+//!
+//! For reads, keepalives, watches and root-only RPCs, a member decides from its applied state. Such
+//! a decision must equal the model's at the member's applied index. So, as in etcd, a lagging
+//! member may still allow something that a later entry forbids.
+//!
+//! A separate check ensures that no response contains a key that its caller may not read.
 
 use super::{History, Keyspace};
 use crate::checkers::call::{Answer, CallId};
@@ -21,7 +24,8 @@ use std::sync::Arc;
 /// The permission that a member must check before it serves a request.
 #[derive(Clone, Debug)]
 pub enum RequiredPermission {
-    /// No check; permissions are checked when the command is applied.
+    /// The member checks nothing up front. The state machine checks permissions when it applies the
+    /// command.
     Nothing,
     /// The request must name a user.
     Known,
@@ -246,8 +250,8 @@ pub(super) fn self_check() {
         let (key, value) = (Bytes::from_static(b"b"), Bytes::from_static(value.as_bytes()));
         Command::Put(PutRequest { key, value, prev_kv: true, ..PutRequest::default() })
     };
-    // Creates root, and bob who may write `b` and read `c`. Then writes `b`, enables auth at auth
-    // revision 9, and issues one token.
+    // Builds a history with two users: root, and bob, who may write `b` and read `c`. The history
+    // then writes `b`, enables auth (at auth revision 9) and issues one token.
     let scenario = || -> Result<History, Violation> {
         let mut h = History::new(1, 0);
         let hash = Some(Bytes::from_static(b"hash"));
@@ -295,7 +299,8 @@ pub(super) fn self_check() {
         scenario()?.permitted(G, now, Some(&by("bob", 9)), &demand, &verdict)
     });
     control("wrong-permission", |corrupt| {
-        // A lagging member has not yet applied the entry that enables auth.
+        // At index 9 auth is not enabled yet, so a member that lags there must accept even an old
+        // auth revision.
         let verdict = if corrupt { Err(ApiError::AuthOldRevision) } else { Ok(()) };
         let demand = RequiredPermission::Read(KeyRange::single("c"));
         scenario()?.permitted(G, at(9), Some(&by("bob", 8)), &demand, &verdict)

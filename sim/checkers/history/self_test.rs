@@ -175,8 +175,8 @@ fn reads() {
         }
         Ok(h)
     };
-    // Answers a read of `revision` with the content of revision `from`, and with `header` as the
-    // header revision.
+    // Simulates a read that asks for `revision`. The response holds the data of revision `from`,
+    // and its header carries the revision `header`.
     let ask = |mut h: History, revision, from, header| {
         let call = h.begin(6, G, Call::Range(read(revision)));
         let reply = h.model(G).range_at(&read(from), header);

@@ -72,7 +72,8 @@ struct Register {
 /// The search state. A missing key has version 0.
 type State = Register;
 
-/// One observation or change of a key. A call is a sequence of steps.
+/// One observation or change of a single key. The checker models each call as a sequence of these
+/// steps.
 #[derive(Clone, Debug)]
 enum Step {
     /// The call saw this key-value pair. `value` says whether the response included the value.
@@ -179,7 +180,8 @@ impl Record {
     }
 }
 
-/// Returns the header revision of a linearizable response, and whether the call certainly wrote.
+/// Returns the revision in the response's header, and whether the call is known to have changed a
+/// key. Returns `None` for a response that need not be linearizable.
 fn header(call: &Call, answer: &Answer) -> Option<(i64, bool)> {
     match answer {
         Answer::Wrote { reply: Ok(reply), revision, .. } => {
@@ -199,7 +201,8 @@ fn header(call: &Call, answer: &Answer) -> Option<(i64, bool)> {
     }
 }
 
-/// Returns whether the error guarantees that the command has no effect, now or later.
+/// Returns whether a command that failed with `error` has no effect, now or later. `never` is set
+/// if the member has already guaranteed that the command will never be applied.
 fn is_without_effect(error: &ApiError, never: bool) -> bool {
     never
         || is_refusal(error)

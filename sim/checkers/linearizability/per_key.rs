@@ -134,8 +134,8 @@ fn changes(execution: &[Step]) -> bool {
     execution.iter().any(|step| matches!(step, Step::Put { .. } | Step::Delete))
 }
 
-/// Appends the steps of a put. `prev` is the response's `prev_kv`, or `None` if there was no
-/// response.
+/// Appends what a put observes and changes to `steps`. `prev` is `None` if the put got no response,
+/// and otherwise holds the response's optional `prev_kv`.
 fn put_steps(
     put: &PutRequest,
     prev: Option<Option<&quorate::kv::types::reply::KeyValue>>,

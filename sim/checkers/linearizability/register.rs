@@ -58,7 +58,8 @@ fn run(execution: &[Step], state: &State) -> Option<State> {
     Some(state)
 }
 
-/// Checks that the observed `kv` matches `state`, and fills in revisions that were unknown.
+/// Checks that the observed `kv` matches `state`, and returns `None` if not. The values are
+/// compared only if `value` is set. Revisions that `state` did not know are then copied from `kv`.
 fn learn(state: &mut State, kv: &KeyValue, value: bool) -> Option<()> {
     let fits = |known: i64, seen: i64| known == 0 || known == seen;
     let same = state.version == kv.version

@@ -134,9 +134,11 @@ impl Write<'_> {
         }
     }
 
-    /// Revokes leases. A client's revoke names one lease, which must exist. A leader's expiry may
-    /// name many, is valid only in that leader's term, and skips leases that are gone or were
-    /// granted after the leader's applied index.
+    /// Revokes leases, for a client (`leader` is `None`) or because the leader found them expired.
+    ///
+    /// A client names one lease, which must exist. A leader may name many, and its command is valid
+    /// only in its own term. Leases that are already gone are skipped, and so are leases granted
+    /// after the applied index in `leader`.
     fn revoke(
         &mut self,
         ids: &[LeaseId],

@@ -100,15 +100,18 @@ impl Model {
     pub fn has_lease(&self, id: LeaseId) -> bool {
         self.leases.contains_key(&id)
     }
-    /// Returns whether lease `id` exists and is the lease that a command refers to. For a command
-    /// that a leader issued, `leader` has that leader's applied index at the time. A lease granted
-    /// after that index is a different lease that reuses the ID.
+    /// Returns whether a command that names lease `id` applies to an existing lease.
+    ///
+    /// `leader` is set if the leader issued the command itself, and holds its applied index at that
+    /// time. The command does not apply to a lease granted after that index, which only reuses the
+    /// ID.
     pub fn is_targeted(&self, id: LeaseId, leader: Option<LeaseLeader>) -> bool {
         let was_known = |lease: &Lease| leader.is_none_or(|by| lease.granted <= by.applied);
         self.leases.get(&id).is_some_and(was_known)
     }
-    /// Carries the state over to a new Raft log, as a restore does. If `skipped` is positive, bumps
-    /// the revision by that amount and marks all earlier revisions as compacted.
+    /// Prepares the model to continue on a new Raft log, as after a restore from backup. If
+    /// `skipped` is positive, also raises the revision by `skipped` and marks all earlier revisions
+    /// as compacted.
     pub fn rebase(&mut self, skipped: i64) {
         self.leases.values_mut().for_each(|lease| lease.granted = LogIndex::ZERO);
         if skipped > 0 {
@@ -187,13 +190,13 @@ impl Model {
         self.compactions.contains(&revision)
     }
 
-    /// Returns the reply to a range request when the keyspace is at revision `now`.
+    /// Returns the reply that a range request would get if `now` were the newest revision.
     pub fn range_at(&self, request: &RangeRequest, now: i64) -> RangeReply {
         let at = if request.revision <= 0 { now } else { request.revision };
         self.scan(request, at)
     }
 
-    /// Returns the reply to a read-only txn when the keyspace is at revision `now`.
+    /// Returns the reply that a read-only txn would get if `now` were the newest revision.
     pub fn read_txn_at(&self, txn: &TxnRequest, now: i64) -> TxnReply {
         let succeeded = txn.compare.iter().all(|c| self.holds(c, now));
         let ops = if succeeded { &txn.success } else { &txn.failure };
@@ -220,7 +223,8 @@ impl Model {
                 if version.main > to {
                     break;
                 }
-                // An earlier change in the same revision does not count as the previous version.
+                // Take `prev` from an earlier revision, even if this revision changed the key more
+                // than once.
                 let before = versions[..at].iter().rev().find(|v| v.main < version.main);
                 let prev = before.and_then(|v| v.kv.clone());
                 let (key, kv) = (key.clone(), version.kv.clone());

@@ -1,10 +1,12 @@
-//! Permission checks of the reference model, done by testing every boundary key.
+//! The reference model's permission checks.
 //!
-//! A user's access can change only at a key where one of the granted ranges begins or ends. A range
-//! is therefore permitted if its first key and every boundary inside it are permitted, and, for an
-//! open-ended range, some grant is open-ended too. This is quadratic, and shares no logic with the
-//! product's union of intervals. The errors and their order are etcd's (`server/auth`,
-//! `server/etcdserver/apply`): empty user, old auth revision, unknown user, then the range.
+//! A user's access can change only at a *boundary*, which is a key where a granted range begins or
+//! ends. So the model permits a range if its first key and every boundary inside it are permitted.
+//! An open-ended range also needs an open-ended grant. This takes quadratic time, but shares no
+//! logic with the product, which merges the grants into intervals.
+//!
+//! The errors are etcd's (`server/auth`, `server/etcdserver/apply`), and are checked in etcd's
+//! order: empty user, old auth revision, unknown user, range not permitted.
 
 use super::users::Users;
 use bytes::Bytes;
@@ -129,8 +131,8 @@ impl Users {
             }
             Command::Auth(AuthCommand::Authenticate { .. }) => Ok(()),
             Command::Auth(_) | Command::Compact(_) => self.admin(caller),
-            // Members issue these commands themselves, or the API has checked them before
-            // proposing.
+            // These commands need no check when they are applied. Either a member issued them
+            // itself, or the API checked the caller before proposing them.
             Command::LeaseRevoke { .. }
             | Command::LeaseGrant { .. }
             | Command::LeaseCheckpoint { .. }

@@ -1,9 +1,11 @@
 //! The watch checker, which derives the expected events from the committed Raft log alone.
 //!
-//! A watch consists of a range, filters and the first revision not yet seen. Its events must match
-//! the model's: in order, exactly once, without gaps, with no revision split, and with the right
-//! `prev_kv`. A progress notification promises that no event up to its revision is missing. A
-//! cancellation for compaction must name a real compaction that removed the watch's next revision.
+//! For each watch, the checker tracks the key range, the filters and the next revision to deliver.
+//! The watch must receive the model's events in order, exactly once and with the right `prev_kv`.
+//! The events of one revision must arrive together.
+//!
+//! A progress notification promises that no event up to its revision is missing. A watch may be
+//! cancelled as compacted only if a compaction really removed its next revision.
 
 use crate::checkers::model::Model;
 use crate::checkers::raft::{Checked, broken, ensure};
@@ -19,7 +21,7 @@ pub struct WatchChecker {
     pub filters: Filters,
     pub prev_kv: bool,
     pub fragment: bool,
-    /// The first revision not yet delivered, from which the watch would resume.
+    /// The first revision that the watch has not received yet. After a reconnect it resumes here.
     pub next: i64,
     /// Revisions in `next..quiet_until` are known to have no matching events. This avoids scanning
     /// a revision twice.
@@ -146,7 +148,8 @@ impl WatchChecker {
             self.range
         );
         for (expected, received) in expected.iter().zip(&received) {
-            // A compaction may have removed `prev_kv`, but it must never be wrong.
+            // The event may lack `prev_kv` if the previous revision was compacted. If `prev_kv` is
+            // present, it must be correct.
             let gone = revision - 1 < model.compacted();
             ensure!(
                 received.prev_kv == expected.prev_kv

@@ -104,7 +104,8 @@ pub fn self_check() {
     };
     control("watch-uncommitted", |corrupt| progress(if corrupt { 7 } else { 6 }));
     super::watcher::self_check();
-    // At a compact revision, only the last change of each key has to survive.
+    // Test a revision that changes one key twice. After a compaction at exactly that revision, a
+    // watch may receive only the second change.
     let mut model = Model::default();
     let inner = |op| RequestOp::Txn(TxnRequest { success: vec![op], ..TxnRequest::default() });
     let gone = DeleteRangeRequest { range: KeyRange::single("a"), prev_kv: false };

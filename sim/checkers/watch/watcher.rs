@@ -59,8 +59,8 @@ pub struct WatchCounts {
 struct Watch {
     checker: WatchChecker,
     progress_notify: bool,
-    /// The start revision of the first create request. Once a member has created the watch
-    /// (`begun`), later requests resume from `checker.next` instead.
+    /// The start revision to request until some member has created the watch, which sets `begun`.
+    /// From then on, a reconnecting watcher requests `checker.next` instead.
     start: i64,
     begun: bool,
     /// The watch ID on the current stream.
@@ -97,8 +97,8 @@ pub struct Watcher {
     pub stream: Option<u64>,
     rng: Prng,
     plan: WatchPlan,
-    /// The number of hot keys, the number of cold keys, and the length of the filler in each key
-    /// (`Plan::key_stem_bytes`).
+    /// Describes the workload's keys: the number of hot (often used) keys, the number of cold keys,
+    /// and the bytes of padding in each key (`Plan::key_stem_bytes`).
     keys: (u64, u64, usize),
     watches: Vec<Option<Watch>>,
     /// Unanswered create requests, each with the expected rejection if it is invalid.
@@ -114,8 +114,8 @@ pub struct Watcher {
 impl Watcher {
     pub fn new(plan: &Plan, id: u64) -> Watcher {
         let mut rng = plan.stream(&format!("watcher-{id}"));
-        // Runs with the `GroupMove` fault create one more group, which moves between members. Shift
-        // the range of group IDs by one, so that this group can be chosen.
+        // Pick the group to watch. The `GroupMove` fault creates an extra group that moves between
+        // members, so in such runs shift the range of IDs up by one to include it.
         let group = GroupId(1 + rng.below(plan.groups) + u64::from(plan.on(Fault::GroupMove)));
         let member = rng.below(plan.members as u64) as usize;
         let slow = rng.chance(1, 3);
@@ -181,8 +181,8 @@ impl Watcher {
         }
     }
 
-    /// Picks a start revision in the past, present (0) or future. `now` is the latest committed
-    /// revision.
+    /// Picks the start revision of a new watch: a past revision, a future one, or 0 for "from now
+    /// on". `now` is the latest committed revision.
     fn start(&mut self, now: i64) -> i64 {
         if !self.plan.past {
             return 0;
@@ -212,7 +212,8 @@ impl Watcher {
         Some(self.create_request(at))
     }
 
-    /// Returns an unused index in `watches`, unless the stream has its maximum number of watches.
+    /// Returns a free index in `watches` for a new watch, or `None` if the stream already has the
+    /// maximum number of watches.
     fn free(&mut self) -> Option<usize> {
         if let Some(at) = self.watches.iter().position(Option::is_none) {
             return Some(at);

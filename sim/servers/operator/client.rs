@@ -20,7 +20,8 @@ use std::sync::{Arc, Mutex};
 use tonic::Status;
 
 const ROOT: &str = "root";
-/// Timeout for one attempt. It is longer than a member waits for an unreachable keyspace.
+/// Timeout for one attempt at a request. It exceeds the member's own timeout for a keyspace that it
+/// cannot reach, so the member's error arrives first.
 const ATTEMPT_US: u64 = 20 * SECOND;
 
 #[derive(Clone)]
@@ -90,7 +91,8 @@ impl Client {
     /// Reads every keyspace linearizably through `host`.
     pub async fn observe(&self, host: usize) -> Vec<Observed> {
         let list = |channel: Channel| async move {
-            // The list is served from local state, so first make the member catch up.
+            // A member lists keyspaces from its local state, which may lag. A linearizable read
+            // first makes it catch up.
             read(channel.clone(), false).await?;
             KeyspacesClient::new(channel).list(own::KeyspaceListRequest::default()).await
         };

@@ -26,8 +26,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 const TOLERANCE_US: u64 = continuous::TOLERANCE.as_micros() as u64;
-/// Time that the backup may take to resume after a disturbance. From then until `UPLOAD_US` before
-/// the next disturbance, every point in time must be restorable.
+/// Time that the continuous backup may take to resume after a disturbance, such as a crash. Every
+/// later point in time must be restorable, except for the last `UPLOAD_US` before the next
+/// disturbance.
 const RECOVERY_US: u64 = 6 * SECOND;
 const UPLOAD_US: u64 = 4 * SECOND;
 
@@ -113,17 +114,17 @@ struct Process {
     exited: oneshot::Receiver<()>,
 }
 
-/// A state to restore.
+/// The target of a point-in-time restore from the continuous backup.
 #[derive(Clone, Debug)]
 pub struct Point {
-    /// The point in time to restore. `None` means the newest state of one of the backup's timelines
-    /// ("histories").
+    /// The time to restore to. `None` restores the newest state of the history that `choice`
+    /// selects.
     at_us: Option<u64>,
-    /// Whether the cluster and the backup were both working around `at_us`, so that the restore
-    /// must succeed.
+    /// Whether the restore must succeed. It must if the cluster and the backup process were both
+    /// working around `at_us`.
     is_covered: bool,
-    /// A random number that selects one of the backup's timelines ("histories") if none includes
-    /// `at_us`.
+    /// A backup can hold several histories (timelines). If none of them includes `at_us`, this
+    /// random number selects the one to restore.
     choice: usize,
 }
 

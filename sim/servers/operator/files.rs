@@ -9,8 +9,8 @@ use std::fmt::Debug;
 use std::path::{Path, PathBuf};
 
 const STORE: &str = "/data/member/snap/db";
-/// Maximum lag of a member's store file behind the leader: the checkpoint interval plus the
-/// replica's lag.
+/// Maximum age of the data in a member's store file. It is the checkpoint interval (one second)
+/// plus the time by which a replica may lag behind the leader.
 const STORE_AGE_US_MAX: u64 = SECOND + REPLICA_LAG_US_MAX;
 const REPLICA_LAG_US_MAX: u64 = 500 * MS;
 const COPY_CHUNK_BYTES: usize = 32 << 10;
@@ -78,8 +78,8 @@ impl Operator {
             Disk::open(&disk, Path::new(STORE), OpenMode::Read).expect("a member has a store");
         let pause_us = [MS, 20 * MS, 400 * MS][self.client.draw(3) as usize];
         let (mut copy, mut chunk) = (Vec::new(), vec![0; COPY_CHUNK_BYTES]);
-        // Pause between chunks only until the file's initial length is copied. Otherwise the member
-        // might extend the file faster than it is copied.
+        // Pause between chunks only for the first `len` bytes. The member keeps extending the file,
+        // so a copy that always paused might never reach the end.
         let len = file.len().expect("this disk has no faults") as usize;
         while let read @ 1.. =
             file.read_at(&mut chunk, copy.len() as u64).expect("this disk has no faults")

@@ -1,4 +1,5 @@
-//! Steps that create, change and delete keyspaces, and the writer that each keyspace has.
+//! The operator's steps that create, change and delete keyspaces. Also the background client that
+//! keeps writing to each keyspace.
 
 use super::client::Client;
 use super::model::{History, Keyspace, Span};
@@ -55,8 +56,9 @@ async fn write_steadily(
             "write {number} to {name} was acknowledged at the wrong revision {revision} by member \
              {host}"
         );
-        // Record the revision only if `host` can never serve an older one later. With two replicas
-        // it can: a member without a replica relays reads to either of them, and one may lag.
+        // Record this revision as a lower bound for what `host` may serve from now on. The bound
+        // does not hold for a keyspace with two replicas: `host` may have neither, and may relay a
+        // later read to the one that lags.
         if replicas < 2 {
             world.note_served(host, &name, |served| served.revision = revision);
         }
@@ -129,8 +131,9 @@ impl Operator {
         self.client.retry_anywhere("delete", delete).await;
         let deleted = Span { sent_us, acked_us: Some(self.now_us()) };
         self.with_history(|history| history.keyspaces[index].deleted = Some(deleted));
-        // Make every member apply the deletion. Otherwise it could route writes for a new keyspace
-        // of the same name to the old one.
+        // A linearizable read through each member makes it apply the deletion. A member that had
+        // not applied it could send the writes for a new keyspace of the same name to the deleted
+        // one.
         for host in self.world.hosts() {
             self.client.retry("read", &[host], |channel| client::read(channel, false)).await;
         }
@@ -158,9 +161,9 @@ impl Operator {
         let revision = 1 + writes.iter().filter(|(_, span)| span.acked_us.is_some()).count() as i64;
         let compact = |channel: Channel| client::compact(channel.within(&name), revision);
         self.client.retry_anywhere("compact", compact).await;
-        // Do not require the time around the compaction to be restorable. If the compaction removes
-        // revisions that the backup has not read yet, the backup restarts from a new snapshot and
-        // leaves a gap.
+        // Do not require a point-in-time restore to work for the time around the compaction. The
+        // compaction may remove revisions that the backup process has not read yet. That process
+        // then starts over from a new snapshot, which leaves a gap in the backup.
         self.backup.end_coverage();
         self.backup.begin_coverage();
     }

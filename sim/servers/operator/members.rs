@@ -193,7 +193,8 @@ impl Operator {
         }
         self.world.with(host, |machine| {
             machine.flags.insert("initial-cluster-state", "existing".to_string());
-            // The new member must serve nothing older than what was acknowledged before it joined.
+            // Keep the record of what the removed member served. The new member on this machine
+            // must never serve an older state.
             machine.served = served;
         });
         self.start_and_maybe_lose_power(host).await?;

@@ -1,12 +1,14 @@
-//! An operator who runs a cluster through backups, crashes, total losses and restores, with right
-//! and wrong flags, while clients write to several keyspaces.
+//! A simulated operator, who takes a cluster through backups, crashes, the loss of all disks, and
+//! restores. The operator sometimes passes wrong flags, and clients keep writing to several
+//! keyspaces.
 //!
-//! The invariant is that each step either yields exactly the state that it reports, or fails with
-//! an error and destroys nothing. The operator has its own cluster, which starts after the seed's
-//! first cluster has ended.
+//! Each of the operator's *steps* must either produce exactly the state that it reports, or fail
+//! with an error and destroy nothing. The operator has a cluster of its own, which starts after the
+//! seed's main cluster has ended.
 //!
-//! `model` records what was written when, `client` has the requests, and `members`, `keyspaces`,
-//! `files`, `continuous` and `restore` have the steps. `refusals` checks the steps that fail.
+//! `model` records what was written when, and `client` sends the requests. The steps are in
+//! `members`, `keyspaces`, `files`, `continuous` and `restore`. `refusals` checks the steps that
+//! fail.
 
 mod client;
 mod continuous;
@@ -75,8 +77,8 @@ const WEIGHTS: &[(Step, usize)] = &[
     (Step::LoseAllAndRecreate, 1),
 ];
 
-/// Derives the operator's plan: the seed's limits, one or three members, and no faults except those
-/// that the operator causes.
+/// Returns the plan for the operator's cluster. It keeps most settings of `seed_plan`, but has one
+/// or three members and no random faults.
 pub fn plan(seed_plan: &Plan) -> Plan {
     let mut plan = seed_plan.clone();
     plan.members = if plan.stream("operator-size").chance(1, 3) { 1 } else { 3 };

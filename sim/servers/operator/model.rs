@@ -1,8 +1,9 @@
-//! The operator's record of what its clusters have held, and when.
+//! A record of what the operator's clusters have held, and when. Restored data is checked against
+//! it.
 //!
 //! Each keyspace has one writer, and each write is conditional on the one before, so the content of
-//! every revision is known. Values are never repeated, so a mixture of two histories matches no
-//! revision of either.
+//! every revision is known. No value is written twice. A restore that mixes data from two clusters
+//! therefore matches no revision of either, and is detected.
 
 use crate::checkers::invariants::control::control;
 use crate::checkers::raft::{Checked, Violation, ensure};
@@ -22,7 +23,8 @@ pub struct Window {
     pub to_us: u64,
 }
 
-/// When a request was first sent, and when it was acknowledged.
+/// The period in which a request may have taken effect: from when it was first sent until it was
+/// acknowledged.
 #[derive(Clone, Copy, Debug)]
 pub struct Span {
     pub sent_us: u64,
@@ -30,7 +32,7 @@ pub struct Span {
 }
 
 impl Span {
-    /// The request times for data that a cluster already held when it started: sent and
+    /// The `Span` of data that a cluster held from its start. Such data counts as sent and
     /// acknowledged at time 0.
     pub const INITIAL: Span = Span { sent_us: 0, acked_us: Some(0) };
 
@@ -74,7 +76,8 @@ pub struct Keyspace {
     pub writes: Vec<(Bytes, Span)>,
 }
 
-/// Returns the key that write `number` puts besides `COUNT`, and the key that it deletes, if any.
+/// Returns the keys that a keyspace's `number`-th write changes, as (key to put, key to delete if
+/// any). Every write also puts the key `COUNT`.
 pub fn keys_of(number: usize) -> (Bytes, Option<Bytes>) {
     let key = |number| Bytes::from(format!("key-{number:04}"));
     (key(number), (number % 3 == 2).then(|| key(number - 2)))
@@ -168,9 +171,11 @@ impl History {
         self.began_us <= window.to_us && self.ended_us.is_none_or(|ended| ended >= window.from_us)
     }
 
-    /// Checks that this cluster had the state `observed` at some time during `window`. Returns
-    /// records of its keyspaces, for a cluster that is restored from that state. A keyspace may be
-    /// absent from `observed` only if `missing` names it.
+    /// Checks that this cluster had the state `observed` at some time during `window`. A keyspace
+    /// may be absent from `observed` only if `missing` names it.
+    ///
+    /// Returns the keyspaces as of that state. They become the initial record of a cluster that is
+    /// restored from it.
     pub fn match_state(
         &self,
         window: Window,

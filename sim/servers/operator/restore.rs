@@ -179,9 +179,9 @@ impl Operator {
         lock(&self.histories).push(History { began_us: self.now_us(), ended_us: None, keyspaces });
     }
 
-    /// Checks the new cluster, and restarts the writers and the backup process. With
-    /// `is_backup_late`, the backup may start only after the new cluster's revision has passed the
-    /// old cluster's.
+    /// Checks the new cluster after a restore, and restarts the writers and the backup process. If
+    /// `is_backup_late` is set, the backup process starts after a longer pause. By then the new
+    /// cluster's revision may have passed the old cluster's.
     async fn resume(&mut self, from: &str, is_backup_late: bool) -> Checked {
         self.check_cluster(from).await?;
         (0..self.with_history(|history| history.keyspaces.len()))
@@ -226,8 +226,8 @@ impl Operator {
         self.lose_all().await;
         let Some(source) = self.any_source() else { return self.recreate().await };
         let other = self.any_source().filter(|_| self.chance(2));
-        // Stop the backup process before restoring from it, as the manual requires. While it runs,
-        // it may add to the backup or retract the last two seconds of it.
+        // Stop the backup process before restoring from the continuous backup, as the manual
+        // requires. A running process may extend the backup, or retract its last two seconds.
         if [Some(&source), other.as_ref()]
             .iter()
             .any(|it| matches!(it, Some(Source::Continuous(_))))
@@ -276,8 +276,8 @@ impl Operator {
                 self.world.recorder.fired(Fault::Takeover);
                 self.world.recorder.mattered(Fault::Takeover);
                 etcd_tool::restore(&file.contents[0].1, &disk, &config);
-                // Get the expected state by running Quorate's own restore on a scratch disk. The
-                // member that takes over etcd's restored directory must have the same state.
+                // The member will start on the directory that etcd's tool restored. To learn which
+                // state it must have, run Quorate's own restore of the same file on a scratch disk.
                 self.restore(source, &MemDisk::new(1), &config).await?
             }
             _ => self.restore(source, &disk, &config).await?,
@@ -287,8 +287,9 @@ impl Operator {
         Ok(restored)
     }
 
-    /// Returns whether the member on `host` serves reads, although it was left empty or restored
-    /// from a different backup than its peers. If it does, checks that it has its peers' state.
+    /// Monitors a member whose disk was left empty, or was restored from a different backup than
+    /// its peers' disks. Returns whether the member serves a read anyway. If it does, checks that
+    /// it has the same state as its peers.
     async fn is_accepted_by_its_peers(&self, host: usize) -> Result<bool, Violation> {
         self.world.recorder.fired(Fault::MixedRestore);
         let from_us = self.now_us();

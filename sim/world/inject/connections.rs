@@ -1,8 +1,9 @@
 //! Connection faults: resets, half-open connections, clogged streams and flapping links.
 //!
-//! They exercise the product's bounded per-peer outbox with two priorities, its ping that must be
-//! answered within five seconds, and its handshake. A clogged stream buffers messages until its
-//! outbox is full (`Net::filter_frame`), and is closed after the ping timeout.
+//! They exercise three parts of the product's transport: the handshake, the bounded outbox (one per
+//! peer, with two priorities), and the pings, which must be answered within five seconds. A
+//! *clogged* stream delivers nothing. Messages queue up until its outbox is full
+//! (`Net::filter_frame`), and the stream is closed when a ping times out.
 
 use crate::faults::{Act, Fault};
 use crate::world::{Event, World};
@@ -113,11 +114,12 @@ impl World {
         }
     }
 
-    /// Toggles the link between `member` and `other`: cuts it if `turns` is even, and restores it
-    /// otherwise. Schedules the next toggle until `turns` runs out.
+    /// Cuts or restores the link between `member` and `other`, and schedules the next toggle.
+    /// `turns` counts down the remaining toggles: an even value cuts the link, and an odd value
+    /// restores it.
     ///
-    /// If `other` is `None`, all of the member's links are toggled, and each cut targets a group's
-    /// leader instead of `member` if there is one.
+    /// If `other` is `None`, all links of one member are toggled. Each cut then isolates the
+    /// current leader of some group, or `member` if that group has no leader.
     pub(super) fn flap(&mut self, member: usize, other: Option<usize>, period_us: u64, turns: u64) {
         let group = self.group_by(turns);
         let fresh = turns.is_multiple_of(2);

@@ -47,8 +47,8 @@ impl World {
         self.note(|| format!("{m} crashes"));
     }
 
-    /// Makes member `m` crash just before its `after`-th effect from now, such as a send or a
-    /// response (see `World::crashes_before`).
+    /// Arms a crash of member `m`. The member's effects, such as sends and responses, are counted
+    /// from now on, and it crashes just before effect number `after` (see `World::crashes_before`).
     pub(super) fn crash_between(&mut self, m: usize, after: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let slot = &mut self.slots[m];
@@ -59,9 +59,9 @@ impl World {
         }
     }
 
-    /// Arms a power failure between two effects (such as a disk write and a send) that rarely
-    /// follow each other. Crashing after a random number of effects, as `crash_between` does,
-    /// nearly always hits a common pair.
+    /// Arms a power failure between two effects of member `m` (such as a disk write and a send)
+    /// that rarely follow each other. This complements `crash_between`, which crashes after a
+    /// random number of effects and so nearly always hits a common pair.
     pub(super) fn crash_rare(&mut self, m: usize, draw: u64, down_us: u64) {
         let restart_at_us = self.now_us + down_us;
         let Some(pair) = self.report.effects.rare_pair(draw) else { return };
@@ -71,8 +71,8 @@ impl World {
             return;
         }
         self.report.faults.fired(Fault::CrashRare);
-        // Recovery from a rare crash may also take rare paths, so sometimes crash again after the
-        // restart.
+        // Half of the time, inject the same kind of crash again after the restart. Recovering from
+        // an unusual crash point may run unusual code too.
         slot.rare_again = (draw >> 40).is_multiple_of(2).then_some(draw >> 1);
         slot.restart_at_us = restart_at_us;
         slot.crash_at_pair = None;
@@ -86,8 +86,8 @@ impl World {
         self.note(|| format!("{m} will crash between {} and {}", pair.0, pair.1));
     }
 
-    /// Calls `crash_rare` on every running member when fault injection ends, if this run injects
-    /// crashes.
+    /// When fault injection ends, arms one more crash on every running member, at a rarely hit
+    /// point (`crash_rare`). Does nothing in runs without crash faults.
     pub fn crash_rarely_at_the_end(&mut self) {
         const CRASHES: [Fault; 4] =
             [Fault::Crash, Fault::CrashInWrite, Fault::CrashBetween, Fault::CrashRare];

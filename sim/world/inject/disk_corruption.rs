@@ -21,17 +21,19 @@ use std::path::{Path, PathBuf};
 const PAGE: usize = 4096;
 const SECTOR: usize = 512;
 const META_PAGES: usize = 2;
-/// Bit rot corrupts at most 2^(`ROT_DOUBLINGS` - 1) locations in a file.
+/// Bit rot corrupts up to 2^n locations in a file, where n is a random number below this constant.
 const ROT_DOUBLINGS: u64 = 6;
 const EIO: i32 = 5;
 const DAMAGES: [Fault; 5] =
     [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
 
 impl World {
-    /// Copies the member's disk, and schedules damage to the disk for `wait_us` later.
+    /// Takes a copy of the member's disk, and schedules the corruption of the real disk for
+    /// `wait_us` later.
     ///
-    /// The copy supplies stale pages. It also shows which part of the WAL has been written since.
-    /// Only the part before that may be damaged, so that the damage cannot pass for a torn tail.
+    /// The copy is a source of stale pages. Comparing it with the disk also shows where the WAL has
+    /// grown in the meantime. Only older WAL data is corrupted, because damage at the end of the
+    /// WAL would look like a torn write.
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
         if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
@@ -44,8 +46,9 @@ impl World {
         let slot = &self.slots[m];
         let mut lost = self.lost_voters();
         let fresh = lost.insert(slot.node);
-        // Damage each member only once, so that an error can be attributed to one fault. `lost`
-        // holds only voters, so check the member's own flags to cover learners too.
+        // Damage each member only once, so that any error it reports has a single cause. Check the
+        // member's own flags for this, because `lost` lists only voters and would miss a damaged
+        // learner.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.armed_disk_fault.is_none() && whole;
         fresh && quiet && self.has_quorum_without(&lost)
@@ -72,7 +75,8 @@ impl World {
             PathBuf::from(STORE)
         };
         let (Some(old), Some(new)) = (earlier.contents(&path), now.contents(&path)) else { return };
-        // Cached writes that are not yet durable would hide or undo the damage.
+        // Skip a file that has unsynced writes. They would hide the corrupted bytes from reads, or
+        // overwrite them.
         if disk.contents(&path).as_ref() != Some(&new) {
             return;
         }
@@ -139,8 +143,9 @@ impl World {
         }
     }
 
-    /// Copies the disks before the final power failure, if the seed may damage one during the
-    /// outage.
+    /// Saves a copy of each running member's disk before the final power failure. `rot_while_off`
+    /// needs the copies to corrupt a disk during that outage. Does nothing in runs without disk
+    /// corruption.
     pub fn copy_disks_for_damage(&mut self) {
         if DAMAGES.iter().any(|fault| self.plan.on(*fault)) {
             for slot in self.slots.iter_mut().filter(|slot| slot.live.is_some()) {
@@ -149,8 +154,8 @@ impl World {
         }
     }
 
-    /// Damages one member's files while all members are down. Nothing is cached then, and all data
-    /// is read afterward.
+    /// Corrupts one member's files while all members are down. The damage is likely to be found,
+    /// because no cache hides it and the final checks read all data after the restart.
     pub fn rot_while_off(&mut self) {
         let on: Vec<Fault> = DAMAGES.iter().copied().filter(|fault| self.plan.on(*fault)).collect();
         if on.is_empty() {
@@ -176,7 +181,8 @@ impl World {
         }
     }
 
-    /// Checks that a member that found damage names one of its own files, and stops it permanently.
+    /// Handles a member that has run into injected disk damage. Checks that its error names one of
+    /// its own files, and takes the member down permanently.
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} stops during {doing}, after {}: {error}", fault.name()));
@@ -195,7 +201,8 @@ impl World {
         Ok(())
     }
 
-    /// Handles a damaged member that refuses to start because its files are inconsistent.
+    /// Takes a member down permanently after it has refused to start. Injected disk damage has made
+    /// its files inconsistent with each other.
     pub fn refuses_damage(&mut self, m: usize, error: &BootError) {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
@@ -218,9 +225,9 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Returns the first offset at which the WAL file `new` differs from its earlier copy `old`, if
-/// any. Newer data follows everything before that offset, so damage there cannot pass for a torn
-/// tail.
+/// Returns the end of the part of a WAL file that may be corrupted. That is the first offset at
+/// which the file (`new`) differs from its earlier copy (`old`), if any. Newer data follows that
+/// part, so the member cannot mistake damage in it for a torn final write.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

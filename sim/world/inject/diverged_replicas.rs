@@ -42,8 +42,9 @@ impl World {
         if let Err(error) = put(side_cluster, b"since the copy") {
             return failed(&error);
         }
-        // Run for one election timeout, so that the leader learns that all members have the new
-        // entry.
+        // `ended` tells whether member `m` has stopped because its data directory is outdated.
+        // Before giving it that directory, run for one election timeout, so that the leader learns
+        // that every member has the new entry.
         let ended = |side_cluster: &SideCluster| {
             matches!(side_cluster.stopped.get(&m), Some(StopReason::OlderCopy { .. }))
         };
@@ -65,7 +66,8 @@ impl World {
             "member {m} keeps running on an older copy of its disk: {has_stopped:?}, {:?}",
             side_cluster.stopped
         );
-        // For the second test, restart the member on its up-to-date data directory.
+        // Next, test a replica that applies an entry differently. First put the member back on its
+        // up-to-date data directory.
         if let Err(error) = side_cluster.restart(m, &self.plan, setup, &disks[m].fork(), process) {
             return failed(&error);
         }

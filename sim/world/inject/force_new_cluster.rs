@@ -19,8 +19,8 @@ use quorate_engine::io::Disk;
 use quorate_storage::wal::WalOptions;
 use std::sync::Arc;
 
-/// The fault is skipped if a run has had more members than this. A run can have only `SLOTS_MAX`
-/// members in total, and the survivor must be able to add new ones.
+/// A new cluster is forced only if the run has had at most this many members so far. A run can have
+/// only `SLOTS_MAX` members in total, and enough of those must remain for the survivor to add.
 const MEMBERS_SO_FAR_MAX: usize = 5;
 /// Number of times that the operator tries to add a member.
 const ADD_ATTEMPTS: u64 = 24;
@@ -40,10 +40,10 @@ impl World {
         let mut draws = self.plan.stream("stand-alone");
         let fit = |m: &usize| {
             let slot = &self.slots[*m];
-            // Choose a survivor whose Raft logs all end exactly at the commit index. A log can be
-            // shorter after a Raft snapshot, which is not durable until the next checkpoint. A log
-            // can be longer after a recent election, and the survivor would then apply entries that
-            // the checkers never saw.
+            // Choose a survivor whose Raft logs all end exactly at the commit index. A shorter log
+            // relies on a Raft snapshot, which is not durable until the next checkpoint. A longer
+            // log, left by a recent election, would make the survivor apply entries that the
+            // checkers never saw.
             let has_all = |live: &Live| {
                 let holds = |group| {
                     let last = live.raft_state(group).map(|raft_state| raft_state.last);
@@ -73,7 +73,8 @@ impl World {
             }
         }
         self.convert_directory(survivor, draws.chance(1, 2).then(|| 1 + draws.below(40)))?;
-        // Earlier disk copies belong to the old cluster.
+        // Drop the disk copies that were saved for later faults, because they predate the forced
+        // new cluster.
         self.chaos.older.clear();
         self.slots[survivor].earlier = None;
         // No log entry records the new configuration, so give it to the checker directly.
@@ -82,7 +83,8 @@ impl World {
             self.checkers.safety.confs.begin(group, at, vec![self.slots[survivor].node]);
         }
         self.boot(survivor)?;
-        // The power may have failed again during the start.
+        // An injected power failure may have interrupted the start, so wait until the survivor
+        // runs.
         let end_us = self.now_us + self.bound_us();
         let is_back = self.run_to(end_us, |world| world.slots[survivor].live.is_some())?;
         ensure!(
@@ -112,8 +114,9 @@ impl World {
         Ok(())
     }
 
-    /// Converts the data directory as `--force-new-cluster` does. With `cut`, the power fails after
-    /// that many disk operations and the conversion is repeated.
+    /// Turns the data directory of member `m` into that of a one-member cluster, as
+    /// `--force-new-cluster` does. If `cut` is `Some(n)`, the power fails after n disk operations
+    /// and the conversion is run again.
     pub fn convert_directory(&mut self, m: usize, cut: Option<u64>) -> Checked {
         let slot = &self.slots[m];
         let core = CoreConfig::new(slot.setup.cluster, slot.node, slot.incarnation, 1);
@@ -122,7 +125,8 @@ impl World {
         let disk: Arc<dyn Disk> = Arc::new(slot.disk.clone());
         if let Some(after_ops) = cut {
             slot.disk.set_crash_after(after_ops);
-            // The conversion may have finished before the power failed.
+            // Ignore the result. This attempt either fails at the power failure or finishes before
+            // it.
             let _ = force_new_cluster::stand_alone(disk.clone(), config.clone(), Tail::Kept);
             slot.disk.clear_crash_after();
             slot.disk.crash();

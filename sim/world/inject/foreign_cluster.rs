@@ -1,11 +1,12 @@
-//! Puts a member of another cluster at a member's address, either while that member is down or in
-//! the middle of its streams. Also tests a known peer that presents another cluster's ID. The
-//! foreign member is fully running: it has its own core, WAL and store, leads its cluster, and has
-//! written data.
+//! Puts a *foreign member*, which belongs to another cluster, at the address of one of this
+//! cluster's members. The swap happens either while the real member is down, or while it has open
+//! streams. The foreign member is fully running: it has its own core, WAL and store, leads its
+//! cluster, and has written data. This module also tests a known peer that presents another
+//! cluster's ID.
 //!
-//! Both sides must refuse the connection and report both IDs, before any Raft message is stepped.
+//! Both sides must refuse the connection and report both cluster IDs, before Raft sees any message.
 //! No term, vote, log, membership or data may change on either side. The final checks verify that
-//! the right member is accepted when it returns.
+//! the real member is accepted when it returns.
 
 use crate::checkers::handshake::{
     check_clusters_refuse_each_other, check_impostors, check_wrong_cluster_id,
@@ -116,12 +117,12 @@ impl World {
         Ok(())
     }
 
-    /// Lets `member` and the member of another cluster that has taken the address of member `at`
-    /// dial each other. Checks that both refuse.
+    /// Checks that `member` and a member of another cluster refuse each other's handshake, in both
+    /// directions. The foreign member is the one that has taken the address of member `at`.
     pub(super) fn check_foreign_handshake(&mut self, member: usize, at: usize) -> Checked {
         self.report.trace.word(1 + at as u64);
-        // Use the member's own clock. After a freeze of minutes, a slow clock is seconds behind
-        // true time.
+        // Give the core the member's own time, not true time. After a pause of minutes, a slow
+        // clock is seconds behind true time.
         let now_ms = self.slots[member].now_ms(self.now_us);
         let Some(foreign) = self.chaos.foreign.get(&at) else { return Ok(()) };
         let Some(live) = self.slots[member].live.as_mut() else { return Ok(()) };
@@ -158,8 +159,8 @@ impl World {
         Ok(())
     }
 
-    /// Delivers a frame meant for member `to` to the member of another cluster that has taken its
-    /// address. Checks that the frame cannot be mistaken for a handshake.
+    /// Handles a frame for member `to` while a member of another cluster occupies its address.
+    /// Checks that this foreign member cannot mistake the frame for a handshake.
     pub fn deliver_to_foreign(&mut self, to: usize, what: &NodeMessage) -> Checked {
         let Some(foreign) = self.chaos.foreign.get(&to) else { return Ok(()) };
         let frame = match what {
@@ -182,9 +183,11 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the member refuses another cluster's ID, impostors and impossible terms. The
-    /// wrong ID is tested on message streams and bulk streams. It is not tested on client requests,
-    /// which carry no cluster ID, as in etcd.
+    /// Checks that member `m` rejects a peer with another cluster's ID, a caller that impersonates
+    /// a peer, and messages with absurdly high terms.
+    ///
+    /// The wrong cluster ID is tested on message streams and bulk streams. Client requests need no
+    /// such test because, as in etcd, they carry no cluster ID.
     pub(super) fn check_wrong_identities(&mut self, m: usize) -> Checked {
         let Some(live) = self.slots[m].live.as_ref() else { return Ok(()) };
         if self.slots[m].wiped {
@@ -205,7 +208,8 @@ impl World {
         Ok(())
     }
 
-    /// Checks that the member ignores peers' messages with terms that no election can have reached.
+    /// Checks that the member ignores a peer's message whose term is absurdly high, far beyond what
+    /// elections could have reached.
     fn check_impossible_terms(&mut self, m: usize) -> Checked {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let live = self.live(m);

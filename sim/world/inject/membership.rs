@@ -58,8 +58,8 @@ impl World {
         }
     }
 
-    /// Lets member `m` dial all running members. A removed member sends no messages, but its
-    /// transport keeps dialing and so learns why it is refused.
+    /// Makes member `m` dial all running members, as the real transport does even with nothing to
+    /// send. A removed member sends no messages, so this is how it learns that its peers refuse it.
     pub fn dial_all(&mut self, m: usize) -> Checked {
         for other in 0..self.slots.len() {
             if other != m && self.slots[m].live.is_some() && self.slots[other].live.is_some() {
@@ -108,8 +108,8 @@ impl World {
             let more: Vec<ConfState> =
                 all.iter().map(|conf| changed(conf, &asked.change)).collect();
             targets.push(changed(&targets[0], &asked.change));
-            // Also include the intermediate configuration of non-root groups, which remove old
-            // members before they add new ones.
+            // Non-root groups remove old members before they add new ones. Also include the
+            // configuration between those two steps.
             targets.push(without(&targets[0], &asked.change));
             targets.extend(more);
         }
@@ -348,8 +348,9 @@ impl World {
         first_dead.or_else(|| ids.get((draw % ids.len().max(1) as u64) as usize).copied())
     }
 
-    /// Returns a new member's peer URLs, the time in seconds that its ID is derived from, and the
-    /// ID.
+    /// Generates the identity of a member to add, as (peer URLs, timestamp in seconds, member ID).
+    /// As in etcd, the ID is derived from the other two. Returns `None` if the run may have no more
+    /// members.
     fn newcomer(&mut self) -> Option<(Vec<String>, u64, NodeId)> {
         let slots = self.slots.len();
         let all_taken =

@@ -13,10 +13,12 @@ use quorate_raft::types::prng::Prng;
 use std::collections::BTreeSet;
 
 impl World {
-    /// Takes down just enough members for one half of a joint configuration to lose its quorum,
-    /// sparing the other half where possible. No call may be answered, although the other half
-    /// alone could commit. When the members return, service must resume and the joint configuration
-    /// can be left.
+    /// Tests that a joint configuration needs a majority of both its old and its new voters. Takes
+    /// down just enough members for one of these halves to lose its majority, and spares the other
+    /// half where possible.
+    ///
+    /// No call may be answered meanwhile. When the members return, service must resume, and the
+    /// cluster must be able to leave the joint configuration.
     pub(super) fn quorum_loss_in_joint(&mut self, draw: u64, tries: u64, down_us: u64) {
         let again =
             Act::JointLoss { draw: draw.rotate_left(7), tries: tries.saturating_sub(1), down_us };
@@ -46,7 +48,8 @@ impl World {
         } else {
             (&conf.voters_outgoing, &conf.voters)
         };
-        // Prefer to take down members that are not in the other half of the joint configuration.
+        // Take down members of `half` until it loses its majority. Begin with those that are not
+        // also in `other`, so that `other` keeps its majority if possible.
         let mut order: Vec<(bool, u64, NodeId)> =
             half.iter().map(|id| (other.contains(id), rng.next_u64(), *id)).collect();
         order.sort_unstable();
@@ -62,8 +65,8 @@ impl World {
         if is_quorum(&rest, |id| !down.contains(&id)) {
             self.report.faults.mattered(Fault::JointLoss);
         }
-        // Find the groups that lose their quorum. Non-root groups have their own configurations,
-        // and may keep theirs.
+        // The root group loses its quorum. Each non-root group has a configuration of its own, so
+        // find out which of them lose theirs too.
         let decides = |conf: &ConfState| is_quorum(conf, |id| !down.contains(&id));
         let groups = self.groups();
         let (root, non_root) = groups.split_first().expect("the root group always exists");

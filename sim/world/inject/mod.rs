@@ -58,7 +58,8 @@ pub struct Chaos {
     /// Random generator for the details of the latest fault action and its consequences.
     pub details: Prng,
     pub is_on: bool,
-    /// The time at which fault injection stops ahead of the plan, or `u64::MAX` if it does not.
+    /// The time at which fault injection ends early, as it does after a requested crash point.
+    /// `u64::MAX` if it runs for as long as planned.
     pub ends_us: u64,
     /// Members of other clusters, by the index of the member whose address they have taken.
     pub foreign: BTreeMap<usize, Foreign>,
@@ -68,8 +69,8 @@ pub struct Chaos {
     pub transfer: Option<(GroupId, usize)>,
     /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
     pub kept: BTreeMap<usize, Vec<HeldDuplicate>>,
-    /// Time for which all members were paused (`freeze-all`), and which has not yet been added to
-    /// the length of the fault phase.
+    /// Time that still has to be added to the fault phase, to make up for pauses of all members
+    /// (`freeze-all`).
     pub frozen_us: u64,
     /// Total time for which all members were paused (`freeze-all`) during the run.
     pub frozen_in_all_us: u64,
@@ -106,19 +107,22 @@ pub struct LivenessCheck {
     pub closed: BTreeSet<CallId>,
     pub began_us: u64,
     pub ends_us: u64,
-    /// Number of answered calls per group, counting only calls that began since `began_us`.
+    /// Number of answered calls per group. Only calls that began after this liveness check started
+    /// (`began_us`) count.
     pub acks: BTreeMap<GroupId, u64>,
     /// The groups that have accepted a write since `began_us`.
     pub wrote: BTreeSet<GroupId>,
-    /// The liveness check's test writes ("probes") by group and value, as (committed, answered). A
-    /// probe counts as accepted once it is committed and its client has any response, even a
-    /// timeout.
+    /// The puts that the liveness check sends to test each group. The key is (group, value of the
+    /// put), and the value is (has committed, was answered). A put counts as accepted once both are
+    /// true, even if the answer was a timeout.
     pub probes: BTreeMap<(GroupId, Bytes), (bool, bool)>,
     pub groups: Vec<GroupId>,
-    /// Groups that must answer at least one call in this phase. Each was sent a call after the time
-    /// allowed for recovery, and more than one call timeout before the end of the phase.
+    /// The groups that must answer at least one call during this liveness check. A group is added
+    /// when it is sent a call that it can be expected to answer. Such a call begins after the time
+    /// allowed for recovery, and more than one call timeout before the check ends.
     pub asked: BTreeSet<GroupId>,
-    /// Groups in `asked` that were also sent a put, which must succeed if the group is available.
+    /// The groups that must also accept a write during this liveness check, because a client has
+    /// sent them a plain put. This is a subset of `asked`.
     pub asked_write: BTreeSet<GroupId>,
 }
 
@@ -143,8 +147,8 @@ impl World {
 
     /// Carries out a step that an earlier fault action scheduled for later.
     pub fn continue_act(&mut self, act: Act) -> Checked {
-        // Actions that only end a fault always run. All others are skipped during a `Phase`, whose
-        // liveness check they would disturb.
+        // Skip the action while a liveness check (a `Phase`) is in progress, because a new fault
+        // would disturb the check. The two actions that only end an earlier fault always run.
         let always = matches!(act, Act::Silence { .. } | Act::SpaceBack { .. });
         if self.chaos.is_on && self.service.phase.is_none() || always {
             return self.carry_out(act);

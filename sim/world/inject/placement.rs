@@ -1,10 +1,10 @@
-//! Moves keyspaces that are replicated on only some members. An operator pins them, changes their
-//! replica counts, drains members and assigns zones, while members stay down long enough to count
-//! as lost.
+//! Moves the replicas of keyspaces that live on only some members. A simulated operator pins
+//! keyspaces to members, changes replica counts, drains members and assigns zones. Meanwhile, some
+//! members stay down long enough for the cluster to consider them lost.
 //!
-//! No replica may be dropped while its group still relies on it. After the healing, every keyspace
-//! must reach its intended members and leave nothing behind on others. The replicas of a dead
-//! member must be rebuilt.
+//! No replica may be dropped while its group still relies on it. Once all faults are healed, every
+//! keyspace must be on its intended members and have left no data on others. The replicas of a dead
+//! member must be rebuilt elsewhere.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, ensure};
@@ -38,8 +38,8 @@ impl World {
             (_, 3) => mark(Some(rng.below(2).to_string()), None),
             (Some(&group), 4) => PlaceCommand::Want { group, copies, pins: Members::new() },
             (Some(&group), 5 | 6) => PlaceCommand::Want { group, copies: 1, pins: [member].into() },
-            // Set the keyspace's load weight, as a burst of writes would. Its leader then lets the
-            // weight decay.
+            // Set the weight that tells replica placement how busy the keyspace is, as a burst of
+            // writes would. The keyspace's leader then lowers the weight again over time.
             (Some(&group), 10) => PlaceCommand::Weigh { group, weight: rng.below(5) as u16 },
             (Some(&group), _) => {
                 PlaceCommand::Want { group, copies: some.len() as u64, pins: some }

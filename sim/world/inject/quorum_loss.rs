@@ -17,8 +17,8 @@ impl World {
         if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
             return;
         }
-        // Take down as many members as every active configuration tolerates, including pending
-        // ones.
+        // Take down as many members as possible while every configuration keeps a quorum. That
+        // includes the configurations that pending membership changes would create.
         for node in self.voters_from_random_start() {
             down.insert(node);
             if !confs.iter().all(|conf| is_quorum(conf, |id| !down.contains(&id))) {
@@ -207,8 +207,8 @@ impl World {
         // Check only the groups that existed throughout the phase.
         let groups = self.groups();
         for group in self.service.groups.clone().into_iter().filter(|g| groups.contains(g)) {
-            // A group may have received no call, with slow clients and many groups or when a
-            // recorded run (a tape) is replayed.
+            // Skip a group to which no client sent a call. This happens with slow clients and many
+            // groups, or in the replay of a recorded run.
             if !self.service.asked.contains(&group) {
                 continue;
             }

@@ -1,11 +1,11 @@
-//! Restores a new cluster from one survivor, as after the permanent loss of a majority of disks.
-//! The new cluster has a new ID and the old addresses, while members of the old cluster still run.
-//! It runs in a `SideCluster`, from copies of the survivor's disk.
+//! Tests restoring a new cluster from one surviving member, as after the permanent loss of a
+//! majority of disks. The new cluster runs as a `SideCluster`, from copies of the survivor's disk.
+//! It has a new cluster ID but the old addresses, and members of the old cluster are still running.
 //!
 //! The new cluster must elect leaders within ten election timeouts, hold exactly what was committed
 //! up to its last revision, and accept writes. Old and new members must refuse each other in both
-//! directions, naming both IDs and changing no state. New members must refuse the old cluster's
-//! data directories.
+//! directions, report both cluster IDs, and change no state. New members must refuse the old
+//! cluster's data directories.
 
 use crate::checkers::handshake::check_clusters_refuse_each_other;
 use crate::checkers::invariants::is_corrupted;

@@ -1,9 +1,9 @@
-//! Starts the run with members that were restored from another cluster's backup. The run then
-//! continues under all invariants, with inherited keys, versions, users, unexpired leases and
-//! unfinished compactions.
+//! Starts the run with members that were restored from an old cluster's backup. The run then
+//! continues with all the usual checks. It inherits the old cluster's keys, versions, users,
+//! unexpired leases and unfinished compactions.
 //!
-//! The other cluster is a single member in a `SideCluster`. Its applied entries are fed to the reference
-//! model, and the history continues from that state.
+//! The old cluster is a single member in a `SideCluster`. The entries that it applies are also
+//! applied to the reference model, so the checkers start from the restored state.
 
 use super::restored_cluster::{
     Open, SNAPSHOT, opened, restore_config, restore_maybe_crashing, save,
@@ -40,7 +40,8 @@ const WRITER: u64 = 90;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum From {
     Snapshot,
-    /// The `snap/db` of a member that was itself restored.
+    /// A member's store file (`snap/db`). The file is produced by first restoring the old cluster's
+    /// snapshot onto a scratch disk.
     Store,
     /// A snapshot and the changes after it, as in a continuous backup.
     Series,
@@ -54,7 +55,8 @@ impl World {
         self.report.faults.fired(Fault::Inherited);
         let plan = self.plan.clone();
         let mut draws = plan.stream("inherited");
-        // A continuous backup (`From::Series`) covers only the root group, and does not record
+        // Restore from a continuous backup (`From::Series`) only if the run has a single group and
+        // no automatic compaction. The simulated backup covers only the root group, and records no
         // compactions.
         let has_series = plan.groups == 1 && auto_compaction::retention_ms(&plan).is_none();
         let from = match draws.below(3) {
@@ -116,7 +118,7 @@ impl World {
 
 /// The old cluster's backup, with a reference model of each of its groups.
 struct OldClusterBackup {
-    /// A disk with a snapshot or a store file.
+    /// A disk that holds the file to restore from, which is a snapshot or a store file.
     base: MemDisk,
     after: Changes,
     models: BTreeMap<GroupId, Model>,
@@ -205,7 +207,8 @@ fn changes(model: &Model, after: i64) -> Changes {
             pair.value = kv.value.clone();
             (pair.create_revision, pair.mod_revision) = (kv.create_revision, kv.mod_revision);
             (pair.version, pair.lease) = (kv.version, kv.lease.0);
-            // A lease that has since ended gets a dummy TTL, because only its ID matters.
+            // The backup must list every lease that a key refers to. If the lease has since ended,
+            // list it with a dummy TTL of 1 s.
             leases.entry(kv.lease).or_insert(1);
         }
         let key = backup::revision_key(revision, sub as i64, is_delete);

@@ -67,7 +67,8 @@ impl Roster {
         }
     }
 
-    /// Resets the membership to `root` as of `index`, for a change that no log entry records.
+    /// Overwrites the tracked membership with `root`, as of log index `index`. This is for
+    /// `--force-new-cluster`, which changes the membership without a log entry.
     pub fn reset_to(&mut self, index: LogIndex, root: Arc<ClusterState>) {
         self.reported.clear();
         (self.index, self.root, self.asked) = (index, root, None);

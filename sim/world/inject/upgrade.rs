@@ -1,10 +1,10 @@
-//! Mixed releases: an operator upgrades members, rolls them back and finalizes, in any order and
-//! during any other fault.
+//! Tests clusters with mixed releases. An operator upgrades members, rolls them back and finalizes
+//! the upgrade, in any order and during any other fault.
 //!
-//! The previous release is simulated by this code with `UpgradeConfig::supported` lowered. The
-//! simulator adds the real old binary's limits: it refuses a newer store format, drops unknown peer
-//! messages, and must never apply an entry or a Raft snapshot of a newer version. tests/upgrade/
-//! runs the real binary.
+//! The previous release is simulated by running the current product with a lower
+//! `UpgradeConfig::supported`. The simulator adds the limits of the real old binary. Such a member
+//! refuses a newer store format, drops unknown peer messages, and must never apply an entry or a
+//! Raft snapshot of a newer version. The tests in tests/upgrade/ run the real old binary.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, Violation, ensure};
@@ -169,19 +169,22 @@ impl World {
         self.deliver_after(1, to, Action::Frame { from, incarnation, message });
     }
 
-    /// Runs before each start. If the old binary would refuse a directory that is prepared for the
-    /// new version, the operator installs the new binary again.
+    /// Runs before each start of member `m`. The old release refuses a data directory that is
+    /// already prepared for the new version. If the member is about to start that way, this
+    /// installs the new release again, as an operator would.
     pub fn check_binary(&mut self, m: usize) -> Checked {
         let slot = &self.slots[m];
         if slot.setup.binary.supported == NEW {
             return Ok(());
         }
-        // Inspect what the next process would read. After a kill, that includes unsynced writes.
+        // Inspect the files as the next process would see them. If only the process was killed, its
+        // unsynced writes are still visible, so keep them all.
         let disk = slot.disk.fork_crashed(CrashPlan { mode: CrashMode::All, torn: false });
         let required = required_versions(&disk);
         if required.contains(&OLD) && required.contains(&NEW) && slot.damaged.is_none() {
-            // Only one of the store's two meta pages is upgraded. The real old binary would treat
-            // that page as damaged and use the other, so both must describe the same state.
+            // Only one of the store's two meta pages has the new format. The real old binary would
+            // treat that page as damaged and fall back to the other. That is safe only if both
+            // pages describe the same state.
             let disk = Arc::new(disk);
             if let Ok(store) = Store::open(disk, Path::new(STORE), StoreOptions::default()) {
                 ensure!(
@@ -213,9 +216,9 @@ impl World {
         Ok(is_known)
     }
 
-    /// Checks that a member on the old release is given no entry of a newer version. It would skip
-    /// the entry and diverge. `SetClusterVersion` is exempt, because `check_version` checks its
-    /// result.
+    /// Checks that a member on the old release is never asked to apply a command that needs a newer
+    /// version. It would skip that command and diverge from its peers. `SetClusterVersion` is
+    /// exempt here, because `check_version` checks the version that it sets.
     pub fn check_entries(&self, m: usize, job: &ApplyJob) -> Checked {
         if self.runs(m) != Some(OLD) {
             return Ok(());
@@ -237,8 +240,9 @@ impl World {
         Ok(())
     }
 
-    /// Checks the cluster version in `root`, which member `m` has just applied. If `m` is the first
-    /// to apply it, `Roster::root` still holds the previous state.
+    /// Checks the cluster version in `root`, the root group's state that member `m` has just
+    /// applied. Call this before `Roster::root` is updated, because a version change is detected by
+    /// comparing the two.
     pub fn check_version(&mut self, m: usize, root: &ClusterState) -> Checked {
         ensure!(
             self.runs(m).is_none_or(|supported| root.version <= supported),
@@ -271,16 +275,16 @@ impl World {
     pub fn check_prepared(&mut self, m: usize) -> Checked {
         let (upgrades, binary) = (&self.chaos.upgrades, self.slots[m].setup.binary);
         let is_final = self.chaos.roster.root.version == NEW;
-        // Preparing at startup is allowed for an initial member that has not yet written to its
-        // Raft log, because such a member treats its cluster as new.
+        // An initial member that has not yet written to its Raft log treats its cluster as new. It
+        // may therefore prepare for the new version at startup, without waiting.
         let is_first = m < self.plan.members;
         let is_new =
             is_first && self.slots[m].live.as_ref().is_some_and(|it| it.has_prepared_at_boot);
         if !self.plan.on(Fault::Upgrade) || upgrades.is_asked || is_final || is_new {
             return Ok(());
         }
-        // Require only 90 % of `finalize_after_ms`, because the member's clock may run up to 5 %
-        // fast.
+        // The member must wait `finalize_after_ms` before it prepares. Require only 90 % of that
+        // (900 us per ms), because its clock may run up to 5 % fast.
         let delay_us = if is_first { binary.finalize_after_ms * 900 } else { 0 };
         let upgraded_us = upgrades.first_upgraded_us.get(&m).copied().unwrap_or(0);
         ensure!(

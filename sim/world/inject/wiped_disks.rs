@@ -13,8 +13,9 @@ use quorate_engine::transport::Refusal;
 use quorate_storage::io::mem_disk::MemDisk;
 
 impl World {
-    /// Replaces a member's disk with an empty one, but only if a quorum keeps its disks and every
-    /// other member has recorded this member's incarnation (data directory ID).
+    /// Replaces the disk of member `m` with an empty one. Does nothing if that would leave no
+    /// quorum of intact disks. Also does nothing unless every peer has recorded the member's
+    /// incarnation (data directory ID), by which it detects the wipe.
     pub(super) fn wipe(&mut self, m: usize) -> Checked {
         let lost = |id| {
             self.slots
@@ -32,9 +33,9 @@ impl World {
         }
         let (node, incarnation) = (self.slots[m].node, self.slots[m].incarnation);
         let Some(bound_at) = self.chaos.roster.bound_at(node, incarnation) else { return Ok(()) };
-        // Wipe only if every peer has checkpointed this member's incarnation (data directory ID).
-        // Otherwise a peer could restart and miss the wipe, because it knows only what its
-        // checkpoints hold until a leader tells it the commit index.
+        // Wipe only if every peer has this member's incarnation (data directory ID) in its
+        // checkpoints. A restarted peer knows only its checkpointed state until a leader tells it
+        // the commit index. If the incarnation were only in its log, it would not detect the wipe.
         let known = (0..self.slots.len()).filter(|o| *o != m).all(|o| {
             let slot = &self.slots[o];
             slot.wiped
@@ -61,8 +62,8 @@ impl World {
         Ok(())
     }
 
-    /// Lets member `m` learn the membership from every peer that it can reach. Does nothing once
-    /// the Raft log records the ID of its data directory.
+    /// Lets a new member `m` learn the membership from every peer that it can reach. Does nothing
+    /// once the member has seen its own incarnation (data directory ID) recorded in the Raft log.
     fn discover_members(&mut self, m: usize) {
         if self.slots[m].live.as_ref().is_none_or(|live| live.is_bound()) {
             return;
@@ -119,9 +120,9 @@ impl World {
                 // so it cannot detect a wiped peer.
                 let knows_nothing = |m: usize| self.slots[m].wiped || !self.slots[m].settled;
                 if wiped && knows_nothing(from) && knows_nothing(to) {
-                    // One of the two members was wiped, but neither can detect it. Leave them
-                    // unconnected instead of reporting a violation, because together they are not a
-                    // quorum.
+                    // One of the two members was wiped, but the other cannot detect that. This is
+                    // not a violation, because the two are not a quorum. Just leave them
+                    // unconnected.
                     return Ok(false);
                 }
                 if wiped {
@@ -155,8 +156,8 @@ impl World {
                 let unknown =
                     |why: &Option<Refusal>| matches!(why, Some(Refusal::UnknownMember { .. }));
                 if unknown(&here) || unknown(&there) {
-                    // One member has not yet applied the entry that adds the other, so the refusal
-                    // is valid.
+                    // The handshake was refused because of an unknown member. That is valid: one
+                    // side has not yet applied the entry that adds the other.
                     return Ok(false);
                 }
                 for (m, why) in [(from, &there), (to, &here)] {
@@ -165,9 +166,10 @@ impl World {
                         return Ok(false);
                     }
                 }
-                // A removed member learns of its removal when peers refuse its handshake, and stops
-                // once most of its known peers have done so. If those peers are gone, it only logs
-                // a warning. The simulated operator then stops it after the fault phase.
+                // A removed member learns of its removal when peers refuse its handshake. It stops
+                // once most of the peers that it knows have refused it. If those peers no longer
+                // run, it only logs a warning, and the simulator stops it after the fault phase, as
+                // an operator would.
                 let mut is_removal = false;
                 for (m, why, by) in [(from, &there, b), (to, &here, a)] {
                     if let Some(Refusal::RemovedMember { .. }) = why {

@@ -76,11 +76,11 @@ impl World {
             "refused-dir-changed",
             "member {m} changed the data directory of cluster {theirs} that it refused"
         );
-        // Also test the reverse: the other cluster's settings with this member's directory.
+        // Also test the reverse: start the other cluster's member on this member's data directory.
         let own = self.slots[m].disk.fork();
         if own.contents(STORE).is_none() || self.slots[m].damaged.is_some() {
-            // Skip this test. The directory is still empty, or the start would fail on its damage
-            // before checking the cluster ID.
+            // Skip the reverse test. This member's directory is either still empty, or damaged, in
+            // which case the start would fail before it checks the cluster ID.
             return Ok(());
         }
         let before = contents(&own);
@@ -164,17 +164,20 @@ impl World {
         match (whole, mixed) {
             (Ok((live, whole)), Ok((_, mixed))) => {
                 let catalogue = &live.root().catalogue;
-                // `whole` is the start from the current store, and `mixed` the start from the old
-                // one. Set aside the groups that were destroyed since the old store was copied.
+                // `whole` is the state after starting from the current store, and `mixed` the state
+                // after starting from the old copy. Their Raft logs must match, with three
+                // exceptions.
                 //
-                // The WAL has no log for such a group. `mixed` can still start if the copy was made
-                // just after the group's creation, because that looks like a crash before the
+                // The first exception (`gone`) is a group that was destroyed after the copy was
+                // made, so that the WAL has no log for it. The member can still start from a copy
+                // made just after the group's creation, because that looks like a crash before the
                 // group's first WAL record. The group then starts in its initial state, and
                 // replaying the root group's log destroys it again.
                 let (gone, there) = mixed.logs.iter().partition::<BTreeMap<_, _>, _>(|(g, _)| {
                     catalogue.is_destroyed(**g) && !whole.logs.contains_key(g)
                 });
-                // Whether a log is unchanged since its group was created or fetched.
+                // Returns whether a Raft log has no entries and no vote, as it is right after its
+                // group was created or installed from a snapshot.
                 let is_untouched =
                     |log: &&LogShape| log.terms.is_empty() && log.hard.vote.is_none();
                 let ends = |logs: BTreeMap<&GroupId, &LogShape>| {
@@ -183,11 +186,11 @@ impl World {
                     };
                     logs.into_iter().map(end).collect::<Vec<_>>()
                 };
-                // Detects a group that was installing a Raft snapshot, whose log may differ between
-                // the two starts. A snapshot reaches the store before the WAL records it, and
-                // nothing is acknowledged in between. Started from the old store, the group has its
-                // log from before the snapshot. Started from the current store, it has an empty log
-                // and knows only the snapshot's term.
+                // The second exception is a group that was installing a Raft snapshot. The snapshot
+                // reaches the store before the WAL records it, and nothing is acknowledged in
+                // between, so both of these states are valid. With the old store, the group has its
+                // log from before the snapshot. With the current store, it has an empty log and
+                // knows only the snapshot's term.
                 let fetched = |group: &GroupId, old: &LogShape| {
                     whole.logs.get(group).is_some_and(|own| {
                         let promised = |log: &LogShape| (log.hard.term, log.hard.vote);
@@ -200,8 +203,9 @@ impl World {
                 };
                 let (before, there): (BTreeMap<_, _>, BTreeMap<_, _>) =
                     there.into_iter().partition(|(group, log)| fetched(group, log));
-                // Detects an unused group that was created after the old store was copied. It may
-                // be missing from `mixed`, because replaying the root group's log creates it again.
+                // The third exception is a group that was created after the store was copied, and
+                // has not been used yet. The start from the old store (`mixed`) may lack it,
+                // because replaying the root group's log will create it again.
                 let is_recreated = |group: &GroupId, own: &LogShape| {
                     !mixed.logs.contains_key(group) && is_untouched(&own)
                 };
@@ -216,12 +220,14 @@ impl World {
                      store file, but {own:?} from its current one",
                     ends(gone)
                 );
-                // The WAL had everything that the old store lacks.
+                // The member recovered from the old store by replaying its WAL. Count the fault
+                // only if the old store really was at a different checkpoint.
                 if mixed.checkpoint != whole.checkpoint {
                     self.report.faults.mattered(Fault::OlderStore);
                 }
             }
-            // The WAL has moved past the old store: entries were trimmed, or a group was destroyed.
+            // Refusing to start is correct if the WAL can no longer bring the old store up to date,
+            // because entries were trimmed or a group was destroyed.
             (_, Err(BootError::Gap { .. } | BootError::GroupMissing { .. })) => {
                 self.report.faults.mattered(Fault::OlderStore);
             }
