@@ -22,14 +22,14 @@ pub struct AppliedEntry<M: StateMachine> {
     pub result: Result<Outcome<ResponseOf<M>>, ErrorOf<M>>,
 }
 
-/// The outcome of a successful entry. The variant also determines which component replies to the
-/// client.
+/// The outcome of an entry that was applied successfully. The variant also determines when the
+/// client gets its reply, and whether the apply worker or the core sends it.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Outcome<R> {
     /// A reply that is sent as soon as the new state is visible to readers.
     Reply(R),
-    /// A reply that the core sends, but only after it has acted on the command's changes. The
-    /// client therefore finds those changes in effect.
+    /// A reply that the core sends after it has updated its own state for the command, such as its
+    /// copy of the alarms. The client's next request therefore finds the change in effect.
     Followed(R),
     /// The reply to a cluster command in the root group. The core sends this reply.
     Root(ClusterReply),
@@ -47,13 +47,15 @@ pub enum Outcome<R> {
     Departing,
     /// A reply that is held back until the group's background compaction is complete.
     AfterCompaction(R),
-    /// A notice that the reply will follow when a compaction finishes, so the request must not time
-    /// out.
+    /// Takes the place of an `AfterCompaction` reply that the applier is holding back. It informs
+    /// the core that the request is waiting for a compaction and must not time out.
     Compacting,
 }
 
-/// The result of one apply job. Publish `view` to readers before notifying the core
-/// (`Action::Applied`), so that a read barrier never passes before its state is visible.
+/// The result of one apply job.
+///
+/// The driver must publish `view` to readers before it notifies the core (`Action::Applied`).
+/// Otherwise the core could let a linearizable read proceed while readers still see the old state.
 #[derive(Debug)]
 pub struct AppliedBatch<M: StateMachine> {
     /// The group whose entries were applied.
@@ -69,8 +71,8 @@ pub struct AppliedBatch<M: StateMachine> {
     pub changes: ChangesOf<M>,
     /// Counts of applied commands, for metrics: (command name, whether it succeeded, count).
     pub commands: Vec<(&'static str, bool, u32)>,
-    /// The index of each configuration change among the entries, with the change if Raft should
-    /// apply it.
+    /// The configuration changes among the entries, as (log index, change). The change is `None` if
+    /// Raft must leave its configuration as it is.
     pub confs: Vec<(LogIndex, Option<ConfChange>)>,
     /// All active alarms, if they changed.
     pub alarms: Option<Vec<(NodeId, AlarmKind)>>,
@@ -86,9 +88,9 @@ pub struct AppliedBatch<M: StateMachine> {
     pub sampled_hashes: Vec<(LogIndex, u64)>,
     /// Disk and memory usage after the job.
     pub pressure: Pressure,
-    /// The Raft snapshot that this batch installed, if it did that instead of applying entries.
-    /// `changes` then describes the whole state. Raft learns of the snapshot only once it is
-    /// checkpointed (`Action::SnapshotDurable`).
+    /// Set if this batch installed a Raft snapshot instead of applying entries. In that case
+    /// `changes` describes the group's whole state. Raft is notified of the snapshot later, once a
+    /// checkpoint contains it (`Action::SnapshotDurable`).
     pub replaced: Option<SnapshotMeta>,
 }
 

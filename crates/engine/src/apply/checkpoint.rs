@@ -3,12 +3,12 @@
 //!
 //! The applier begins a checkpoint between two apply jobs, by freezing the trees and metadata of
 //! all groups that are not evicted. The store worker writes it, and the applier then finishes it. A
-//! checkpoint covers only applied entries, and the host hands out only entries that are durable in
-//! this node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
+//! checkpoint covers only applied entries, and an entry is applied only once it is durable in this
+//! node's WAL. The store is therefore never ahead of the WAL, except after installing a Raft
 //! snapshot (see `snapshots`).
 //!
-//! The WAL may be trimmed only up to the *older* of the store's two checkpoints. If the newer one
-//! turns out to be damaged, the older one and the WAL still yield the whole state.
+//! The store keeps its last two checkpoints, and the WAL may be trimmed only up to the *older* one.
+//! If the newer one turns out to be damaged, the older one and the WAL still yield the whole state.
 
 use super::meta::GroupMeta;
 pub use super::policy::CheckpointPolicy;
@@ -23,22 +23,25 @@ use quorate_storage::btree::{CheckpointDone, CheckpointJob, TreeKind, View};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Bytes that a checkpoint may always write and still count as cheap (`is_checkpoint_cheap`).
+/// A checkpoint counts as cheap if it writes at most this many bytes plus twice the size of the
+/// entries that it covers (`is_checkpoint_cheap`).
 const CHEAP_BYTES: u64 = 1 << 20;
-/// Takes the place of `CheckpointPolicy::tail_bytes` while the disk is short of space.
+/// While the disk is short of space, a checkpoint is due once this many entry bytes are applied but
+/// not yet checkpointed. The usual threshold is `CheckpointPolicy::tail_bytes`.
 const SHORT_TAIL_BYTES: u64 = 4 << 20;
 
 /// The state of the checkpoint in progress.
 #[derive(Debug, Default)]
 pub(super) struct Running {
-    /// The value of `Applier::unsaved_bytes` when the checkpoint began. `entries`,
-    /// `background_steps` and `dirty` are copies of the applier's other counters from the same
-    /// moment.
+    /// Bytes of log entries that this checkpoint covers: `Applier::unsaved_bytes` when it began.
+    /// `entries` and `background_steps` likewise count the entries and the compaction or
+    /// defragmentation steps that it covers. `dirty` is the size of its dirty pages, by cause.
     bytes: u64,
     entries: u64,
     background_steps: u64,
     dirty: Causes,
-    /// How many leading items of `Applier::pending_snapshots` the checkpoint covers.
+    /// Number of installed Raft snapshots that this checkpoint makes durable. They are the first
+    /// items of `Applier::pending_snapshots`.
     pending_snapshots: usize,
     /// The groups that were evicted or destroyed between the start of the previous checkpoint and
     /// the start of this one.
@@ -48,20 +51,22 @@ pub(super) struct Running {
 /// The result of a finished checkpoint, to be reported to the core.
 #[derive(Debug, Default)]
 pub struct CheckpointOutcome {
-    /// The index up to which each group's Raft log may be trimmed (`Action::CheckpointDone`): the
-    /// applied index that both of the store's checkpoints cover. It lists the groups that are in
-    /// either checkpoint. An evicted group is listed only by the first checkpoint after its
-    /// eviction.
+    /// For each group, the index up to which its Raft log may be trimmed
+    /// (`Action::CheckpointDone`). The store keeps its last two checkpoints, and this is the
+    /// applied index that both cover.
+    ///
+    /// A group is listed if either checkpoint contains it. As an exception, an evicted group is
+    /// listed only once, by the first checkpoint after its eviction.
     pub held: Vec<(GroupId, LogIndex)>,
-    /// Installed Raft snapshots that this checkpoint has made durable. Report each to the core
-    /// (`Action::SnapshotDurable`) before reporting `held`.
+    /// The installed Raft snapshots that this checkpoint has made durable. The driver must report
+    /// them to the core (`Action::SnapshotDurable`) before it reports the trim indexes in `held`.
     pub durable: Vec<(GroupId, SnapshotMeta)>,
     /// The bytes that the checkpoint wrote, by cause.
     pub written: Causes,
 }
 
-/// Returns the root group's checkpointed log index from `held` (see `CheckpointOutcome::held`), or
-/// zero if the root group is not listed.
+/// Returns the index up to which the root group's Raft log may be trimmed, given the per-group list
+/// `held` (`CheckpointOutcome::held`). Returns zero if the root group is not listed.
 pub fn root_held(held: &[(GroupId, LogIndex)]) -> LogIndex {
     held.iter().find(|(group, _)| *group == GroupId::ROOT).map_or(LogIndex::ZERO, |root| root.1)
 }
@@ -93,8 +98,8 @@ impl<M: StateMachine> Applier<M> {
         self.free_bytes = self.store.free_bytes().unwrap_or(u64::MAX).saturating_add(own);
     }
 
-    /// Requests a checkpoint at the next opportunity, for example when idle, on SIGTERM or for the
-    /// operator.
+    /// Makes a checkpoint due now, unless there is nothing to write. Used, for example, when the
+    /// apply worker is idle or the member is stopping.
     pub fn request_checkpoint(&mut self) {
         self.checkpoint_wanted |=
             self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
@@ -145,15 +150,19 @@ impl<M: StateMachine> Applier<M> {
     }
 
     /// Returns whether applying has run too far ahead of the running checkpoint: the entries not
-    /// yet checkpointed total at least four times `tail_bytes`. Unlike `is_overfull`, the result
-    /// does not depend on how many pages the checkpoint's thread has written.
+    /// yet checkpointed total at least four times `CheckpointPolicy::tail_bytes`. The result does
+    /// not depend on the timing of the thread that writes the checkpoint, whereas that of
+    /// `is_overfull` does.
     pub(super) fn is_far_ahead(&self) -> bool {
         self.running.is_some() && self.unsaved_bytes >= self.policy.tail_bytes.saturating_mul(4)
     }
 
-    /// Returns whether the running checkpoint should write at full speed. It should if a request is
-    /// waiting for it, or if disk space or memory is short. It also should if the entries not yet
-    /// checkpointed approach twice `tail_bytes`, at which point client writes have to wait.
+    /// Returns whether the running checkpoint should write at full speed instead of being
+    /// throttled. It should if a request or an installed snapshot is waiting for it, or if disk
+    /// space or memory is short.
+    ///
+    /// It also should once the entries not yet checkpointed reach 1.25 times
+    /// `CheckpointPolicy::tail_bytes`, because client writes have to wait at twice `tail_bytes`.
     pub fn is_checkpoint_urgent(&self) -> bool {
         self.running.is_some()
             && (!self.pending_snapshots.is_empty()
@@ -165,9 +174,9 @@ impl<M: StateMachine> Applier<M> {
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 
-    /// Returns how many bytes of freed pages may be withheld from reuse, so that a backup that is
-    /// copying the store file gets a valid copy. The limit is low enough not to trigger
-    /// defragmentation.
+    /// Returns the maximum bytes of freed pages to withhold from reuse. Withholding them keeps a
+    /// recent checkpoint intact while a backup program copies the store file. The limit is low
+    /// enough that the withheld pages do not trigger a defragmentation.
     pub fn copy_window_bytes(&self) -> u64 {
         if self.defragmentation.is_some() || self.is_short_of_space() {
             return 0;
@@ -188,14 +197,15 @@ impl<M: StateMachine> Applier<M> {
         Ok(self.begin_checkpoint_with(trees))
     }
 
-    /// Raises the store format, so that a binary that does not support `version` refuses the data
-    /// directory. The next checkpoints write only a meta page, until both meta pages have the new
-    /// format (`Store::raise_format`).
+    /// Raises the store file's format number, so that a binary that does not support `version`
+    /// refuses the data directory. The file has two meta pages, and both need the new number. Until
+    /// they have it, each checkpoint writes only a meta page (`Store::raise_format`).
     pub fn prepare_version(&mut self, version: ClusterVersion) {
         self.store.raise_format(version.store_format());
     }
 
-    /// Returns the cluster version that the data directory durably requires.
+    /// Returns the cluster version that a binary must support to open the data directory, according
+    /// to the store format on disk.
     pub fn prepared_version(&self) -> ClusterVersion {
         ClusterVersion::of_store_format(self.store.durable_format())
     }
@@ -275,8 +285,9 @@ impl<M: StateMachine> Applier<M> {
                 (_, Some(older)) => {
                     held.push((group, GroupMeta::decode(&older, &self.path)?.applied))
                 }
-                // Only the newer checkpoint has this group, so none of its log may be trimmed. The
-                // group is listed even if it has been destroyed since.
+                // The older checkpoint lacks this group, so recovering from it would need the
+                // group's whole log: trim nothing. List the group even if it has since been
+                // destroyed, so that the core keeps its log.
                 (Some(_), None) => held.push((group, LogIndex::ZERO)),
                 (None, None) => {}
             }
@@ -286,9 +297,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(CheckpointOutcome { held, durable, written: running.dirty.share(done.written_bytes) })
     }
 
-    /// Requests a checkpoint if either of the store's two checkpoints still contains a replica that
-    /// has moved from this member to another. This member's copy counts as deleted only once
-    /// neither checkpoint contains it.
+    /// Requests a checkpoint if a replica has moved away from this member, but is still in one of
+    /// the two checkpoints that the store keeps. The local data counts as deleted only once new
+    /// checkpoints have replaced both.
     pub(super) fn checkpoint_if_replica_left(&mut self) {
         let mut left = self.root.catalogue.left_by(self.store.identity().node);
         self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
@@ -308,9 +319,10 @@ impl<M: StateMachine> Applier<M> {
 
     /// Forces a new cluster: makes `node` the only member, and the only voter of every group.
     ///
-    /// Returns each group's new log start, as the index and term of its last applied entry. The
-    /// caller must write a checkpoint and then record these starts in the WAL. If it crashes in
-    /// between, startup recovers them from `GroupMeta::installed`.
+    /// Each group's Raft log must then restart after its last applied entry. Returns the index and
+    /// term of that entry for each group. The caller must write a checkpoint, and then record these
+    /// log starts in the WAL. After a crash between the two steps, startup recovers the log starts
+    /// from `GroupMeta::installed`.
     pub fn stand_alone(
         &mut self,
         node: NodeId,

@@ -1,5 +1,5 @@
 //! Online defragmentation, which returns the store file's free space to the file system in small
-//! steps between apply jobs.
+//! steps between apply jobs. It has three phases:
 //!
 //! ```text
 //! compacting   finish the pending compactions first, because they free the space
@@ -8,10 +8,10 @@
 //!              them to the lowest free pages and truncate the empty tail; then settle again
 //! ```
 //!
-//! Defragmentation always terminates, however heavy the writes are, because it runs a limited
-//! number of rounds and each visits every tree node once. It never blocks other work for longer
-//! than one step. A crash in the middle leaves an ordinary store. Pages that a reader still uses
-//! stay in place until the next defragmentation.
+//! Defragmentation always terminates, however heavy the writes are, because it makes a limited
+//! number of passes over the trees, and each pass visits every tree node once. It never blocks
+//! other work for longer than one step. A crash in the middle leaves a valid store that needs no
+//! repair. Pages that a reader still uses stay in place until the next defragmentation.
 //!
 //! A file that is much larger than its contents is defragmented automatically.
 
@@ -23,15 +23,16 @@ use crate::types::{GroupId, StorageError};
 use quorate_storage::btree::Sizes;
 use std::collections::BTreeMap;
 
-/// Maximum pages moved in one step, which takes a few milliseconds even if they must be read from
-/// disk. With a small cache a step moves fewer, because moved pages stay cached until they are
-/// checkpointed.
+/// Maximum number of pages that one defragmentation step moves. Moving this many takes a few
+/// milliseconds, even if they must be read from disk. A step moves fewer if the cache is small,
+/// because moved pages stay in the cache until they are checkpointed.
 const STEP_PAGES_MAX: u64 = 128;
 /// Maximum pages per step of an automatic defragmentation, so that a step takes no longer than a
 /// few puts.
 const AUTOMATIC_STEP_PAGES_MAX: u64 = 8;
-/// Maximum number of passes over the trees (rounds) in one defragmentation. The first moves nearly
-/// everything. Another follows only if the previous one shrank the file enough (`GAIN_DIVISOR`).
+/// Maximum number of passes over the trees in one defragmentation. The first pass does nearly all
+/// of the work. Another pass follows only if the previous one shrank the file by more than
+/// 1/`GAIN_DIVISOR`.
 const ROUNDS_MAX: u32 = 4;
 /// Defragmentation ends once a pass over the trees shrinks the file by at most 1/`GAIN_DIVISOR`, or
 /// once at most 1/`GAIN_DIVISOR` of the file is free.
@@ -50,8 +51,8 @@ pub(super) struct Defragmentation {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waiting for background compaction. The map has each group's `Compaction::target` from when
-    /// the defragmentation began.
+    /// Waiting for the compactions that were pending when the defragmentation began. Each group
+    /// maps to the point that its compaction must reach (`Compaction::target`).
     Compacting(BTreeMap<GroupId, i64>),
     /// Waiting for checkpoints to make the freed pages reusable. The wait ends when
     /// `Applier::checkpoints` reaches this count.
@@ -113,13 +114,13 @@ impl<M: StateMachine> Applier<M> {
         wasted > self.policy.slack_bytes && grown
     }
 
-    /// Returns whether `defragment_step` has work now. Between steps it waits for checkpoints and
-    /// compactions, which the driver runs anyway.
+    /// Returns whether `defragment_step` has work to do now. It has none while the defragmentation
+    /// is waiting for a checkpoint or a compaction, which the apply worker runs as separate steps.
     pub fn has_defragment_step(&self) -> bool {
         let Some(running) = &self.defragmentation else { return false };
         if self.is_checkpoint_postponed() {
-            // The disk is full, so the next step will give up. Delay that step while compactions
-            // are running, because they may free enough space.
+            // A checkpoint lacks disk space, so the next step would abandon the defragmentation.
+            // Delay that step while compactions are running, because they may free enough space.
             return self.compacting().next().is_none();
         }
         match &running.phase {
@@ -166,9 +167,9 @@ impl<M: StateMachine> Applier<M> {
                 }
                 running.rounds += 1;
                 running.round_bytes = sizes.file_bytes;
-                // Tree nodes beyond `offset` will be moved below it. Add a margin to the size of
-                // the live data, because the ancestors of the moved nodes are rewritten too and
-                // need space.
+                // Choose the file length to shrink to: tree nodes beyond `offset` will be moved
+                // below it. It is the size of the live data plus a margin, because moving a node
+                // also rewrites its ancestors, which need free pages too.
                 let offset = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / GAIN_DIVISOR);
                 self.store.pack(Some(offset));
                 Phase::Moving { offset, group: GroupId::default(), from: (0, Vec::new()) }
@@ -183,8 +184,9 @@ impl<M: StateMachine> Applier<M> {
         Ok(None)
     }
 
-    /// Requests a checkpoint, and returns the phase that waits until the pages freed so far can be
-    /// reused or truncated. That takes two durable checkpoints that begin after this call.
+    /// Requests a checkpoint, and returns the `Settling` phase, which waits until the pages that
+    /// are already freed become reusable. That takes two more checkpoints, not counting one that is
+    /// already running.
     fn settle(&mut self) -> Phase {
         self.checkpoint_wanted = true;
         Phase::Settling(self.checkpoints + 2 + u64::from(self.running.is_some()))
@@ -206,13 +208,14 @@ impl<M: StateMachine> Applier<M> {
         }
         let next = match self.groups.range_mut(group..).next() {
             Some((&found, state)) => {
-                // If `found` is a later group, for example because `group` was destroyed, the saved
-                // position does not apply to it. Start at its first tree.
+                // `from` is a position in the trees of `group`. If that group is gone or finished,
+                // `found` is a later group, so start at the beginning of its first tree.
                 let from = if found == group { from } else { (0, Vec::new()) };
                 let from = relocate(&mut state.machine, offset, from, step_pages)?;
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
             }
-            // All groups are done. The tree with the cluster's state is moved last.
+            // The trees of all groups have been moved. Finish the pass with the tree that holds the
+            // membership and the catalogue.
             None => {
                 self.root_tree.relocate(offset, b"", usize::MAX)?;
                 self.count_background_step(1, dirty, |by| &mut by.defragmentation);
@@ -225,16 +228,19 @@ impl<M: StateMachine> Applier<M> {
     }
 }
 
-/// Moves up to `budget` of a state machine's pages from beyond the file offset `offset` towards the
-/// start of the file. It starts at `key` in tree number `at`. Returns the tree number and key at
-/// which to continue, or `None` after the last tree.
+/// Moves a state machine's pages that lie beyond the file offset `offset` towards the start of the
+/// store file, at most `budget` pages per call.
+///
+/// The walk starts at `key` in the tree with index `at` in `StateMachine::trees`. Returns the tree
+/// index and key for the next call, or `None` after the last tree.
 pub fn relocate<M: StateMachine>(
     machine: &mut M,
     offset: u64,
     (at, key): (usize, Vec<u8>),
     budget: usize,
 ) -> Result<Option<(usize, Vec<u8>)>, StorageError> {
-    // Read snapshots that the state machine has cached would keep the old pages in use.
+    // Drop the read-only tree views that the state machine has cached. They would keep the pages at
+    // the old locations in use.
     M::Extension::release_views(machine);
     let Some(tree) = machine.trees().into_iter().nth(at) else { return Ok(None) };
     let next = tree.relocate(offset, &key, budget)?;

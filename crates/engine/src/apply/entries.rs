@@ -139,8 +139,8 @@ fn root_change<R>(
 ) -> Result<Result<(bool, Outcome<R>), Error>, StorageError> {
     let verdict = match (membership.root.verdict(change, &member_change), next) {
         (Ok(true), None) => Err(Error::NotEnoughStarted),
-        // In this arm, `next` is `None` only for a change that leaves Raft's configuration alone.
-        // Such a change ignores the configuration, so a default will do.
+        // `next` can be `None` here only if `reconfigures` is false. Such a change does not use the
+        // Raft configuration, so an empty one will do.
         (Ok(reconfigures), next) => Ok((reconfigures, next.cloned().unwrap_or_default())),
         (Err(error), _) => Err(error),
     };
@@ -153,8 +153,9 @@ fn root_change<R>(
                 .as_ref()
                 .is_some_and(|(_, departing)| *departing == member_change)
             {
-                // The refused change would have completed the removal of the members that are
-                // marked as departing. They stay in the cluster, so clear the mark.
+                // Removing members takes two entries: the first marks them as departing, and the
+                // second removes them. The second was just refused, so they stay in the cluster.
+                // Clear the mark.
                 Arc::make_mut(membership.root).set_departing(membership.tree, None)?;
             }
             return Ok(Err(error));
@@ -164,8 +165,8 @@ fn root_change<R>(
     let root = Arc::make_mut(membership.root);
     root.apply(membership.tree, request, member_change, &conf)?;
     if departs {
-        // This entry only marks the members as departing. A later entry with the same request ID
-        // removes them and answers the client.
+        // Removing members takes two entries, and this first one only marks them as departing. The
+        // second has the same request ID, and the client is answered when it is applied.
         return Ok(Ok((false, Outcome::Departing)));
     }
     let member = root.members.get(&id).cloned();

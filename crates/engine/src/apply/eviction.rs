@@ -17,19 +17,20 @@ use std::collections::BTreeSet;
 
 /// Groups examined for eviction between two apply jobs. This takes a fraction of a millisecond.
 const GROUPS_PER_STEP: usize = 32;
-/// Number of eviction rounds to wait for a checkpoint. An unused group cannot be evicted until its
-/// changes are checkpointed, so after this many rounds eviction requests a checkpoint itself.
+/// Number of passes over the loaded groups after which eviction requests a checkpoint, if none has
+/// begun in that time. An unused group cannot be evicted until its changes are checkpointed.
 const ROUNDS_WITHOUT_CHECKPOINT_MAX: u32 = 12;
 
 #[derive(Debug, Default)]
 pub(super) struct Eviction {
     /// The evicted groups.
     pub evicted: BTreeSet<GroupId>,
-    /// Groups evicted or destroyed since the last checkpoint began. The next checkpoint lets the
-    /// evicted groups' Raft logs be trimmed, and frees the destroyed groups' trees.
+    /// Groups that were evicted or destroyed since the last checkpoint began. The next checkpoint
+    /// must still handle them: it reports how far an evicted group's Raft log may be trimmed, and
+    /// frees a destroyed group's trees.
     pub left: BTreeSet<GroupId>,
-    /// The groups that the current eviction round has yet to examine. `due_ms` is when the next
-    /// round starts.
+    /// The groups that the current eviction round (a pass over all loaded groups) has yet to
+    /// examine. The next round starts at `due_ms`.
     round: Vec<GroupId>,
     due_ms: u64,
     /// Number of eviction rounds (passes over the loaded groups) since the last checkpoint began.
@@ -48,8 +49,11 @@ impl<M: StateMachine> Applier<M> {
         self.running.is_none() && (is_round_due || !self.eviction.round.is_empty())
     }
 
-    /// Evicts a few unused groups. `try_release` must return false if the group has readers, and
-    /// otherwise drop the caller's view of it.
+    /// Examines a few loaded groups, and evicts those that are unused.
+    ///
+    /// `try_release` is called just before a group is evicted. If the group has readers, it must
+    /// return false, which keeps the group loaded. Otherwise it must drop the group's published
+    /// read-only view and return true.
     pub fn evict(&mut self, now_ms: u64, mut try_release: impl FnMut(GroupId) -> bool) {
         if !self.is_eviction_due(now_ms) {
             return;
@@ -78,9 +82,9 @@ impl<M: StateMachine> Applier<M> {
                 self.groups.remove(&group);
                 self.eviction.evicted.insert(group);
                 self.eviction.left.insert(group);
-                // The group's Raft log can be trimmed fully only when both checkpoints contain its
-                // latest state. If the older one does not, count a pending change so that another
-                // checkpoint runs.
+                // The store keeps two checkpoints, and the group's Raft log can be trimmed only up
+                // to the older one. If that one lacks the group's latest state, count a pending
+                // change so that another checkpoint runs and replaces it.
                 self.pending_background_steps += u64::from(newest != older);
             }
         }
@@ -95,8 +99,8 @@ impl<M: StateMachine> Applier<M> {
         Ok(())
     }
 
-    /// Opens a group's state machine from the store. It also queues a read-only view of the state,
-    /// which the caller of `take_opened` publishes to readers.
+    /// Opens a group's state machine from the store, and queues a read-only view of it. The apply
+    /// worker collects that view with `take_opened` and publishes it to readers.
     pub(super) fn open_group(
         &mut self,
         group: GroupId,

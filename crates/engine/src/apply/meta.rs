@@ -23,16 +23,19 @@ pub struct GroupMeta {
     pub conf: ConfState,
     /// Index and term of the last installed Raft snapshot, or of the group's initial state.
     ///
-    /// Startup uses this when the Raft log ends before `applied`. If `applied` equals this index,
-    /// the node only stopped before recording the log's new start in the WAL, and startup records
-    /// it. Otherwise the log has lost entries.
+    /// Startup uses this to explain a Raft log that ends before `applied`. If `applied` equals this
+    /// index, nothing is lost: the node stopped after checkpointing the snapshot, but before
+    /// restarting the log at that index in the WAL. Startup then restarts the log. In any other
+    /// case the log has lost entries.
     pub installed: (LogIndex, Term),
 }
 
 impl GroupMeta {
-    /// Returns the initial metadata for `node`'s new replica of the group `listed`. If `node` has
-    /// hosted the group since its creation, the replica starts at `BOOT_INDEX`. Otherwise it starts
-    /// empty and needs a Raft snapshot.
+    /// Returns the initial metadata for a new replica on `node`. `listed` is the group's entry in
+    /// the catalogue.
+    ///
+    /// If `node` has hosted the group since its creation, the replica starts from the group's
+    /// initial state, at `BOOT_INDEX`. Otherwise it starts empty and needs a Raft snapshot.
     pub fn born(listed: &CatalogueEntry, node: NodeId) -> GroupMeta {
         if !listed.placement.as_ref().map_or(&*listed.born, |it| &it.natives).contains(&node) {
             return GroupMeta::default();
@@ -61,7 +64,7 @@ impl GroupMeta {
         put_varint(&mut out, self.installed.0.0);
         put_varint(&mut out, self.installed.1.0);
         encode_conf_state(&self.conf, &mut out);
-        // Copy to drop the spare capacity, because the store keeps these bytes in memory.
+        // The store keeps the result in memory, so copy it into a buffer without unused capacity.
         Bytes::copy_from_slice(&out)
     }
 

@@ -2,13 +2,14 @@
 //! applies committed entries to them, one job at a time.
 //!
 //! The same entries produce the same state and results on every node. An entry at or below the
-//! applied index is skipped, since entries are replayed after a crash. A gap is a broken invariant.
-//! A `StorageError` stops the member, and no request of that batch is answered. An entry that
-//! cannot be decoded is such an error, because another release may be able to apply it.
+//! applied index is skipped, since entries are replayed after a crash. A gap in the entries'
+//! indexes is a bug, and panics. A `StorageError` stops the member, and no request of that batch is
+//! answered. An entry that cannot be decoded is such an error too. It must not be skipped, because
+//! a member on another release may be able to apply it.
 //!
-//! The applier knows nothing of leaders, clocks or waiting clients. It keeps only the results of
-//! entries that this process proposed (identified by `origin`), because no local client needs the
-//! others.
+//! The applier knows nothing of leaders, clocks or waiting clients. It returns an entry's result
+//! only if this process proposed the entry (`RequestId::origin`), because no local client waits for
+//! any other entry.
 
 mod batch;
 pub mod checkpoint;
@@ -46,8 +47,9 @@ use std::sync::Arc;
 
 /// Number of applied bytes after which the free disk space is checked again.
 const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
-/// Lower bound on the bytes of tree nodes that one step of the applier may dirty. The actual limit
-/// depends on the cache size.
+/// Lower bound on the bytes of tree nodes that one call to `apply` may dirty. The actual limit is
+/// an eighth of the cache size, if that is more. `is_background_work_ahead` uses the same bound for
+/// the limit that it derives from the free disk space.
 const STEP_BYTES: u64 = 256 << 10;
 
 #[derive(Debug)]
@@ -57,7 +59,8 @@ struct GroupState<M: StateMachine> {
     meta: GroupMeta,
     /// Size of the state machine's trees after the last batch.
     used_bytes: u64,
-    /// Replies that wait for background compaction to finish.
+    /// Replies that are held back until the group's background compaction finishes
+    /// (`Outcome::AfterCompaction`).
     deferred: Vec<AppliedEntry<M>>,
     /// Whether an apply job has run since the group was last considered for eviction.
     is_used: bool,
@@ -98,8 +101,8 @@ pub fn flushed_trees<M: StateMachine>(
     Ok(machine.trees().iter().map(|tree| (tree.kind(), tree.view())).collect())
 }
 
-/// The state machines of all groups on this member. It applies committed entries to the store, and
-/// begins and finishes checkpoints.
+/// Owns the state machines of all groups on this member and applies committed entries to them. It
+/// also begins and finishes the store's checkpoints.
 #[derive(Debug)]
 pub struct Applier<M: StateMachine> {
     store: Store,
@@ -124,10 +127,11 @@ pub struct Applier<M: StateMachine> {
     /// Bytes dirtied by compaction and defragmentation since the last checkpoint began.
     dirtied: Causes,
     defragmentation: Option<Defragmentation>,
-    /// Length of the file when it was last defragmented.
+    /// Length of the store file after the last defragmentation, or 0 if this process has finished
+    /// none.
     packed_bytes: u64,
-    /// Bytes available to the store at the last `measure_disk`. `free_checked_at_bytes` is the
-    /// value that `applied_bytes` had at that time.
+    /// Bytes of disk space available to the store, as of the last `measure_disk`. That call also
+    /// saves `applied_bytes` in `free_checked_at_bytes`, to schedule the next measurement.
     free_bytes: u64,
     space: Space,
     free_checked_at_bytes: u64,
@@ -137,8 +141,8 @@ pub struct Applier<M: StateMachine> {
     /// Groups whose background compaction may have something to remove.
     compacting: BTreeSet<GroupId>,
     opened: Vec<(GroupId, LogIndex, M::View)>,
-    /// The root group's applied index in the older of the two checkpoints. Zero until this process
-    /// has finished a checkpoint.
+    /// The root group's applied index in the older of the two checkpoints that the store keeps. It
+    /// is zero until this process has finished a checkpoint.
     root_checkpointed: LogIndex,
     next_pin: u64,
     /// Number of checkpoints finished since the applier was opened.
@@ -208,8 +212,8 @@ impl<M: StateMachine> Applier<M> {
     pub fn root(&self) -> Arc<ClusterState> {
         self.root.clone()
     }
-    /// Returns the groups that are not evicted. `view`, `meta` and `state_hash` know only these
-    /// groups. At startup no group is evicted.
+    /// Returns the groups that are loaded, that is, not evicted. All groups are loaded at startup.
+    /// `view`, `meta` and `state_hash` return `None` for any other group.
     pub fn groups(&self) -> impl Iterator<Item = GroupId> + '_ {
         self.groups.keys().copied()
     }
@@ -222,7 +226,8 @@ impl<M: StateMachine> Applier<M> {
     pub fn machine(&self, group: GroupId) -> Option<&M> {
         self.groups.get(&group).map(|state| &state.machine)
     }
-    /// Like `machine`, for changing settings that do not affect the replicated state.
+    /// Returns the group's state machine mutably, unless it is evicted. Use it only to change
+    /// settings that do not affect the replicated state.
     pub fn machine_mut(&mut self, group: GroupId) -> Option<&mut M> {
         self.groups.get_mut(&group).map(|state| &mut state.machine)
     }
@@ -368,9 +373,9 @@ impl<M: StateMachine> Applier<M> {
     /// steps have dirtied enough pages. `dirty` is the store's count of dirty bytes before the
     /// step.
     ///
-    /// Frequent checkpoints let later steps reuse the pages that earlier steps freed. A single
-    /// checkpoint at the end would instead grow the file by the size of all changed pages. They
-    /// cost no extra writes, because background work changes each page only once.
+    /// Frequent checkpoints let later steps reuse the pages that earlier steps freed. With a single
+    /// checkpoint at the end, the file would grow by the size of all changed pages. The extra
+    /// checkpoints write no more data in total, because this work changes each page only once.
     fn count_background_step(
         &mut self,
         background_steps: u64,
@@ -390,16 +395,16 @@ impl<M: StateMachine> Applier<M> {
     }
     fn is_background_work_ahead(&self) -> bool {
         let limit = match self.is_checkpoint_postponed() {
-            // A checkpoint is waiting for disk space, and only more compaction can shrink it. So
-            // let compaction continue until the cache is full.
+            // A checkpoint is waiting for disk space, and more compaction is the only way to make
+            // it smaller. So let compaction continue until its dirty pages fill the cache.
             true => self.cache_bytes_max,
             false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
         };
         self.dirtied.background_bytes() >= limit.max(1)
     }
 
-    /// Returns the groups whose background compaction has work. Returns none while checkpoints are
-    /// falling behind.
+    /// Returns the groups whose background compaction should run a step. The result is empty while
+    /// compaction has to wait for a checkpoint to catch up.
     pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
         let waits = self.is_overfull() || self.is_background_work_ahead();
         self.compacting.iter().copied().filter(move |_| !waits)
@@ -465,7 +470,8 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
         self.load(group)?;
-        // The group may have been destroyed during the fetch.
+        // Skip the snapshot if the group was destroyed during the fetch, or has already applied up
+        // to the snapshot's index.
         if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
             return Ok(None);
         }
@@ -483,8 +489,8 @@ impl<M: StateMachine> Applier<M> {
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
         let known = GroupMeta { applied: meta.index, term: meta.term, conf, installed };
-        // Carry over the replies that were waiting for a compaction of the old state. They are sent
-        // once the new state has been compacted.
+        // Some replies may be held back until a compaction finishes. Move them to the group's new
+        // state, so that they are sent when its compaction finishes.
         let before = self.groups.remove(&group).map(|state| state.deferred);
         let mut state = GroupState::new(group, machine, known);
         state.deferred = before.unwrap_or_default();
@@ -533,16 +539,17 @@ impl<M: StateMachine> Applier<M> {
             term: state.meta.term,
             conf: state.meta.conf.clone(),
         };
-        // Pin IDs start at a random number, so that a fetch from before a restart never matches a
-        // new pin.
+        // The IDs of pinned snapshots start at a random number in each process. A follower that
+        // began fetching before a restart therefore never matches a snapshot pinned after it.
         let id = self.next_pin;
         self.next_pin = self.next_pin.wrapping_add(2);
         Ok(Some(Pin { group, id, meta, trees }))
     }
 }
 
-/// Lets a state machine's trees release the in-memory tree nodes that a finished checkpoint has
-/// written.
+/// Makes a state machine's trees adopt the pages that the checkpoint `done` has written: in-memory
+/// tree nodes are replaced with references to those pages, so that their memory can be freed. Then
+/// runs `ApplyHooks::on_checkpoint`.
 pub fn adopt_checkpoint<M: StateMachine>(machine: &mut M, done: &CheckpointDone) {
     machine.trees().into_iter().for_each(|tree| tree.adopt(done));
     M::Extension::on_checkpoint(machine);

@@ -35,9 +35,9 @@ impl Default for CheckpointPolicy {
 /// The disk space settings that the core passes to the applier.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SpacePolicy {
-    /// Bytes of disk space to keep free (`CoreConfig::disk_reserve_bytes`). The applier sets a
-    /// quarter of them aside by allocating a placeholder, the reserve file. It shrinks that file
-    /// when a checkpoint needs the space.
+    /// Bytes of disk space to keep free (`CoreConfig::disk_reserve_bytes`). The applier allocates a
+    /// quarter of this amount as a placeholder file, called the reserve file. When a checkpoint
+    /// does not fit on the disk, the applier shrinks that file to make space.
     pub reserve_bytes: u64,
     /// Whether the store or the WAL is short of disk space. If so, checkpoints run early and free
     /// as much space as they can.

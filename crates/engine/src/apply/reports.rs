@@ -31,10 +31,11 @@ pub struct StoreSpace {
     pub missing_bytes: u64,
 }
 
-/// A number of store bytes, split by the kind of work that dirtied their pages.
+/// A byte count for the store's pages, such as the bytes that a checkpoint wrote. It is split by
+/// the kind of work that changed the pages.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Causes {
-    /// Bytes changed by applying entries.
+    /// Bytes of the pages that were changed by applying log entries.
     pub requests: u64,
     /// Bytes changed by background compaction.
     pub compaction: u64,
@@ -72,7 +73,8 @@ pub struct Defragmented {
 pub struct Compacted {
     /// The compacted group.
     pub group: GroupId,
-    /// The point up to which data was removed (`Compaction::target`).
+    /// The point up to which the compaction removed data, in the state machine's own unit, such as
+    /// a revision (`Compaction::target`).
     pub target: i64,
     /// Number of records removed.
     pub removed: u64,

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 pub struct Pin {
     /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// A nonzero ID that distinguishes this pin from all others.
+    /// A nonzero ID that distinguishes this snapshot from all other pinned snapshots.
     pub id: u64,
     /// The snapshot's log position and configuration.
     pub meta: SnapshotMeta,
@@ -34,7 +34,8 @@ pub enum InstallStep {
     },
     /// Loads the next chunk.
     Chunk(SnapshotChunk),
-    /// Completes the trees for the applier, after the last chunk.
+    /// Finishes building the snapshot's trees after the last chunk, so that the applier can install
+    /// them.
     Finish {
         /// The group whose snapshot is complete.
         group: GroupId,

@@ -12,9 +12,10 @@
 //!                   ◄── AppendReply{index} ─────  once that is durable
 //! ```
 //!
-//! The store must hold the snapshot before the log discards its entries. If `LogStart` came first,
-//! a crash would leave a gap between the store's state and the start of the log. In this order, a
-//! crash at any point is safe:
+//! `LogStart` is the WAL record that discards the Raft log's entries and restarts it at the
+//! snapshot's index. The snapshot must be checkpointed first. Otherwise a crash would leave a gap
+//! between the store's state and the start of the log. With the checkpoint first, a crash at any
+//! point is safe:
 //! - While fetching: the partly loaded trees belong to no checkpoint, so their pages are free
 //!   again.
 //! - After `install` but before the checkpoint: likewise, and the old state and log are intact.
@@ -26,8 +27,9 @@
 //! The follower sets the pace. Only one chunk is in flight, so a slow follower costs the leader a
 //! pinned snapshot but no memory. The leader releases the snapshot after `PIN_IDLE_MS` without a
 //! fetch, and always after `PIN_AGE_MS`. A later fetch gets `SnapshotGone`, the follower refuses
-//! the snapshot, and the leader starts over. Each chunk carries a checksum computed where it was
-//! read. Each pinned snapshot has a unique ID, so chunks of two snapshots never mix.
+//! the snapshot, and the leader starts over. Each chunk carries a checksum, which the leader
+//! computes as it reads the chunk from its store. Each pinned snapshot has a unique ID, so chunks
+//! of two snapshots never mix.
 
 pub use super::snapshot_steps::{ChunkInstalled, InstallReady, InstallStep, Pin};
 use crate::StateMachine;
@@ -42,8 +44,8 @@ use quorate_storage::btree::{BulkLoader, Store, Tree, TreeKind};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
-/// A pinned snapshot is released after this long without a fetch. It is longer than a follower
-/// waits for a chunk, including retries.
+/// A pinned snapshot is released if no follower has requested a chunk of it for this long. A
+/// follower that gets no chunk gives up sooner than this, even with retries.
 pub const PIN_IDLE_MS: u64 = 60_000;
 /// Maximum time that a snapshot stays pinned. Pages freed in the meantime cannot be reused.
 pub const PIN_AGE_MS: u64 = 3_600_000;
@@ -197,8 +199,8 @@ struct Loading {
 #[derive(Debug)]
 pub struct Installer {
     store: Store,
-    /// Identifies all of the state machine's trees. `local_trees` is the subset that a Raft
-    /// snapshot must not contain.
+    /// The kinds of all of the state machine's trees. `local_trees` lists those that are local to
+    /// each replica, and so must not appear in a Raft snapshot.
     trees: &'static [TreeKind],
     local_trees: &'static [TreeKind],
     loading: BTreeMap<GroupId, Loading>,

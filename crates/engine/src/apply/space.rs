@@ -26,8 +26,9 @@ pub(super) struct Space {
     pub policy: SpacePolicy,
     pub reserve_file_bytes: u64,
     missing_bytes: u64,
-    /// Whether an empty checkpoint should run to free disk space. It writes only a meta page, but
-    /// it replaces the older checkpoint, which releases that checkpoint's pages and WAL entries.
+    /// Whether an empty checkpoint should run to free disk space. An empty checkpoint writes only a
+    /// meta page, yet it replaces the older of the store's two checkpoints. That releases the pages
+    /// and WAL entries that only the older one needed.
     pub wants_release: bool,
     /// The `ApplyHooks::reserved_bytes` of each group, including evicted groups. Zeros are omitted.
     reserved: BTreeMap<GroupId, u64>,
@@ -47,11 +48,12 @@ impl Space {
 /// The result of an attempt to begin a checkpoint.
 #[derive(Debug)]
 pub enum CheckpointAttempt {
-    /// The checkpoint has begun.
+    /// The requested checkpoint has begun. The job writes it.
     Begun(CheckpointJob),
-    /// An empty checkpoint has begun instead. It writes only a meta page.
+    /// An empty checkpoint, which writes only a meta page, has begun instead of the requested one.
+    /// It releases the pages of the store's older checkpoint, or records a new store format.
     Releasing(CheckpointJob),
-    /// The disk lacks the space. Nothing has changed; try again later.
+    /// No checkpoint has begun, because the disk lacks the space for it. Try again later.
     HeldBack,
 }
 
@@ -62,7 +64,8 @@ impl<M: StateMachine> Applier<M> {
         StoreSpace { reserved_bytes, missing_bytes: self.space.missing_bytes }
     }
 
-    /// Updates the disk space settings. When space becomes short, it schedules an empty checkpoint.
+    /// Updates the disk space settings. If the new settings say that space has become short, this
+    /// schedules an empty checkpoint, which frees the pages of the store's older checkpoint.
     pub fn set_space_policy(&mut self, policy: SpacePolicy) {
         self.space.wants_release =
             policy.is_short && (self.space.wants_release || !self.space.policy.is_short);
@@ -103,16 +106,17 @@ impl<M: StateMachine> Applier<M> {
         }
         let reserve = self.space.reserve_file_bytes;
         if (1..=reserve).contains(&missing) {
-            // Shrink the reserve file by a little more than the checkpoint lacks, because the file
-            // system needs some blocks for its own metadata.
+            // Free the missing bytes by shrinking the reserve file, which exists only to set space
+            // aside. Free a little extra, because the file system needs blocks for its own
+            // metadata.
             let left = (reserve - missing).saturating_sub(reserve / 64);
             self.space.reserve_file_bytes = self.store.resize_reserve_file(left)?;
             missing = self.store.reserve_checkpoint(&trees, groups, true)?;
         }
         self.measure_disk();
         if missing > 0 {
-            // Report only the bytes that must be freed elsewhere. Once they are, the checkpoint
-            // takes the remainder from the reserve file.
+            // The reserve file can supply part of the missing space, so report only the rest, which
+            // has to be freed elsewhere on the disk.
             self.space.missing_bytes = missing.saturating_sub(self.space.reserve_file_bytes).max(1);
             self.checkpoint_wanted = true;
             return Ok(CheckpointAttempt::HeldBack);

@@ -83,15 +83,16 @@ pub enum Action<M: StateMachine> {
         /// The command to replicate.
         command: ClusterCommand,
     },
-    /// A read barrier for a linearizable read. The response carries the applied index, and is sent
-    /// only after this member has applied the read index.
+    /// Starts a linearizable read. The core obtains a read index, waits until this member has
+    /// applied it, and then answers with `AnswerOf::Barrier`.
     Read {
         /// The group to read from.
         group: GroupId,
         /// Identifies the request in its response.
         token: Token,
     },
-    /// Like `Read`, but also allowed while the group is not serving clients.
+    /// Like `Read`, but allowed in every life-cycle phase of the group, for example while it is
+    /// suspended or deleted and so serves no clients.
     ReadInAnyPhase {
         /// The group to read from.
         group: GroupId,
@@ -144,7 +145,7 @@ pub enum Action<M: StateMachine> {
     /// Background compaction has physically removed the obsolete data. `answered` holds the
     /// requests that were waiting for that.
     Compacted {
-        /// The applied entries whose responses were held back until now.
+        /// The applied entries whose responses were held back until the compaction finished.
         answered: Vec<AppliedEntry<M>>,
     },
     /// Entries were read back from the WAL, as Raft requested.
@@ -158,15 +159,16 @@ pub enum Action<M: StateMachine> {
         /// The entries, starting at `from`.
         entries: Vec<Entry>,
     },
-    /// A checkpoint is durable. The store keeps its last two checkpoints, and `held` lists each
-    /// group that is in either, with the log index that both cover.
+    /// A checkpoint is durable. The store keeps its last two checkpoints. `held` lists the groups
+    /// that are in either one, each with the highest log index that both checkpoints cover.
     CheckpointDone {
         /// The index up to which each group's Raft log may be trimmed.
         held: Vec<(GroupId, LogIndex)>,
     },
-    /// The data directory now durably records that it requires this cluster version.
+    /// This member has prepared for a cluster version: its data directory now durably records that
+    /// version, so a release that lacks it refuses to start.
     VersionPrepared {
-        /// The version that a binary must support to open the directory.
+        /// The cluster version that a binary must now support to open the data directory.
         version: ClusterVersion,
     },
     /// Reports the store's space usage when it has changed outside an apply job.
@@ -214,7 +216,7 @@ pub enum Action<M: StateMachine> {
         /// The follower that needs the snapshot.
         to: NodeId,
     },
-    /// The installer has accepted or rejected a snapshot chunk.
+    /// The store worker has loaded a chunk of a fetched Raft snapshot, or has rejected it.
     ChunkInstalled(ChunkInstalled),
     /// The fetched snapshot of `group` has been installed and is part of a durable checkpoint.
     SnapshotDurable {
@@ -223,8 +225,8 @@ pub enum Action<M: StateMachine> {
         /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
-    /// The applier did not install the snapshot, because its state is at least as new or the
-    /// installation was not possible.
+    /// The applier did not install a fetched Raft snapshot, because the group has already applied
+    /// up to the snapshot's index or no longer exists.
     SnapshotRefused {
         /// The snapshot's group.
         group: GroupId,
@@ -259,7 +261,8 @@ pub enum AnswerOf<R, Q> {
     },
     /// The answer to a query of the extension.
     Extension(Q),
-    /// This member has applied the cluster command and acted on the resulting changes.
+    /// The answer to `Action::ProposeCluster`. This member has applied the command, and has updated
+    /// its groups and connections to match.
     Root {
         /// The command's result.
         reply: ClusterReply,
@@ -364,7 +367,7 @@ impl MemberVersion {
     }
 }
 
-/// First sequence number of the core's internal requests; lower numbers belong to clients. A client
-/// request's sequence number is its `Token`, so the apply worker can answer the client without
-/// asking the core.
+/// The lowest sequence number of the requests that the core makes itself. A lower sequence number
+/// belongs to a client request and equals its `Token`. The apply worker can therefore tell from an
+/// entry alone which client to answer, without asking the core.
 pub(super) const INTERNAL_SEQ: u64 = 1 << 63;

@@ -8,7 +8,8 @@ pub struct Admission<E> {
     /// The error to refuse the command with, if any. If the command is also too large,
     /// `RequestTooLarge` takes precedence.
     pub refusal: Option<E>,
-    /// Whether the command adds data that no quota counts. It is refused on an exhausted disk.
+    /// Whether the command adds data that no quota counts, as creating a group does. Such a command
+    /// is refused only when almost no disk space is left (`Core::is_disk_exhausted`).
     pub adds_metadata: bool,
     /// Whether the command may exceed `CoreConfig::request_bytes_max`.
     pub may_be_oversized: bool,

@@ -35,9 +35,9 @@ impl<M: StateMachine> Core<M> {
         if let Some(meta) = &batch.replaced {
             entry.replaced = meta.index;
         }
-        // Do not report a batch to Raft if an installed snapshot covers it. The applier skips the
-        // entries of a job that was queued behind the snapshot, so the batch lacks their
-        // configuration changes. Raft learns of the snapshot itself once it is durable.
+        // Whether an installed Raft snapshot covers this batch. Such a batch must not be reported
+        // to Raft as applied: the applier skipped its entries, so it lacks their configuration
+        // changes. Raft is notified of the snapshot instead, once that is durable.
         let overtaken = index <= entry.replaced;
         M::Extension::on_changes(self, group, batch.changes, batch.replaced.is_some());
         let root_before = batch.root.is_some().then(|| self.root.clone());

@@ -54,7 +54,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Proposes the waiting writes again, unless the store is still behind.
+    /// Retries the writes that were queued because of back-pressure. They stay queued while
+    /// checkpoints still lag far behind the WAL (`is_behind`).
     pub(super) fn release_throttled(&mut self) {
         let (is_behind, now) = (self.is_behind(), self.now_ms);
         while let Some((group, data, until_ms)) = self

@@ -9,7 +9,8 @@ use crate::types::version::ClusterVersion;
 use crate::types::{ClusterId, GroupId, Incarnation, NodeId, limits};
 use quorate_raft::types::prng::Prng;
 
-/// One day, which is long enough to notice that the wrong group was deleted.
+/// The default time during which a deleted group can be undeleted. One day is long enough to notice
+/// that the wrong group was deleted.
 const DELETED_GRACE_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// A member's identity and tuning parameters. Times are in milliseconds.
@@ -21,8 +22,8 @@ pub struct CoreConfig {
     pub node: NodeId,
     /// The random ID of the member's data directory.
     pub incarnation: Incarnation,
-    /// Random ID of this process, chosen at each start. It distinguishes the process's requests and
-    /// read-index rounds from those of others.
+    /// Random ID of this process, chosen at each start. It distinguishes this process's requests
+    /// and read-index rounds from those of other members, and from those made before a restart.
     pub origin: u64,
     /// Seeds the election timeouts and the extension's random choices.
     pub seed: u64,
@@ -42,7 +43,8 @@ pub struct CoreConfig {
     pub trim: TrimPolicy,
     /// When idle groups quiesce, and how fast they wake.
     pub quiescence: QuiescenceConfig,
-    /// Writes wait for a checkpoint once the entries not yet checkpointed reach twice this size.
+    /// The applier's checkpoint threshold (`CheckpointPolicy::tail_bytes`). Writes have to wait
+    /// once the entries that are applied but not yet checkpointed reach twice this many bytes.
     pub tail_bytes: u64,
     /// Maximum total bytes of the writes that wait for a leader or a checkpoint. Writes forwarded
     /// by other members have a separate budget of the same size.
@@ -123,9 +125,9 @@ impl CoreConfig {
         config
     }
 
-    /// Returns the heartbeat interval of non-root groups, in ticks. It can be longer than the root
-    /// group's single tick, because thousands of groups may be sending heartbeats and three per
-    /// election timeout are enough.
+    /// Returns the heartbeat interval of non-root groups, in ticks. The root group sends a
+    /// heartbeat on every tick. There may be thousands of other groups, so they send fewer: three
+    /// heartbeats per election timeout are enough.
     pub(super) fn non_root_heartbeat_ticks(&self) -> u32 {
         (self.election_ticks / 3).clamp(1, 3)
     }

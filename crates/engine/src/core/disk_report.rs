@@ -27,8 +27,9 @@ impl DiskReport {
         self.store_lacks_bytes > 0 || self.wal_lacks_bytes > 0
     }
 
-    /// Returns four flags: the store lacks space, the WAL lacks space, a checkpoint lacks space,
-    /// and `is_left_behind`. A change in them is worth logging, unlike a change in the byte counts.
+    /// Returns the report without its byte counts, as four flags: whether the store, the WAL and
+    /// the next checkpoint each lack disk space, and `is_left_behind`. Callers log a report only
+    /// when these flags change.
     pub fn condition(&self) -> [bool; 4] {
         let (store, wal) = (self.store_lacks_bytes > 0, self.wal_lacks_bytes > 0);
         [store, wal, self.checkpoint_lacks_bytes > 0, self.is_left_behind]
@@ -36,7 +37,8 @@ impl DiskReport {
 }
 
 impl fmt::Display for DiskReport {
-    /// Describes a full member and the remedy.
+    /// Writes the warning for a member whose disk is full: how much space it lacks, and what the
+    /// operator should do.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "NOSPACE on this member: ")?;
         for (file, bytes) in [("store", self.store_lacks_bytes), ("WAL", self.wal_lacks_bytes)] {

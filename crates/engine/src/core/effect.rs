@@ -40,8 +40,9 @@ pub enum Effect<M: StateMachine> {
 
     /// Publishes this member's Raft roles and commit indexes to the frontend.
     ///
-    /// It must run before the iteration's outgoing messages. A sole voter serves reads without a
-    /// read-index round, and has to stop doing so before a second voter learns that it was added.
+    /// This effect must run before the iteration's messages are sent. A member that is the only
+    /// voter serves reads without a read-index round. When a second voter is added, this effect
+    /// turns that shortcut off, which must happen before the new voter learns that it was added.
     Roles {
         /// The changes of leader, role or term.
         roles: Vec<SoftState>,
@@ -77,7 +78,8 @@ pub enum Effect<M: StateMachine> {
     /// gives the peer the reason.
     Refuse(NodeId, NotAdmitted),
 
-    /// A batch was applied. `publish` expands it into further effects.
+    /// A batch of entries was applied. The driver passes it to `publish`, and executes the effects
+    /// that this returns.
     Publish(Box<AppliedBatch<M>>),
     /// Replaces the view (read-only snapshot) from which a group's clients read. Dropping the
     /// outdated view lets its pages be reused.
@@ -89,7 +91,7 @@ pub enum Effect<M: StateMachine> {
         /// The new view.
         view: M::View,
     },
-    /// Publishes the store's space usage.
+    /// Publishes the store's disk and memory usage to the frontend.
     Pressure(Pressure),
     /// An effect of the state machine's extension, for the frontend.
     Extension(EffectOf<M>),
@@ -104,14 +106,16 @@ pub enum Effect<M: StateMachine> {
 }
 
 impl<M: StateMachine> Effect<M> {
-    /// Returns the key by which the effects of one iteration are stably sorted. WAL jobs sort near
-    /// the end, so that messages and responses do not wait for the disk.
+    /// Returns the effect's rank in the execution order of one iteration; lower ranks run first,
+    /// and equal ranks keep their order. WAL jobs run late, so that messages and responses do not
+    /// wait for the disk.
     pub(super) fn sort_key(&self) -> u8 {
         match self {
             Effect::Roles { .. } => 0,
             Effect::Send { .. } => 1,
             Effect::State(ApplyWorkerJob::Apply(_)) => 2,
-            // Before the responses, so that a client that changed the membership sees its change.
+            // Publish the new membership before the responses, so that a client that changed it
+            // sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,
             Effect::Log(WalJob::Write(_)) => 6,
@@ -122,10 +126,12 @@ impl<M: StateMachine> Effect<M> {
     }
 }
 
-/// Returns the effects of an applied batch. The new view for readers comes first, then the
-/// extension's effects, then the answers. A client that has its answer therefore sees its change.
+/// Returns the effects of an applied batch, in this order: the new read-only view for readers, the
+/// extension's effects, and the answers to clients. A client that has its answer can therefore read
+/// its own write.
 ///
-/// `Wake` comes last, because waking thousands of watchers is slow and must not delay the answers.
+/// `Effect::Wake` comes last, because waking thousands of watchers is slow and must not delay the
+/// answers.
 pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M>> {
     let (group, applied) = (batch.group, batch.index);
     let mut effects = Vec::with_capacity(6 + batch.results.len());
@@ -139,9 +145,12 @@ pub fn publish<M: StateMachine>(mut batch: Box<AppliedBatch<M>>) -> Vec<Effect<M
     effects
 }
 
-/// Answers the clients of applied entries from the apply worker, because the core's thread may be
-/// blocked on the disk. It leaves two kinds of entry for the core to answer: internal requests, and
-/// outcomes that the core must act on first. The core still receives all entries.
+/// Adds an answer to `effects` for each of the applied `entries` that a client is waiting for. The
+/// apply worker answers clients itself, because the core's thread may be blocked on the disk.
+///
+/// Two kinds of entry are left for the core to answer: its own internal requests, and those whose
+/// outcome it must act on first. Answered entries stay in `entries`, marked `Outcome::Answered`, so
+/// that the core can forget their requests.
 pub(crate) fn answer<M: StateMachine>(
     entries: &mut [AppliedEntry<M>],
     effects: &mut Vec<Effect<M>>,

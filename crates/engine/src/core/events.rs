@@ -1,8 +1,8 @@
 //! The events that the core and the workers report. The frontend logs and counts them, and the
 //! simulator inspects them. No logic depends on them.
 //!
-//! Each member reports a change of leader, membership or alarms when it has applied the change or
-//! its Raft replica has observed it.
+//! Every member reports these events for itself: a leader change when its Raft replica observes it,
+//! and a change of membership or alarms when it applies the entry.
 
 use super::disk_report::DiskReport;
 use crate::apply::reports::{Causes, Compacted, Defragmented};
@@ -37,8 +37,8 @@ pub enum Event {
         term: Term,
         /// Milliseconds without a leader so far.
         for_ms: u64,
-        /// The voters that this member is not connected to. If they include a quorum, no leader can
-        /// be elected here.
+        /// The voters that this member is not connected to. It cannot win an election if the
+        /// remaining voters are not a quorum.
         unreachable: Vec<NodeId>,
     },
     /// A member was added to the cluster.
@@ -64,8 +64,8 @@ pub enum Event {
         reason: Reason,
         /// Whether the move has finished.
         is_done: bool,
-        /// How many replicas the members that this group is leaving still host, counting all
-        /// groups.
+        /// Total number of replicas, of any group, that remain on the members that this group is
+        /// moving away from.
         remaining: usize,
     },
     /// An alarm became active.
@@ -88,8 +88,8 @@ pub enum Event {
     },
     /// The cluster version was raised.
     ClusterVersionRaised(ClusterVersion),
-    /// This member dropped a proposal that a peer had forwarded, because it would be unable to
-    /// apply it.
+    /// This member dropped a proposal that a peer had forwarded, because the proposal cannot be
+    /// decoded or needs a newer cluster version.
     ProposalDropped {
         /// The peer that forwarded the proposal.
         from: NodeId,

@@ -1,4 +1,5 @@
-//! What a member does when the disk of its store or of its WAL is full.
+//! What a member does as the disk of its store or of its WAL fills up. There are three levels, in
+//! order of decreasing free space:
 //!
 //! | level | the member |
 //! |---|---|
@@ -6,9 +7,9 @@
 //! | full | refuses its own clients' writes that add data, hands over leadership and does not accept it |
 //! | exhausted | also stops replicating entries that add data; the leader sees them as lost and sends them again |
 //!
-//! The NOSPACE alarm makes every replica refuse writes, so a full member raises it only if its
-//! group cannot commit without that member. Members do not exchange their disk states. A member
-//! infers that it is needed when
+//! The NOSPACE alarm makes every replica refuse writes. So a member with a full disk raises it only
+//! if the group cannot commit without that member. Members do not exchange their disk states, so
+//! the member infers this from any of these signs:
 //!
 //! - the other voters are not a quorum;
 //! - it leads, and no follower has accepted leadership;
@@ -38,25 +39,28 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The WAL's free space is measured again after this many bytes were accepted for writing.
 const MEASURE_AFTER_BYTES: u64 = 1 << 20;
-/// How long a follower that is almost out of disk space accepts entries anyway, after it finds that
-/// its group cannot commit without it. This is ample time to commit and apply its NOSPACE alarm.
+/// When a follower is almost out of disk space, it refuses entries that add data. If its group then
+/// cannot commit without it, it accepts them again for this long. That is ample time to commit and
+/// apply its NOSPACE alarm.
 const NEEDED_MS: u64 = 5_000;
-/// Delay before a member with a full disk raises NOSPACE again merely because another member has
-/// raised it. The delay starts when the member withdraws its own alarm.
+/// After a member with a full disk has withdrawn its NOSPACE alarm, it ignores other members'
+/// alarms for this long. Normally it would add its own alarm to theirs (`joins_nospace`).
 const REJOIN_MS: u64 = 30_000;
 /// Minimum and maximum delay before retrying a snapshot fetch that ran out of disk space.
 const FETCH_PAUSE_MS: (u64, u64) = (2_000, 30_000);
 
-/// The per-group state of a member whose disk is full.
+/// What a member with a full disk tracks for one group: its attempts to hand over leadership, and
+/// whether the group can commit without it.
 #[derive(Debug, Default)]
 struct GroupDiskState {
-    /// Followers that were offered leadership. The latest offer expires at `offer_ends_ms`.
+    /// The followers to which this member has tried to transfer leadership because its disk is
+    /// full. It starts no further transfer before `offer_ends_ms`.
     offered: Vec<NodeId>,
     offer_ends_ms: u64,
     /// Whether this member leads and has no follower left to offer leadership to.
     is_stuck_leading: bool,
-    /// When this member began refusing, for lack of disk space, entries that the leader has not
-    /// committed.
+    /// Since when this member has been refusing uncommitted entries for lack of disk space. If that
+    /// lasts an election timeout, it concludes that the group cannot commit without it.
     refuses_since_ms: Option<u64>,
     needed_until_ms: u64,
     is_left_behind: bool,
@@ -101,8 +105,9 @@ impl<M: StateMachine> Core<M> {
         self.disk.wal.writable_bytes.saturating_sub(self.disk.wal_accepted)
     }
 
-    /// Returns how many more free bytes the store and the WAL each need. `quarters` scales
-    /// `CoreConfig::disk_reserve_bytes`: 4 requires the configured reserve, and 5 a quarter more.
+    /// Returns the bytes of free disk space that the store and the WAL lack, in that order.
+    /// `quarters` is the reserve to keep free, in quarters of `CoreConfig::disk_reserve_bytes`: 4
+    /// means the configured reserve, and 5 a quarter more.
     fn lacking_bytes(&self, quarters: u64) -> (u64, u64) {
         let reserve = self.config.disk_reserve_bytes / 4 * quarters;
         let StoreSpace { reserved_bytes, missing_bytes } = self.disk.store;
@@ -112,8 +117,8 @@ impl<M: StateMachine> Core<M> {
         (store.saturating_sub(self.store_free_bytes()), wal.max(self.disk.is_wal_blocked.into()))
     }
 
-    /// Returns whether the store and the WAL both have ample disk space, so that no measures to
-    /// save space are needed.
+    /// Returns whether the store and the WAL both have ample disk space. If not, the member saves
+    /// space by checkpointing early and trimming its Raft logs as far as possible.
     pub(super) fn has_spare_disk(&self) -> bool {
         self.lacking_bytes(5) == (0, 0) && self.wal_free_bytes() >= self.config.disk_reserve_bytes
     }
@@ -126,9 +131,9 @@ impl<M: StateMachine> Core<M> {
             || self.wal_writable_bytes() < eighth
     }
 
-    /// Charges `bytes` to the WAL's free space, and returns false if they do not fit. A little
-    /// space is always kept for votes and for the records that allow old WAL segments to be
-    /// deleted.
+    /// Reserves `bytes` of the WAL's free space for new entries, or returns false if they do not
+    /// fit. Entries may not use the last bit of space. It is kept for votes, and for the trim
+    /// records that allow old WAL segments to be deleted.
     pub(super) fn reserve_wal_space(&mut self, bytes: u64) -> bool {
         let kept = self.config.disk_reserve_bytes / 256;
         let fits = !self.disk.is_wal_blocked && self.wal_writable_bytes() >= bytes + kept;
@@ -224,8 +229,9 @@ impl<M: StateMachine> Core<M> {
         group_state.is_stuck_leading = best.is_none();
         if let Some(best) = best {
             group_state.offered.push(best.id);
-            // Proposals are blocked during a transfer, which can last an election timeout. Wait a
-            // little longer than that before the next transfer, so that some proposals get through.
+            // A leadership transfer blocks proposals for up to an election timeout. Wait a little
+            // longer than that before trying the next follower, so that some proposals get through
+            // between two transfers.
             group_state.offer_ends_ms = self.now_ms + self.config.election_ms() + SCAN_MS / 2;
             self.host.step(group, Input::Transfer(best.id));
         }
@@ -262,15 +268,16 @@ impl<M: StateMachine> Core<M> {
         })
     }
 
-    /// Called when this member withdraws its NOSPACE alarm although its disk is still full. Forgets
-    /// that the group needed this member to commit, so that this is determined again.
+    /// Forgets the conclusion that the group cannot commit without this member, so that it has to
+    /// be reached again before the next NOSPACE alarm. Called when this member withdraws its alarm
+    /// although its disk is still full.
     pub(super) fn reset_after_disarm(&mut self, group: GroupId) {
         self.disk.group_states.remove(&group);
         self.disk.rejoin_at_ms = self.now_ms + REJOIN_MS;
     }
 
-    /// Returns whether this member is refusing committed entries for lack of disk space. In that
-    /// state it cannot apply its own proposals either, so it could not answer them.
+    /// Returns whether this member is refusing committed entries for lack of disk space. It then
+    /// applies nothing new, so it could not answer a client write that it proposed.
     pub(super) fn is_left_behind(&self, group: GroupId) -> bool {
         self.disk.group_states.get(&group).is_some_and(|it| it.is_left_behind)
     }
@@ -282,8 +289,9 @@ impl<M: StateMachine> Core<M> {
         match &mut message.body {
             MessageBody::TimeoutNow => !self.disk.is_full,
             MessageBody::Propose { data } => {
-                // Drop forwarded writes that add data only if no follower is left to take over
-                // leadership. While one might, they are buffered for the next leader.
+                // While a follower might still take over leadership, keep forwarded writes, so that
+                // they can be buffered for the next leader. Once every transfer has failed
+                // (`is_stuck_leading`) and the disk is exhausted, drop those that add data.
                 let is_stuck =
                     self.disk.group_states.get(&group).is_some_and(|it| it.is_stuck_leading);
                 if is_stuck
@@ -325,8 +333,8 @@ impl<M: StateMachine> Core<M> {
         let (now, timeout_ms) = (self.now_ms, self.config.election_ms());
         let group_state = self.disk.group_states.entry(group).or_default();
         if is_admitted {
-            // This member is catching up only if the entries connect to its log. Raft rejects
-            // entries that would leave a gap.
+            // Clear the record of refused entries only if Raft will append these ones. It rejects
+            // entries that would leave a gap after the end of the log.
             if entries[0].index <= last.next() {
                 (group_state.refuses_since_ms, group_state.is_left_behind) = (None, false);
             }

@@ -23,8 +23,9 @@ pub struct Group<M: StateMachine> {
     pub(super) soft: SoftState,
     /// When this member learned of the current leader.
     pub(super) led_since_ms: u64,
-    /// After this member stops leading: the remaining ticks during which quiesced followers may
-    /// still believe that it leads.
+    /// Counts down the ticks after this member has stopped leading. Until it reaches zero, node
+    /// heartbeats report the leader as missing, to wake quiesced followers that still believe that
+    /// this member leads.
     pub(super) deposed_ticks: u32,
     pub(super) leaderless: Option<Leaderless>,
     pub(super) conf: ConfState,
@@ -33,7 +34,7 @@ pub struct Group<M: StateMachine> {
     pub(super) state_hash: (LogIndex, u64),
     /// State hashes at sampled log indexes, for comparing replicas.
     pub(super) hash_history: HashHistory,
-    /// The applied index of the last hashes sent to the leader, and when they were sent.
+    /// This replica's applied index and the time when it last sent its state hashes to the leader.
     pub(super) hashes_sent: (LogIndex, u64),
     pub(super) peer_hashes: PeerHashes,
     pub(super) alarms: Vec<(NodeId, AlarmKind)>,
@@ -50,16 +51,16 @@ pub struct Group<M: StateMachine> {
     /// the deadline, the Raft log after that index is retained for the follower.
     pub(super) sending: BTreeMap<NodeId, (LogIndex, u64)>,
     pub(super) transfers: Vec<(Token, NodeId, u64)>,
-    /// Bytes that the group uses in the store. The next field, `pending_bytes`, estimates the bytes
-    /// that its pending proposals will add.
+    /// Bytes that the group's trees use in the store. `pending_bytes` estimates how many more the
+    /// group's pending proposals will add.
     pub(super) used_bytes: u64,
     pub(super) pending_bytes: u64,
     pub(super) nospace_proposed_ms: Option<u64>,
     /// Whether NOSPACE was disarmed and the group has not grown since.
     pub(super) is_disarmed: bool,
     pub(super) divergence_reported_ms: Option<u64>,
-    /// When the cause of an active NOSPACE alarm went away. It is set only for an alarm that this
-    /// member must disarm.
+    /// Since when an active NOSPACE alarm has been obsolete, for example because space was freed.
+    /// Set only if this member is responsible for disarming that alarm.
     pub(super) nospace_obsolete_since_ms: Option<u64>,
 }
 
@@ -132,9 +133,10 @@ impl<M: StateMachine> Group<M> {
         }
     }
 
-    /// Returns the compact form in which a quiesced group is kept, or `None` if the group has state
-    /// that must not be lost, such as alarms or pending work. The compact form omits the sampled
-    /// state hashes and the times of past reports.
+    /// Returns the compact form in which a quiesced group is kept in memory. That form omits the
+    /// sampled state hashes and the times of past reports, which are safe to lose. Returns `None`
+    /// if the group has other state that the compact form cannot hold, such as alarms or pending
+    /// work.
     pub(super) fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedGroup<M>> {
         let is_plain = self.conf.has_only_voters()
             && !self.has_pending_work()

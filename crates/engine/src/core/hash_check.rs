@@ -47,8 +47,8 @@ pub struct HashHistory {
 }
 
 impl HashHistory {
-    /// Appends `hashes` to the history. Its last element must be the replica's newest hash. The
-    /// elements before it are hashes at sampled log indexes.
+    /// Appends `hashes` to the history. The last element of `hashes` must be the replica's newest
+    /// hash, and the others must be hashes at sampled log indexes.
     pub fn extend(&mut self, mut hashes: Vec<(LogIndex, u64)>) {
         let Some(newest) = hashes.pop() else { return };
         self.newest = newest;
@@ -152,9 +152,9 @@ impl<M: StateMachine> Core<M> {
         let Some(entry) = self.groups.get_mut(&group) else { return };
         if !entry.leads() {
             let (sent_index, at) = entry.hashes_sent;
-            // There may be thousands of non-root groups, so limit how often they send hashes. The
-            // leader needs current hashes before it quiesces a group, so once per idle period
-            // (`after_ticks`) is enough.
+            // There may be thousands of non-root groups, so limit how often they send hashes. A
+            // leader needs its followers' current hashes to quiesce a group, but it first waits for
+            // `after_ticks` idle ticks. Sending once per `after_ticks` is therefore enough.
             let gap_ticks =
                 if group == GroupId::ROOT { 0 } else { self.config.quiescence.after_ticks };
             let is_due = now >= at + u64::from(gap_ticks) * self.config.tick_ms;

@@ -21,8 +21,9 @@ const BUFFERED_OVERHEAD_BYTES: usize = 256;
 
 #[derive(Debug, Default)]
 pub(super) struct Leaders {
-    /// When each returning member was first heard from again. The entry is removed once the member
-    /// counts as healthy.
+    /// For each member that was absent and has come back, the time of its first new message. A
+    /// member is removed from this map after `CoreConfig::healthy_ms`, and only then may leadership
+    /// move back to it.
     pub returned_ms: BTreeMap<NodeId, u64>,
     pub to_rebalance: BTreeSet<GroupId>,
     /// Groups whose leadership transfer waits for the preferred leader to catch up. Each maps to
@@ -100,8 +101,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Passes buffered proposals on in the groups that have a leader again. Drops those older than
-    /// two election timeouts, because a transfer does not take that long.
+    /// Proposes the buffered proposals of each group that has a leader again. Drops any proposal
+    /// that has been buffered for two election timeouts, because a leadership transfer does not
+    /// take that long.
     pub(super) fn forward_buffered(&mut self) {
         for (group, data, since_ms) in std::mem::take(&mut self.leaders.buffered) {
             let is_fresh = self.now_ms < since_ms + 2 * self.config.election_ms();

@@ -34,15 +34,16 @@ use std::collections::{BTreeMap, BTreeSet};
 enum MembershipRead {
     None,
     UnderWay,
-    /// Every membership change committed before this time is applied on this member.
+    /// A read that began at this time has completed. This member has therefore applied every
+    /// membership change that was committed before then.
     AsOf(u64),
 }
 
 /// The groups that are being created or destroyed on this member.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
-    /// Raft logs of groups that are not in the store's checkpoint: groups whose creation has yet to
-    /// be applied or replayed, and groups that were destroyed or moved away.
+    /// The Raft logs of groups that have no replica on this member. Either the entry that creates
+    /// the group has yet to be applied or replayed, or the group was destroyed or moved away.
     orphans: BTreeMap<GroupId, quorate_raft::Boot>,
     /// Groups that are deleted but can still be undeleted. While this member leads the root group,
     /// each maps to the time at which it will be destroyed permanently.
@@ -111,8 +112,8 @@ impl<M: StateMachine> Core<M> {
     fn begin_group(&mut self, group: GroupId, listed: &CatalogueEntry) {
         let meta = GroupMeta::born(listed, self.config.node);
         let config = self.config.raft_config(group);
-        // The group already has a Raft log if this member created the replica before a restart and
-        // is now replaying that creation.
+        // The WAL may already have a Raft log for the group. That happens when this member created
+        // the replica before a restart, and is now replaying the entry that creates the group.
         let found = self.lifecycle.orphans.remove(&group);
         let is_new = found.is_none();
         let log = found.unwrap_or_else(|| {
@@ -134,9 +135,9 @@ impl<M: StateMachine> Core<M> {
         self.hurry_first_election(group);
     }
 
-    /// Speeds up the first election of a new group, because a client is waiting for it. One voter
-    /// campaigns immediately, and again on each tick, because the others may learn of the group
-    /// slightly later. The choice of voter rotates across groups.
+    /// Speeds up the first election of a new group, because a client is waiting for it. The group's
+    /// preferred leader campaigns immediately. It campaigns again on each tick, because the other
+    /// voters may learn of the group slightly later. Different groups prefer different voters.
     pub(super) fn hurry_first_election(&mut self, group: GroupId) {
         let entry = &self.groups[&group];
         let is_new = entry.soft.term == BOOT_TERM && entry.soft.leader.is_none();
@@ -153,8 +154,8 @@ impl<M: StateMachine> Core<M> {
 
     fn end_group(&mut self, group: GroupId) {
         self.host.remove(group);
-        // Record that the group's Raft log still exists in the WAL. The value is only a
-        // placeholder, and no replica starts from it.
+        // The group's Raft log stays in the WAL for now, so list it in `orphans`, the logs without
+        // a replica. The `Boot` value is only a placeholder, and no replica starts from it.
         self.lifecycle.orphans.insert(group, quorate_raft::Boot::default());
         self.quiescence.forget(group);
         self.untrimmed.forget(group);
@@ -198,8 +199,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Drops the Raft logs of destroyed or moved groups that no checkpoint needs any more. `held`
-    /// lists the groups in either of the two valid checkpoints.
+    /// Drops the Raft logs of groups that were destroyed or moved away, once no checkpoint needs
+    /// them. `held` lists the groups that are still in one of the two checkpoints that the store
+    /// keeps.
     pub(super) fn drop_logs(&mut self, held: &[(GroupId, LogIndex)]) {
         self.drop_departed_logs(root_held(held));
         let free: Vec<GroupId> = self
@@ -216,9 +218,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Advances membership changes if this member leads `group`. A non-root group's configuration
-    /// follows the membership, and the root group removes a departing member once it has left all
-    /// other groups.
+    /// If this member leads `group`, takes the next step in changing its configuration.
+    ///
+    /// A non-root group is reconfigured to match the cluster's membership, or its placement if it
+    /// has one. The root group completes a member's removal once that member has left all other
+    /// groups.
     pub(super) fn lead_membership(&mut self, group: GroupId) {
         if !self.groups[&group].leads() || self.is_leaving() {
             return;
@@ -306,8 +310,9 @@ impl<M: StateMachine> Core<M> {
         };
         let leaving = change.removes();
         if leaving.contains(&self.config.node) {
-            // This member is being removed, so it stops hearing from the groups that it leaves and
-            // cannot tell when it has left them all. Another leader must finish the removal.
+            // The root leader must confirm that the departing members have left all other groups.
+            // This member is one of them, and stops hearing from each group that it leaves, so it
+            // cannot confirm that. Hand over to a leader that stays.
             return self.transfer_to_best(GroupId::ROOT, |id| !leaving.contains(&id));
         }
         let catalogue = &self.root.catalogue;
@@ -317,9 +322,8 @@ impl<M: StateMachine> Core<M> {
         let mut non_root = self
             .group_ids()
             .filter(|group| *group != GroupId::ROOT && catalogue.placement(*group).is_none());
-        // Whether `conf` still includes a departing member. This member knows only committed
-        // configurations, so a departing member that is missing from one has left that group
-        // permanently.
+        // Whether `conf` still includes a member that is being removed. The configurations checked
+        // here are committed, so a member that is missing from one has left that group permanently.
         let held = |conf: &ConfState| conf.members().iter().any(|id| leaving.contains(id));
         // If this member does not know a group's configuration yet, assume that it still includes
         // the departing members.

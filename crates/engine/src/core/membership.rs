@@ -97,8 +97,8 @@ impl<M: StateMachine> Core<M> {
         let removed = change.removes();
         let must_depart = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
         if must_depart && health.strict {
-            // Non-root groups drop the removed members before they add any replacement. A majority
-            // of the remaining voters must therefore be healthy, or those groups would lose their
+            // In non-root groups, the removed members leave before any replacement joins. So a
+            // majority of the voters that stay must be healthy, or those groups would lose their
             // quorum.
             let voters = self.root.voters().map(|member| member.id);
             let stay: Vec<NodeId> = voters.filter(|id| !removed.contains(id)).collect();
@@ -128,7 +128,7 @@ impl<M: StateMachine> Core<M> {
             if joint {
                 return self.wait_to_propose(id, change);
             }
-            // `LeaveJoint` was requested, but the configuration is not joint.
+            // The request is to leave a joint configuration, but the group is not in one.
             return self.refuse_conf(id, Error::NotEnoughStarted);
         }
         if matches!(change, RootChange::Depart(_)) && self.root.departing.is_some() {
@@ -174,7 +174,8 @@ impl<M: StateMachine> Core<M> {
         let now = self.now_ms;
         self.membership.confs_waiting.retain(|(_, _, until)| leads && now < *until);
         if let Some((id, change, _)) = self.membership.confs_waiting.pop_front() {
-            // Validate again, because the change that went first may have invalidated this one.
+            // Validate this change again. Another change was applied while it waited, and may have
+            // made it invalid.
             let learners_max = self.config.learners_max;
             let checked = self.root.check(&change);
             match checked.and_then(|()| check_learners(&self.root, &change, learners_max)) {
@@ -208,11 +209,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Proposes this member's name, client URLs and data directory ID until the membership contains
-    /// them.
+    /// Proposes a `PublishMember` command with this member's name, client URLs and data directory
+    /// ID, unless the membership already contains them.
     ///
-    /// Client writes wait for this, and it is idempotent, so it is retried after two election
-    /// timeouts instead of the full request timeout.
+    /// The command is retried after two election timeouts, which is sooner than the request
+    /// timeout, because client writes wait for it. Retrying is safe, because it is idempotent.
     pub(super) fn publish(&mut self) {
         if let Some(seq) = self.membership.publishing {
             let lost = self
@@ -248,9 +249,9 @@ impl<M: StateMachine> Core<M> {
         self.membership.publishing = Some(self.propose_own_cluster(&command, RequestKind::Publish));
     }
 
-    /// Proposes this member's details again if the newly connected `peer` is the leader. This
-    /// member may have heard from the leader before it could send to it, in which case the earlier
-    /// proposal was lost.
+    /// Repeats this member's `PublishMember` proposal if `peer`, which has just connected, is the
+    /// root leader. Messages from the leader can arrive before the connection to it is up, so an
+    /// earlier proposal may have been sent too soon and lost.
     pub(super) fn publish_again(&mut self, peer: NodeId) {
         let leader = self.groups.get(&GroupId::ROOT).map(|entry| entry.soft.leader);
         if leader == Some(peer) {
@@ -261,9 +262,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Handles the result of this member's `PublishMember` command. The cluster refuses it only if
-    /// this member was removed, or if its ID is bound to another data directory. In the latter
-    /// case, this stops the member.
+    /// Handles the result of this member's `PublishMember` command. The cluster refuses that
+    /// command only if this member was removed, or if its member ID is registered with another data
+    /// directory. In the second case, this member stops.
     pub(super) fn published(&mut self, is_accepted: bool) {
         self.membership.publishing = None;
         if !is_accepted && self.root.members.contains_key(&self.config.node) {

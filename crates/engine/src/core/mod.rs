@@ -1,14 +1,14 @@
 //! The core: a deterministic state machine that makes all of a member's decisions.
 //!
-//! `handle` processes one action, and `end_iteration` returns the resulting effects. Nothing is emitted
-//! in between, so all actions of one iteration share one WAL batch, one frame per peer and one
-//! read-index round per group.
+//! `handle` processes one action, and `end_iteration` returns the resulting effects. `handle`
+//! itself emits nothing, so all actions of one iteration share one WAL batch, one frame per peer
+//! and one read-index round per group.
 //!
-//! The core never blocks and never uses a disk, socket or clock. Requests that it cannot serve yet
-//! wait here, limited in number and by a timeout. Every request is answered exactly once, unless it
-//! is cancelled.
+//! The core never blocks and never uses a disk, socket or clock. It queues the requests that it
+//! cannot serve yet; their number is limited, and they time out. Every request is answered exactly
+//! once, unless it is cancelled.
 //!
-//! Each concern has a file, whose state is private to it: `requests` (proposals), `read_index`,
+//! Each concern has its own module, with its own state: `requests` (proposals), `read_index`,
 //! `membership`, `lifecycle` (creating and destroying groups), `quiescence`, `shutdown` and so on.
 //! Start with [`action`] and [`effect`], the core's inputs and outputs.
 
@@ -107,12 +107,14 @@ pub struct Core<M: StateMachine> {
     /// The Raft replicas of all groups.
     host: Host,
     groups: EvictingMap<Group<M>>,
-    /// The membership and the catalogue, as far as this member has applied them.
+    /// The cluster's membership and its catalogue (list) of groups, as of this member's applied
+    /// index in the root group.
     root: Arc<ClusterState>,
     pressure: Pressure,
     counters: CoreCounters,
 
-    /// The effects of the current iteration so far. `outbox` and `roles` are added when it ends.
+    /// The effects that the current iteration has produced. `end_iteration` adds the messages in
+    /// `outbox` and the role changes in `roles`.
     out: Vec<Effect<M>>,
     outbox: Outbox,
     roles: Vec<SoftState>,
@@ -150,8 +152,9 @@ pub struct GroupStart<M: StateMachine> {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Creates the core from the recovered replicas in `starts`. `orphans` are the Raft logs in the
-    /// WAL whose groups the store does not contain. Their `conf` and `applied` fields are ignored.
+    /// Creates the core from the recovered replicas in `starts`. `orphans` holds the Raft logs that
+    /// the WAL has for groups that are missing from the store. The `conf` and `applied` fields of
+    /// each orphan are ignored.
     pub fn new(
         config: CoreConfig,
         extension: ConfigOf<M>,
@@ -209,8 +212,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Records what recovery found: the cluster version that the data directory requires, and the
-    /// number of Raft logs whose start index had to be repaired.
+    /// Records two results of recovery. `prepared` is the cluster version that a binary must
+    /// support to open the data directory. `log_starts_amended` is the number of Raft logs whose
+    /// start index had to be repaired.
     pub(crate) fn recovered(&mut self, prepared: ClusterVersion, log_starts_amended: u64) {
         self.upgrade.prepared = prepared;
         self.counters.log_starts_amended = log_starts_amended;
@@ -279,8 +283,8 @@ impl<M: StateMachine> Core<M> {
             Action::Defragment { token } => self.defragment(token),
             Action::Defragmented => {
                 if let Some(token) = self.defragmenting.take() {
-                    // If a checkpoint is waiting for disk space, the defragmentation has given up,
-                    // so report an error.
+                    // A defragmentation also ends, unfinished, when a checkpoint lacks disk space.
+                    // Report that case as an error.
                     let answer = match self.disk.store.missing_bytes {
                         0 => Ok(AnswerOf::Defragmented { began: true }),
                         _ => Err(Error::NoSpace),
@@ -304,8 +308,8 @@ impl<M: StateMachine> Core<M> {
     /// order.
     pub fn end_iteration(&mut self) -> Vec<Effect<M>> {
         // Handling Raft's output can create more input for Raft; for example, a new leader unblocks
-        // waiting requests. So repeat until there is no output. The loop ends because proposals and
-        // reads that Raft drops are retried only on the next tick or leader change.
+        // waiting requests. So repeat until there is no output. This terminates, because a proposal
+        // or read that Raft drops is not retried before the next tick or leader change.
         loop {
             self.flush();
             let Some(output) = self.host.drain() else { break };
@@ -440,7 +444,8 @@ impl<M: StateMachine> Core<M> {
         self.out.push(Effect::State(ApplyWorkerJob::Extension(Box::new(job))));
     }
 
-    /// Answers a client whose request is not registered as pending.
+    /// Sends `answer` to the client with `token`. Use it for a request that was never registered as
+    /// pending, such as one that is refused at once. For a pending request, use `finish`.
     pub fn respond(&mut self, token: Token, answer: RequestResult<M>) {
         self.out.push(Effect::Answer { token, answer });
     }

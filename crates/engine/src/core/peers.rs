@@ -13,7 +13,7 @@ use quorate_raft::Input;
 use std::collections::BTreeMap;
 #[derive(Clone, Copy, Debug)]
 struct Peer {
-    /// Whether the connection is up. `since_ms` is when that last changed.
+    /// Whether the connection to the peer is up. `since_ms` is when it last went up or down.
     up: bool,
     since_ms: u64,
 }
@@ -40,10 +40,12 @@ impl<M: StateMachine> Core<M> {
     /// `incarnation`. It rejects a removed member, and a member that is registered with another
     /// data directory.
     ///
-    /// An unset `incarnation` is accepted, because the handshake has then checked that the peer
-    /// still uses the directory that it was first seen with. An unknown member is accepted too. The
-    /// handshake has verified that it belongs to the cluster, and the entry that adds it may not be
-    /// applied here yet.
+    /// It accepts a peer whose `incarnation` is unset. The handshake has checked that such a peer
+    /// still uses the data directory that it first connected with.
+    ///
+    /// It also accepts a peer that is not in the membership, because the entry that adds the peer
+    /// may not be applied here yet. The handshake has checked that the peer belongs to this
+    /// cluster.
     pub fn admit(&self, from: NodeId, incarnation: Incarnation) -> Result<(), NotAdmitted> {
         if self.root.removed.contains(&from) {
             return Err(NotAdmitted::RemovedMember);

@@ -1,8 +1,8 @@
 //! Quiescence of idle groups. A quiesced group gets no ticks, sends no heartbeats and costs the
 //! core nothing per iteration. The root group never quiesces.
 //!
-//! A member that has non-root groups sends every peer a node heartbeat (`NodeHeartbeat`) on each tick, to
-//! show that it is alive. A peer is *present* while its messages keep arriving.
+//! A member that has non-root groups sends every peer a node heartbeat (`NodeHeartbeat`) on each
+//! tick, to show that it is alive. A peer is *present* while its messages keep arriving.
 //!
 //! | replica | quiesces | wakes |
 //! |---|---|---|
@@ -11,15 +11,16 @@
 //! | either | | on a request, a Raft message, or a change in the root group that concerns the group |
 //!
 //! The protocol tolerates lost and reordered messages. An awake replica that hears from no leader
-//! reports that in every node heartbeat. So a leader does not stay quiesced for long while a
-//! follower is awake, whether the follower missed the announcement or restarted. A former leader
-//! sends the same report for one election timeout, to wake its followers. A follower that receives
-//! none of those heartbeats considers the former leader absent, and wakes anyway.
+//! reports the leader as missing in every node heartbeat. So a leader does not stay quiesced for
+//! long while a follower is awake, whether the follower missed the announcement or restarted. A
+//! member that has stopped leading also reports the leader as missing, for one election timeout, to
+//! wake its former followers. If all of those node heartbeats are lost, a follower considers that
+//! member absent, and wakes for that reason.
 //!
 //! Safety does not depend on any of this: to Raft, quiescence looks like a stopped clock.
 //!
-//! A quiesced group is evicted (`multiraft::evicting_map`), and its Raft log is trimmed as far as
-//! the checkpoints allow.
+//! A quiesced group is evicted, that is, kept in memory only in a compact form
+//! (`multiraft::evicting_map`), and its Raft log is trimmed as far as the checkpoints allow.
 //!
 //! Timed work (disarming alarms, and the extension's timers) is still checked twice a second in
 //! quiesced groups. Any resulting proposal wakes the group.
@@ -43,7 +44,8 @@ pub(super) struct Quiescence {
     /// The groups in `to_wake` in which this member should take over from an absent leader. They
     /// wake first.
     to_take_over: BTreeSet<GroupId>,
-    /// Groups that may have timed work even while they are quiesced.
+    /// The groups that `run_timers` visits even while they are quiesced, because they may have an
+    /// alarm to disarm or a timer of the extension.
     timed: BTreeSet<GroupId>,
 }
 
@@ -55,7 +57,9 @@ impl Quiescence {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Runs the timed work of the `awake` groups, and of the quiesced groups that have any.
+    /// Runs the periodic work of each group: the extension's timers, and the handling of a full
+    /// disk and of NOSPACE alarms. It visits the `awake` groups, and the quiesced groups that have
+    /// timers or alarms.
     pub(super) fn run_timers(&mut self, awake: Vec<GroupId>) {
         self.quiescence.timed.extend(awake);
         for group in self.quiescence.timed.iter().copied().collect::<Vec<_>>() {
@@ -66,8 +70,9 @@ impl<M: StateMachine> Core<M> {
         self.quiescence.timed.retain(|group| self.groups[group].has_timed_work());
     }
 
-    /// Queues the groups whose leader or quorum has gone absent, and wakes a limited number of
-    /// queued groups. Called before each Raft tick.
+    /// Wakes up to `QuiescenceConfig::woken_per_tick` of the groups that are queued to wake. If a
+    /// peer has just become absent, it first queues the quiesced groups that have lost their leader
+    /// or quorum. Called before each Raft tick.
     pub(super) fn wake_queued(&mut self) {
         if self.host.silence.tick() {
             self.queue_wakes(|core, group| !core.has_leader_or_quorum(group));
@@ -111,8 +116,9 @@ impl<M: StateMachine> Core<M> {
         entry.deposed_ticks = entry.deposed_ticks.saturating_sub(1);
         let entry = &self.groups[&group];
         if !entry.leads() {
-            // Report the leader as missing as soon as one heartbeat is overdue. A quiesced leader
-            // then has time to wake and respond before this follower starts an election.
+            // Report the leader as missing as soon as one Raft heartbeat is overdue. If the leader
+            // is merely quiesced, that leaves it time to wake and respond before this follower's
+            // election timeout.
             let missed_ticks = self.config.non_root_heartbeat_ticks() + 1;
             let replica = self.host.replica(group).expect("every group has a replica");
             let is_silent = replica.leader_silent_ticks().is_none_or(|ticks| ticks >= missed_ticks);
@@ -135,8 +141,8 @@ impl<M: StateMachine> Core<M> {
     pub(super) fn heard_from(&mut self, peer: NodeId) {
         if self.host.silence.heard(peer) {
             self.leaders.returned_ms.insert(peer, self.now_ms);
-            // The peer was absent, so it may have missed entries in the groups that this member
-            // leads.
+            // The peer has returned after an absence, and may have missed entries. Wake the groups
+            // that this member leads, so that they bring it up to date.
             self.queue_wakes(|core, group| core.groups.peek(group, Group::leads) == Some(true));
         }
     }
@@ -155,9 +161,9 @@ impl<M: StateMachine> Core<M> {
             }
         }
         for group in missed {
-            // The peer reports that this group's leader is missing. Ignore that if the group is
-            // awake here: an awake leader is already sending heartbeats, though perhaps less often
-            // than the peer expects.
+            // The peer reports that it hears from no leader in this group. That matters only if the
+            // local replica is quiesced. If it is awake and leads, it already sends Raft
+            // heartbeats, though perhaps less often than the peer expects.
             let Some(entry) = self.groups.get(&group).filter(|_| !self.host.is_awake(group)) else {
                 continue;
             };
@@ -185,14 +191,15 @@ impl<M: StateMachine> Core<M> {
         self.groups.peek(group, has_leader_or_quorum) == Some(true)
     }
 
-    /// Returns whether the group's leader is absent and this member should campaign first. All
-    /// voters derive the same first candidate from the group ID. If they relied on random timeouts
-    /// alone, a few of the thousands of groups would split their votes repeatedly.
+    /// Returns whether the group's leader is absent and this member should be the first to
+    /// campaign. All voters compute the same first candidate from the group ID. With random
+    /// election timeouts alone, a few among thousands of groups would have repeated split votes.
     fn should_take_over(&self, group: GroupId) -> bool {
         let Some(entry) = self.groups.get(&group) else { return false };
         let voters = || entry.conf.voters.iter().copied().filter(|id| self.is_present(*id));
-        // Choose the candidate by a hash of the group ID. The absent leader may have been chosen by
-        // the plain ID, in which case its groups could all pick the same successor.
+        // Pick the candidate by a hash of the group ID, not by the ID modulo the number of voters.
+        // Preferred leaders are picked that way, so all groups of the absent leader could end up
+        // with the same successor.
         let successor = Prng::new(group.0).below(voters().count().max(1) as u64);
         !self.is_present(entry.soft.leader)
             && voters().nth(successor as usize) == Some(self.config.node)
@@ -225,8 +232,8 @@ impl<M: StateMachine> Core<M> {
     fn quiesce(&mut self, group: GroupId) {
         self.host.quiesce(group);
         self.quiescence.to_wake.remove(&group);
-        // Assume that the group has timers to run. If it has none, the next `run_timers` removes it
-        // from `timed`.
+        // Add the group to `timed`, the groups whose timers run while they are quiesced. If it has
+        // no timers, the next `run_timers` removes it again.
         self.quiescence.timed.insert(group);
         let entry = self.group_mut(group);
         // Forget the peers' state hashes, because a peer may restart with different data before the
@@ -245,8 +252,9 @@ impl<M: StateMachine> Core<M> {
         self.host.evict(self.config.raft_config(GroupId(GroupId::ROOT.0 + 1)));
     }
 
-    /// Returns whether the group is quiesced and all of its members are reachable. Every member
-    /// should then have the whole Raft log, so no entries need to be kept for slow followers.
+    /// Returns whether the group is quiesced on this member and all of its members are reachable. A
+    /// group quiesces only when its reachable members have caught up, so its Raft log need not keep
+    /// entries for slow followers.
     pub(super) fn is_quiesced_everywhere(&self, group: GroupId) -> bool {
         let is_there =
             |id: &NodeId| self.is_present(*id) && !self.leaders.returned_ms.contains_key(id);

@@ -1,13 +1,13 @@
 //! Storage quotas and the NOSPACE alarm.
 //!
 //! As in etcd, the member that receives a write checks its estimated cost (`ApplyHooks::growth`)
-//! before proposing it. The cost is added to the size of the trees, checkpointed or not, and to the
-//! cost of this member's other pending writes. So only writes in flight through other members can
-//! exceed the quota. A full disk refuses the same writes, but raises the alarm only if the group
-//! cannot commit without this member (`full_disk`).
+//! before proposing it. The quota must cover that cost, the cost of this member's other pending
+//! writes, and the current size of the store's trees. So the quota can be exceeded only by
+//! concurrent writes through other members. A member with a full disk also refuses writes that add
+//! data, but it raises NOSPACE only if the group cannot commit without it (`full_disk`).
 //!
-//! A named group may have its own quota within the member's. Reaching it does not affect other
-//! groups.
+//! A non-root group may have its own quota, in addition to the member's. Reaching that quota does
+//! not affect other groups.
 //!
 //! A member raises NOSPACE through the Raft log to declare that it is full. After it has had enough
 //! space for a while, it disarms its alarm, as an operator would with `alarm disarm`. The leader
@@ -33,8 +33,8 @@ pub fn fits(cost: u64, used_bytes: u64, quota_bytes: u64) -> bool {
     cost == 0 || quota_bytes == 0 || used_bytes.saturating_add(cost) < quota_bytes
 }
 
-/// Returns whether more than a quarter of the quota is free, so that a disarmed alarm would not
-/// return immediately.
+/// Returns whether more than a quarter of the quota is free. NOSPACE is disarmed automatically only
+/// with this much headroom, so that the next few writes do not raise it again.
 pub fn is_roomy(used_bytes: u64, quota_bytes: u64) -> bool {
     quota_bytes == 0 || used_bytes < quota_bytes / 4 * 3
 }
@@ -71,7 +71,8 @@ impl<M: StateMachine> Core<M> {
         self.root.catalogue.groups.get(&group).map_or(0, |listed| listed.keyspace.quota_bytes)
     }
 
-    /// Whether the member is far from its quota and from a full disk.
+    /// Returns whether more than a quarter of the member's quota is free, and its disks have ample
+    /// space.
     pub(super) fn is_roomy(&self) -> bool {
         is_roomy(self.pressure.in_use_bytes, self.config.quota_bytes) && self.has_spare_disk()
     }
@@ -112,11 +113,12 @@ impl<M: StateMachine> Core<M> {
         self.propose_alarm(group, node, AlarmKind::NoSpace, true);
     }
 
-    /// Raises NOSPACE if writes received by other members have used up this member's space, and
-    /// disarms an alarm whose cause has been gone for `DISARM_AFTER_MS`.
+    /// Raises or disarms the group's NOSPACE alarm as needed. Writes through other members can use
+    /// up this member's quota or disk, so `check_space` alone would miss that. An alarm is disarmed
+    /// once its cause has been gone for `DISARM_AFTER_MS`.
     pub(super) fn review_nospace(&mut self, group: GroupId) {
-        // As in etcd, an alarm that was disarmed is not raised again until the next write, even if
-        // the store is still over its quota.
+        // As in etcd, once NOSPACE has been disarmed, only a new write raises it again, even if the
+        // store is still over its quota.
         let is_over_quota = !self.fits_quota(group, 1) && !self.groups[&group].is_disarmed;
         self.raise_nospace_if_due(group, is_over_quota);
         let (now, node) = (self.now_ms, self.config.node);

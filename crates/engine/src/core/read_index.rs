@@ -93,8 +93,8 @@ impl<M: StateMachine> Core<M> {
         };
         replica.leads_alone()
             && replica.log_term(replica.commit()) == Some(replica.term())
-            // Require an applied entry of the current term. Before that, entries committed in
-            // earlier terms may not be applied yet.
+            // The leader must also have applied an entry of its own term. Until then, it may not
+            // have applied all entries that earlier leaders committed.
             && replica.log_term(entry.applied) == Some(replica.term())
     }
 

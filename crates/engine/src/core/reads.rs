@@ -22,7 +22,8 @@ pub enum Reader<R> {
     Client(Token),
     /// A reader of the state machine's extension.
     Extension(R),
-    /// This member itself, which needs the newest membership (`Core::knows_membership_for`).
+    /// The core itself, which is reading the latest membership before it reconfigures a non-root
+    /// group (`Core::knows_membership_for`).
     Membership,
 }
 
@@ -208,7 +209,7 @@ mod tests {
         assert_eq!(reads.take_applied(LogIndex(5)), [waiting(1, 7000), waiting(2, 7000)]);
         assert!(reads.tick(499).is_empty());
         assert!(reads.tick(500).is_empty());
-        // A late response to an abandoned round is ignored.
+        // Round 11 has timed out and was abandoned, so its late response is ignored.
         reads.ready(11, LogIndex(5));
         assert!(reads.take_applied(LogIndex(9)).is_empty());
         assert!(reads.issue(500, 12));

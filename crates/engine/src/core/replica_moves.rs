@@ -1,14 +1,15 @@
 //! A member's part in moving replicas between members; `cluster::placement` describes the steps.
-//! The root leader plans moves, a group's leader changes its configuration, and a former holder
-//! discards its replica.
+//! The root leader plans moves, a group's leader changes its configuration, and the member that the
+//! replica has left discards its copy.
 //!
 //! Discarding a replica also discards its Raft votes. The member may later be given the same group
 //! again, while messages for its old replica are still in flight. This is safe for three reasons:
 //! - The new replica sends nothing that counts towards a quorum until it has installed a snapshot
 //!   taken after the old replica's removal (`is_for_current_replica`).
-//! - From then on, it looks to Raft like the old replica after installing that snapshot.
-//! - A candidate that received one of the discarded votes lacks an entry that the snapshot covers,
-//!   so it never becomes leader.
+//! - From then on, Raft cannot tell it apart from the old replica having installed the same
+//!   snapshot.
+//! - The old replica's votes cannot elect anyone: a candidate that received one lacks an entry that
+//!   the snapshot covers, so it never becomes leader.
 
 use super::Core;
 use super::requests::RequestKind;
@@ -22,8 +23,8 @@ use crate::types::{
 use quorate_raft::{Input, Status};
 use std::collections::BTreeMap;
 
-/// Number of ticks for which an outgoing replica stays a learner, so that its clients' last
-/// requests are answered.
+/// Number of ticks for which a replica that is moving away stays in its group as a learner. It
+/// keeps receiving entries in that time, so it can answer its clients' last requests.
 const GRACE_TICKS: u32 = 5;
 const FORGOTTEN_PER_TICK: usize = 64;
 
@@ -33,23 +34,27 @@ pub(super) struct Moves {
     /// Since when each absent member has been silent. Tracked only while this member leads the root
     /// group.
     absent_since_ms: BTreeMap<NodeId, u64>,
-    /// The inputs for which the planner last found nothing to move: the unreachable members, and
-    /// those among them that have been unreachable for `CoreConfig::lost_ms`. Planning is skipped
-    /// while they stay the same. Cleared when the cluster's state changes.
+    /// Set if the move planner's last run found nothing to move. It holds that run's inputs: (the
+    /// unreachable members, those unreachable for at least `CoreConfig::lost_ms`). Planning is
+    /// skipped until the inputs or the cluster's state change.
     pub settled: Option<(Members, Members)>,
-    /// Groups whose Raft logs this member has dropped after its replica moved away, with the root
-    /// group's log index of the move. Each is kept until the root group has recorded the drop.
+    /// Groups that have moved away from this member and whose Raft logs it has dropped. Each maps
+    /// to the index of the move in the root group's log. A group stays here until the root group
+    /// has recorded that the log is gone (`PlaceCommand::Forgotten`).
     forgotten: BTreeMap<GroupId, LogIndex>,
     /// Commands recently proposed to the root group, with their times, for deduplication.
     proposed_commands: Vec<(PlaceCommand, u64)>,
 }
 
-/// A leader's in-memory state for the move of its group.
+/// What a group's leader keeps in memory while it moves the group's replicas to other members.
 #[derive(Debug, Default)]
 pub(super) struct Mover {
-    /// For each learner that this leader added, the last log index before the addition.
+    /// For each learner that this leader has added, the leader's last log index just before it
+    /// proposed the addition. An acknowledgement up to that index may come from a discarded replica
+    /// on the same member, and is ignored.
     added_after: BTreeMap<NodeId, LogIndex>,
-    /// The last log index just after the latest configuration change was proposed.
+    /// The end of the leader's log just after it proposed its latest configuration change. The next
+    /// change waits until this index is applied.
     proposed: LogIndex,
     /// The commit index one tick ago. A follower that has reached it counts as caught up.
     commit: LogIndex,
@@ -72,8 +77,9 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Reports this member's load and whether it is low on space and, on the root leader, plans
-    /// replica moves. Called twice a second.
+    /// Reports to the root group the load of the groups that this member leads, and whether this
+    /// member is low on space. On the root leader, it also plans replica moves. Called twice a
+    /// second.
     pub(super) fn plan_moves(&mut self) {
         let (root, member, now) = (self.root.clone(), self.config.node, self.now_ms);
         if !root.catalogue.has_placed || self.is_leaving() {
@@ -127,8 +133,9 @@ impl<M: StateMachine> Core<M> {
         let has_arrived = placement.homes == placement.target;
         mover.grace_ticks = if has_arrived { mover.grace_ticks + 1 } else { 0 };
         let is_grace_over = mover.grace_ticks > GRACE_TICKS;
-        // Wait until no configuration change is pending, whether from this leader or a previous
-        // one.
+        // Whether the next configuration change may be proposed. All earlier ones must be applied:
+        // those of previous leaders (before `first`) and this leader's own (up to
+        // `mover.proposed`).
         let is_ready = index >= first.max(mover.proposed) && !conf.is_joint();
         let members = conf.members();
         if placement.mover != term {
@@ -151,8 +158,8 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Makes `target` the voters, once all new voters and a majority of `target` are in
-    /// `caught_up`, the set of caught-up members.
+    /// Takes the next step towards making `target` the group's voters. It does nothing until the
+    /// members in `caught_up` include every new voter and a majority of `target`.
     fn change_voters(
         &mut self,
         group: GroupId,
@@ -194,9 +201,10 @@ impl<M: StateMachine> Core<M> {
         let Some(placement) = self.root.catalogue.placement(group) else { return true };
         let Some(replica) = self.host.replica(group) else { return false };
         if replica.last() == LogIndex::ZERO {
-            // This replica is new and empty. `cleared` is the index and term by which all discarded
-            // replicas had left the group's configuration. So accept only leaders of that term or
-            // later, because they treat this replica as a learner at most.
+            // This replica is new and empty, so a message may be meant for a discarded replica on
+            // this member. `placement.cleared` is the (index, term) by which all discarded replicas
+            // had left the configuration. Accept only leaders of that term or later, which treat
+            // this replica as a learner at most.
             return message.term >= placement.cleared.1
                 && match &message.body {
                     MessageBody::Append { .. } => true,

@@ -2,9 +2,9 @@
 //! responding.
 //!
 //! A proposal is validated, encoded once and passed to Raft. Raft appends it, forwards it to the
-//! leader, or reports that it dropped it. Only a dropped proposal is parked and retried once a
-//! leader is known. A forwarded proposal is never resent: either it is applied, or it times out
-//! with an unknown outcome.
+//! leader, or reports that it dropped it. A dropped proposal is parked, and retried once a leader
+//! is known. A forwarded proposal is never resent: either it is applied, or it times out with an
+//! unknown outcome.
 
 mod queries;
 mod timeouts;
@@ -34,23 +34,25 @@ use std::collections::VecDeque;
 /// A request that has not been answered yet.
 #[derive(Debug)]
 struct Request<M: StateMachine> {
-    /// `None` for the core's internal requests.
+    /// Identifies the client that waits for the answer. `None` for a request that the core made
+    /// itself.
     token: Option<Token>,
     group: GroupId,
     start_ms: u64,
     /// Estimated bytes that the request adds to the store when it is applied.
     cost: u64,
     kind: RequestKind<M>,
-    /// The encoded proposal, until Raft accepts it.
+    /// The encoded proposal, while it waits to be passed to Raft. It is put back here if Raft drops
+    /// it.
     parked: Option<Bytes>,
 }
 
 #[derive(Debug)]
 pub(super) enum RequestKind<M: StateMachine> {
     Proposal,
-    /// This member's `PublishMember` command. Other proposals wait until members have published
-    /// their data directory IDs (`Core::has_published_incarnations`). This one must not wait, because it publishes
-    /// that ID.
+    /// This member's `PublishMember` command, which registers the ID of its data directory. Other
+    /// proposals wait until that ID is registered (`Core::has_published_incarnations`), so this one
+    /// is exempt from the wait.
     Publish,
     /// A request of the extension that does not go through the log.
     Query(QueryOf<M>),
@@ -70,8 +72,9 @@ pub(super) enum RequestKind<M: StateMachine> {
 #[derive(Debug)]
 pub(super) struct Requests<M: StateMachine> {
     pending: Map<u64, Request<M>>,
-    /// The sequence numbers of the client requests whose query was replaced by a proposal. Any
-    /// other client request has its token as its sequence number.
+    /// Maps a client's token to the sequence number of the proposal that has replaced its query
+    /// (`Core::propose_for_query`). Other client requests need no such mapping, because their token
+    /// is their sequence number.
     replaced: Map<Token, u64>,
     /// Deadline and sequence number of each request, earliest first. Finished requests stay in the
     /// queue and are skipped later.
@@ -129,7 +132,7 @@ impl<M: StateMachine> Requests<M> {
         change.take()
     }
 
-    /// Asserts that `parked_bytes`, `pending_bytes` and `tokens` agree with the pending requests,
+    /// Asserts that `parked_bytes`, `pending_bytes` and `replaced` agree with the pending requests,
     /// and that each request's group is hosted here.
     pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
         let requests = || self.pending.values();
@@ -213,8 +216,9 @@ impl<M: StateMachine> Core<M> {
         if data.len() > self.config.request_bytes_max && !may_be_oversized {
             return self.reply(token, Err(Error::RequestTooLarge));
         }
-        // A committed entry that does not decode would stop every member. That can happen if it
-        // exceeds the decoder's own limits, or if the command's type does not suit the encoding.
+        // Check that the encoded command decodes, because a committed entry that does not would
+        // stop every member. Decoding can fail if the command exceeds the decoder's limits, or if
+        // the encoding cannot represent the command's type.
         if !is_decodable && M::Extension::decode(&data).is_err() {
             return self.reply(token, Err(Error::UndecodableCommand));
         }
@@ -478,8 +482,8 @@ impl<M: StateMachine> Core<M> {
                 Ok(AnswerOf::Applied { response, index, term })
             }
             (_, Ok(Outcome::Root(reply))) => Ok(AnswerOf::Root { reply, index }),
-            // The member is only marked as departing so far. A later entry with the same request ID
-            // removes it and completes the request.
+            // This entry only began a member's removal. The request stays pending until a second
+            // entry with the same request ID completes the removal.
             (_, Ok(Outcome::Departing)) => return,
             (_, Ok(Outcome::Members { member, members })) => {
                 Ok(AnswerOf::Members { member, members })

@@ -8,9 +8,9 @@ use crate::StateMachine;
 use crate::types::{Error, GroupId, NodeId};
 use quorate_raft::quorum;
 use std::collections::BTreeSet;
-/// Maximum time that a removed member waits for its peers to confirm the removal, since they may
-/// all have shut down too. There is no limit if the peers need this member for a quorum
-/// (`Removal::is_needed`).
+/// Maximum time that a removed member keeps running while it waits for its peers to confirm the
+/// removal. The limit exists because the peers may all have shut down too. It does not apply if
+/// they need this member for a quorum (`Removal::is_needed`).
 const LINGER_MS: u64 = 60_000;
 
 /// The state of this member after the cluster has removed it.
@@ -19,8 +19,9 @@ struct Removal {
     since_ms: Option<u64>,
     /// The peers that have rejected this member as removed, and so have applied the removal.
     rejected_by: BTreeSet<NodeId>,
-    /// Whether the remaining voters are too few for a quorum of the configuration before the
-    /// removal. If so, they are stuck until this member informs them that the removal is committed.
+    /// Whether the remaining voters lack a quorum in the old configuration, the one that still
+    /// includes this member. If so, they cannot make progress until this member informs them that
+    /// its removal is committed.
     is_needed: bool,
 }
 
@@ -30,8 +31,8 @@ pub(super) struct Shutdown {
     /// When a graceful shutdown was requested.
     stopping_since_ms: Option<u64>,
     removal: Option<Removal>,
-    /// The stop reason and the time to stop, if the data directory has turned out to be an outdated
-    /// copy. The member delays its stop so that it can first inform its groups' leaders.
+    /// Why and when to stop, if this member has found that its data directory is an outdated copy.
+    /// The stop is delayed so that the member can first report this to its groups' leaders.
     outdated_copy_stop: Option<(StopReason, u64)>,
     /// Set if the member stops at the end of this iteration.
     stop_reason: Option<StopReason>,
@@ -84,14 +85,17 @@ impl<M: StateMachine> Core<M> {
 
     /// Starts the shutdown of this member if the applied membership says that it was removed.
     ///
-    /// The member does not stop immediately, because it may be the only one that knows. Suppose
-    /// that the voters are 1 and 3, and leader 3 removes itself. If 3 stopped before 1 learned that
-    /// the removal is committed, 1 would request its vote forever. So a removed member keeps
-    /// responding, as a non-voter, until a quorum of the remaining members has rejected it, which
-    /// shows that they have applied the removal.
+    /// The member does not stop immediately, because no other member may know yet that the removal
+    /// is committed. Suppose that the voters are 1 and 3, and leader 3 removes itself. If 3 stopped
+    /// before 1 learned of the commit, 1 would wait for 3's vote forever.
+    ///
+    /// So a removed member keeps responding, as a non-voter, until a quorum of the remaining
+    /// members has rejected its connections. A rejection shows that the peer has applied the
+    /// removal.
     pub(super) fn check_removal(&mut self) {
         if self.shutdown.removal.is_none() && self.root.removed.contains(&self.config.node) {
-            // This is still the old configuration, because Raft has not been given the change yet.
+            // The configuration from before the removal. `conf` still holds it, because Raft has
+            // not yet been notified that the removal is applied.
             let before = &self.groups[&GroupId::ROOT].conf;
             let is_needed = !quorum::holds(before, |id| !self.root.removed.contains(&id));
             let (since_ms, rejected_by) = (Some(self.now_ms), BTreeSet::new());
@@ -101,17 +105,17 @@ impl<M: StateMachine> Core<M> {
         self.tick_removal();
     }
 
-    /// Handles a report from the peer `by` that it has applied this member's removal. `agreed`
-    /// means that a majority of the peers have reported this. A member that has not applied its own
-    /// removal stops only once `agreed` is set.
+    /// Handles a report from the peer `by` that this member was removed from the cluster. `agreed`
+    /// means that a majority of the peers have reported the same. If this member has not applied
+    /// the removal itself, it ignores the report unless `agreed` is set.
     pub(super) fn peer_reported_removal(&mut self, by: NodeId, agreed: bool) {
         match &mut self.shutdown.removal {
             Some(removal) => {
                 removal.rejected_by.insert(by);
                 self.tick_removal();
             }
-            // Stop immediately. A removed member stays up only to inform the others of its removal,
-            // and this one has learned of it from them.
+            // This member has not applied its removal, but most peers have. They do not need to
+            // hear of it from this member, so stop immediately.
             None if agreed => self.shutdown.stop_reason = Some(StopReason::Removed),
             None => {}
         }

@@ -52,8 +52,8 @@ impl<M: StateMachine> Core<M> {
         let InstallWanted { group, from, meta } = wanted;
         let now = self.now_ms;
         match self.groups.get(&group).and_then(|entry| entry.fetch.as_ref()) {
-            // Do not abort a fetch that is nearly done. The leader offers another snapshot if it is
-            // still needed.
+            // The current fetch has all of its chunks, so let it finish and refuse the new
+            // snapshot. The leader offers another one if the follower still needs it.
             Some(fetch) if fetch.state == State::Finishing => {
                 self.host.step(group, Input::SnapshotRefused { index: meta.index });
                 return;

@@ -37,7 +37,8 @@ impl<M: StateMachine> Core<M> {
         self.time_out_requests();
         let groups = self.host.awake();
         let mut heartbeat = (due > 0 && self.sends_node_heartbeats()).then(NodeHeartbeat::default);
-        // Use a single pass: with thousands of groups, a second pass would miss the CPU cache.
+        // Review quiescence and tick each group in the same loop. With thousands of groups, a
+        // second loop would no longer find their state in the CPU cache.
         for &group in &groups {
             if let Some(heartbeat) = heartbeat.as_mut().filter(|_| group != GroupId::ROOT) {
                 self.review_quiescence(group, heartbeat);

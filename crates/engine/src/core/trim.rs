@@ -4,8 +4,9 @@ use super::Core;
 use crate::StateMachine;
 use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
-/// Non-root groups whose Raft logs still keep checkpointed entries for slow followers. Each maps to
-/// the index up to which its log may be trimmed later.
+/// Non-root groups whose Raft logs were not fully trimmed, because entries were kept for slow
+/// followers. Each maps to its checkpointed index, up to which the log can be trimmed once those
+/// entries are no longer needed.
 #[derive(Debug, Default)]
 pub(super) struct Untrimmed(BTreeMap<GroupId, LogIndex>);
 
@@ -16,9 +17,11 @@ impl Untrimmed {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Trims each group's Raft log up to its index in `held`, which both of the store's checkpoints
-    /// cover. If a follower is still fetching a snapshot, the entries after that snapshot are kept.
-    /// Otherwise the follower would need another snapshot immediately.
+    /// Trims each group's Raft log up to its index in `held`, the highest index that both of the
+    /// store's checkpoints cover.
+    ///
+    /// While a follower is fetching a snapshot, the entries after the snapshot's index are kept.
+    /// Without them, the follower would need another snapshot as soon as it had installed this one.
     pub(super) fn trim(&mut self, held: Vec<(GroupId, LogIndex)>) {
         for (group, held) in held {
             let mut index = held;
@@ -49,14 +52,15 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Trims again the Raft logs that kept entries for slow followers. This cannot be left to the
-    /// next checkpoint, because a checkpoint triggers no trim for groups that are evicted.
+    /// Retries trimming the Raft logs in `untrimmed`, which kept entries for slow followers.
+    /// Waiting for the next checkpoint would not do, because checkpoints skip evicted groups, whose
+    /// logs would then never be trimmed.
     pub(super) fn trim_again(&mut self) {
         let held = std::mem::take(&mut self.untrimmed.0);
         self.trim(held.into_iter().collect());
     }
 
-    /// Like `trim_again`, for one group.
+    /// Retries trimming the group's Raft log, if an earlier trim kept entries for slow followers.
     pub(super) fn trim_group_again(&mut self, group: GroupId) {
         if let Some(held) = self.untrimmed.0.remove(&group) {
             self.trim(vec![(group, held)]);

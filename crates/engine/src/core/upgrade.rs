@@ -46,19 +46,23 @@ const SILENT_ELECTIONS: u64 = 3;
 
 #[derive(Debug)]
 pub(super) struct Upgrade {
-    /// The version that this member's data directory durably requires.
+    /// The cluster version that this member has prepared for: a binary must support it to open the
+    /// data directory.
     pub prepared: ClusterVersion,
-    /// The last known state of each peer. Its `is_connected` is not maintained.
+    /// Each peer's last known versions. The `is_connected` fields in this map are unused;
+    /// `member_version` takes that flag from `Core::peers`.
     peers: BTreeMap<NodeId, MemberVersion>,
-    /// When it became true that every member supports this member's newest cluster version and none
-    /// has set `UpgradeConfig::hold`. `None` while that is not known to be true.
+    /// Since when the upgrade has been ready for automatic finalization, or `None` if it is not
+    /// known to be. Ready means that every member supports this member's newest cluster version,
+    /// and none has set `UpgradeConfig::hold`.
     all_upgraded_since_ms: Option<u64>,
-    /// Operators' requests to finalize, with their deadlines.
+    /// The operators' pending requests to finalize the upgrade, each with its deadline.
     waiting: Vec<(Token, u64)>,
-    /// When the coordinator began waiting for a fresh report from every member, on behalf of the
-    /// requests in `waiting`. `None` once the members have been asked to prepare.
+    /// When this member began waiting for a new `VersionReport` from every peer, to confirm that
+    /// they are all running before it finalizes the upgrade for an operator. `None` once it has
+    /// asked them to prepare for the new version.
     probing_since_ms: Option<u64>,
-    /// When each peer's last report arrived.
+    /// When each peer's last `VersionReport` arrived.
     reported_at_ms: BTreeMap<NodeId, u64>,
     /// When to resend this member's `VersionReport` and any unanswered `PrepareVersion` requests.
     resend_at_ms: u64,
@@ -89,8 +93,8 @@ impl Upgrade {
 }
 
 impl<M: StateMachine> Core<M> {
-    /// Returns the version that finalizing would set, or `None` if the cluster already has that
-    /// version.
+    /// Returns the cluster version to upgrade to, which is the newest that this member supports.
+    /// Returns `None` if the cluster has already reached it.
     fn upgrade_target(&self) -> Option<ClusterVersion> {
         Some(self.config.upgrade.supported).filter(|supported| *supported > self.root.version)
     }
@@ -160,15 +164,16 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Returns the newest cluster version whose commands this member accepts in forwarded
-    /// proposals. That may be ahead of the applied cluster version, because a peer can apply a
-    /// version change first. It cannot be ahead of the version that this member's data directory is
-    /// prepared for.
+    /// proposals. A peer may apply a version change before this member does, and then forward
+    /// commands of the new version. So the limit includes any version that this member's data
+    /// directory is prepared for, even if it is not applied here yet.
     pub(super) fn forwarded_version_max(&self) -> ClusterVersion {
         self.root.version.max(self.upgrade.prepared)
     }
 
-    /// Returns whether `to` can decode the message. Messages that negotiate an upgrade require
-    /// support by the peer's release. All others require a high enough cluster version.
+    /// Returns whether the peer `to` is known to be able to decode `message`. The messages that
+    /// negotiate an upgrade are sent before the cluster version rises, so they depend on the
+    /// version that the peer supports. All other messages depend on the cluster version.
     pub(super) fn may_send(&self, to: NodeId, message: &NodeMessage) -> bool {
         let needed = message.min_version();
         match message {
@@ -244,7 +249,7 @@ impl<M: StateMachine> Core<M> {
         self.reply(token, Err(refusal));
     }
 
-    /// The peers that have sent no report after `since_ms`.
+    /// Returns the peers that have sent no `VersionReport` after `since_ms`.
     fn silent_since(&self, since_ms: u64) -> Vec<NodeId> {
         let mut peers = self.other_members();
         peers.retain(|id| self.upgrade.reported_at_ms.get(id).is_none_or(|at| *at <= since_ms));
@@ -279,8 +284,9 @@ impl<M: StateMachine> Core<M> {
         let Some(target) = self.upgrade_target() else { return };
         let now = self.now_ms;
         let is_member = self.root.members.contains_key(&self.config.node);
-        // A member that has set `UpgradeConfig::hold` resets the timer for automatic finalization.
-        // Otherwise, restarting that member without `hold` would finalize the upgrade immediately.
+        // Keep the timer for automatic finalization stopped while any member has set
+        // `UpgradeConfig::hold`. If it kept running, restarting that member without `hold` could
+        // finalize the upgrade immediately.
         let is_ready =
             |it: MemberVersion| it.supports(target) && !it.report.is_some_and(|it| it.hold);
         let all_upgraded = is_member && self.member_versions().all(|(_, it)| is_ready(it));
@@ -340,7 +346,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// The root leader sets the version as soon as every member has prepared for it.
+    /// On the root leader, proposes the new cluster version once every member has prepared for it.
     fn propose_version(&mut self) {
         let Some(version) = self.upgrade_target() else { return };
         let is_pending = self.upgrade.proposal.is_some_and(|seq| self.is_pending(seq));

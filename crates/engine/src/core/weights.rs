@@ -1,6 +1,7 @@
-//! Computes a weight, an estimate of load, for each group that is placed on a chosen set of
-//! members. The weight depends on the group's size and write rate. The group's leader reports it to
-//! the root group, which balances the total weight across members (`cluster::placement::plan`).
+//! Estimates the load of each group that is replicated on a chosen set of members instead of all of
+//! them. The estimate is called the group's weight. The weight depends on the group's size and
+//! write rate. The group's leader reports it to the root leader, which moves replicas to even out
+//! the members' total weights (`cluster::placement::plan`).
 //!
 //! Moves are expensive, so the write rate is averaged over more than a minute, and a weight is
 //! reported only if it has changed by more than half. Reads are not counted, because no single
@@ -13,12 +14,14 @@ use crate::types::{GroupId, LogIndex};
 use std::collections::BTreeMap;
 
 const WEIGH_MS: u64 = 10_000;
-/// Bytes of data that add one unit to a group's weight. A write rate of `UNIT_WRITES_PER_SECOND`
-/// also adds one. A unit stands for the cost of hosting an empty group.
+/// Bytes of data that add one unit to a group's weight (its estimated load). Every
+/// `UNIT_WRITES_PER_SECOND` writes per second add one unit too. One unit is the cost of hosting an
+/// empty group.
 const UNIT_BYTES: u64 = 64 << 20;
 const UNIT_WRITES_PER_SECOND: u64 = 100;
-/// Maximum weight that a group's write rate can add. Without a cap, the planner would move any
-/// number of other groups off the members that host one busy group.
+/// Maximum number of units that a group's write rate can add to its weight (its estimated load).
+/// Without a cap, one busy group could outweigh any number of others, and the move planner would
+/// take them all off its members.
 const WRITE_UNITS_MAX: u64 = 8;
 /// The newest sample contributes 1/`AVERAGE_DIVISOR` to the moving average of the write rate.
 const AVERAGE_DIVISOR: u64 = 8;
@@ -26,8 +29,8 @@ const AVERAGE_DIVISOR: u64 = 8;
 #[derive(Debug, Default)]
 pub(super) struct Weights {
     weighed_ms: u64,
-    /// For each group that this member led at `weighed_ms`: the applied index, and the average
-    /// writes per second.
+    /// For each group that this member led when it last computed weights (`weighed_ms`): the
+    /// applied index at that time, and the moving average of writes per second.
     writes: BTreeMap<GroupId, (LogIndex, u64)>,
 }
 
@@ -50,8 +53,9 @@ impl<M: StateMachine> Core<M> {
                     let newest = applied.0.saturating_sub(then.0).saturating_mul(1_000) / passed_ms;
                     (rate * (AVERAGE_DIVISOR - 1) + newest) / AVERAGE_DIVISOR
                 }
-                // This member has just become the leader and has no samples. Derive the rate from
-                // the weight that the previous leader reported, minus the part that is due to size.
+                // This member has just become the leader, so it has no write rate for the group
+                // yet. Estimate one from the weight that the previous leader reported (`agreed`),
+                // minus the part that is due to the group's size.
                 None => agreed.saturating_sub(size) * UNIT_WRITES_PER_SECOND,
             };
             self.weights.writes.insert(group, (applied, rate));

@@ -16,16 +16,18 @@ use std::path::Path;
 /// made obsolete. The state machine chooses the unit of `target` and `reached`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Compaction {
-    /// The point up to which commands have asked for data to be removed.
+    /// The point, such as a revision, up to which commands have asked for old data to be compacted.
     pub target: i64,
-    /// The point up to which data has been removed.
+    /// The point up to which the compaction has physically removed old data. The compaction is
+    /// complete once this reaches `target`.
     pub reached: i64,
-    /// Number of records stored. The engine logs how many of them a compaction has removed.
+    /// Number of records that the state machine currently stores. The engine compares this before
+    /// and after each compaction step, to log how many records were removed.
     pub records: u64,
 }
 
 impl Compaction {
-    /// Returns whether there is data left to remove.
+    /// Returns whether the compaction has yet to reach its target.
     pub fn is_pending(&self) -> bool {
         self.reached < self.target
     }
@@ -45,13 +47,15 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// An effect that the frontend executes.
     type Effect: Debug + Send;
 
-    /// Trees that snapshots leave out. A replica that installs a snapshot gets them empty.
+    /// The trees that are local to each replica, and so are left out of Raft snapshots. They are
+    /// empty after a replica installs a snapshot.
     const LOCAL_TREES: &'static [TreeKind] = &[];
 
     /// Encodes a proposal. It must begin with `codec::proposal::encode_header`.
     fn encode(id: RequestId, command: &M::Command) -> Bytes;
 
-    /// Decodes a proposal of either a cluster command or the state machine's command.
+    /// Decodes a proposal. It holds either one of the engine's cluster commands or a command of the
+    /// state machine, and the implementation must handle both.
     fn decode(bytes: &Bytes) -> Result<Proposal<M::Command>, DecodeError>;
 
     /// Turns the state machine's reply into the outcome for the client, and records the command's
@@ -82,9 +86,11 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
     /// applied index before the batch.
     fn end_batch(machine: &M, before: LogIndex, batch: &mut AppliedBatch<M>) {}
 
-    /// Returns the whole state in the form of `Changes`. Called at startup, and after a Raft
-    /// snapshot is installed (`is_snapshot`). `applied` is the group's applied index, and `path`
-    /// names the store in errors.
+    /// Describes the state machine's whole state as one `Changes` value, from which the core and
+    /// the frontend initialize their own state for the group.
+    ///
+    /// Called at startup, and with `is_snapshot` set after a Raft snapshot is installed. `applied`
+    /// is the group's applied index. `path` is the store file, for use in errors.
     fn describe(
         machine: &M,
         applied: LogIndex,

@@ -58,7 +58,8 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// [`Core::park_query`] has queued.
     fn dispatch_query(core: &mut Core<M>, seq: u64) {}
 
-    /// Handles a reader whose read index has been applied, or that has failed.
+    /// Completes a read that was started with [`Core::read_index`]. `is_confirmed` is true if this
+    /// member has applied the read index, and false if the read failed.
     fn on_read(core: &mut Core<M>, group: GroupId, reader: Self::Reader, is_confirmed: bool) {}
 
     /// Releases what the extension holds for a request that has ended.
@@ -78,8 +79,9 @@ pub trait CoreHooks<M: StateMachine>: ApplyHooks<M> {
     /// Runs when this member becomes the group's leader, or stops being it.
     fn on_leadership(core: &mut Core<M>, group: GroupId, is_leader: bool) {}
 
-    /// Handles the changes of a batch, before the core answers any of its requests. `is_snapshot`
-    /// means that they describe a state that replaces the previous one.
+    /// Handles the `changes` that a batch of applied entries has made. It runs before the core
+    /// answers any request in that batch. If `is_snapshot` is set, a Raft snapshot was installed,
+    /// and `changes` describes the group's whole new state.
     fn on_changes(core: &mut Core<M>, group: GroupId, changes: Self::Changes, is_snapshot: bool) {}
 
     /// Runs after the group's applied index or the cluster's state has changed.

@@ -1,8 +1,8 @@
 //! A per-group map that keeps the values of idle groups in a compact form.
 //!
-//! The state of a quiesced group fits in a few numbers. `evict` replaces the group's full value
-//! with those numbers, and the next access rebuilds (loads) the full value. Iteration is always in
-//! ascending order of group ID.
+//! The state of a quiesced group can be reduced to a few numbers, such as its term and log indexes.
+//! `evict` replaces the group's full value with that compact form, and the next access rebuilds
+//! (loads) the full value. Iteration is always in ascending order of group ID.
 
 use crate::types::GroupId;
 use quorate_storage::types::map::Map;
@@ -19,8 +19,8 @@ pub trait Evictable {
     fn load(group: GroupId, evicted: &Self::Evicted) -> Self;
 }
 
-/// One group's value, in its full form (`whole`), its compact form (`evicted`) or both. If both are
-/// set, the compact form is stale.
+/// One group's value, in its full form (`whole`) or its compact form (`evicted`). Loading sets
+/// `whole` without clearing `evicted`, so `whole` takes precedence when both are set.
 #[derive(Debug)]
 struct Entry<T: Evictable> {
     whole: OnceCell<Box<T>>,
@@ -106,7 +106,8 @@ impl<T: Evictable> EvictingMap<T> {
         })
     }
 
-    /// Returns the loaded values, which include all groups with work in progress.
+    /// Returns the groups that are not evicted, with their values. Only idle groups are evicted, so
+    /// this includes every group with work in progress.
     pub fn loaded(&self) -> impl Iterator<Item = (&GroupId, &T)> {
         self.keys().filter_map(|group| Some((group, &**self.entries[group].whole.get()?)))
     }

@@ -2,16 +2,18 @@
 //! `HostOutput`, and everything that must be durable in one WAL batch.
 //!
 //! The host enforces these rules, so that a replica need not know about other replicas or the disk:
-//! - One batch is in flight at a time, while the next one forms. Nothing waits for a timer.
+//! - One batch is in flight at a time, while the next one forms. If anything is waiting for the
+//!   next batch, it is *urgent*, and is written as soon as no batch is in flight.
 //! - A message that depends on durable state is sent only once the batch with that state is
 //!   persisted. A message to this node itself waits in the same way, and is then stepped.
-//! - A change of `commit` alone need not be durable, so it waits for the next batch that is needed
-//!   anyway.
+//! - New commit indexes and log trims need not be durable at once. A batch that holds only those
+//!   waits for a timer (`LAZY_TICKS`), unless it becomes urgent first.
 //! - Committed entries are handed out for applying only once they are durable **on this node**. A
 //!   checkpoint therefore never covers an entry that the local WAL might still lose.
 //! - A configuration change is handed out only once a commit index that covers it is durable on
-//!   this node. Applying it may cause a removed member to shut down. If this node then lost the
-//!   commit index in a power failure, it would wait forever for a quorum of the old configuration.
+//!   this node, so that commit index does not wait for the timer. Applying the change may cause a
+//!   removed member to shut down. If this node then lost the commit index in a power failure, it
+//!   would wait forever for a quorum of the old configuration.
 //! - A message never creates a replica.
 //! - An iteration visits only the groups that had input, however many groups there are.
 //! - A quiesced group gets no ticks, and is woken before it is given any work.
@@ -40,7 +42,8 @@ const LAZY_TICKS: u32 = 10;
 pub struct TrimPolicy {
     /// Entries kept below the applied index for slow followers.
     pub keep_entries: u64,
-    /// Maximum entry bytes to keep, even if that is fewer than `keep_entries`.
+    /// Maximum total bytes of the entries that are kept for slow followers. This limit takes
+    /// precedence over `keep_entries`.
     pub keep_bytes: u64,
     /// Minimum number of entries to trim at once. A smaller trim is not worth a WAL record.
     pub step_entries: u64,
@@ -57,16 +60,17 @@ struct Slot {
     durable: LogIndex,
     /// The commit index that is durable in the WAL.
     durable_commit: LogIndex,
-    /// The lowest index after which the log was truncated while a WAL batch has been in flight.
-    /// When that batch is persisted, its entries after this index must not count as durable.
+    /// The lowest index after which entries were appended or replaced since the last WAL batch was
+    /// sealed. If that batch has entries after this index, they have been overwritten, and must not
+    /// count as durable when the batch is persisted.
     cut: Option<LogIndex>,
     /// Whether this group's messages must wait for the next WAL batch, the one that is still
     /// collecting records.
     forming: bool,
     /// Whether this group's messages must wait for the WAL batch that is being written.
     in_flight: bool,
-    /// Position of the group's hard state record in the next WAL batch. `append_at` is the position
-    /// of its latest append record.
+    /// Position of the group's hard state record in `Forming::records`, the next WAL batch, if it
+    /// has one. `append_at` is likewise the position of the group's latest append record.
     hard_at: Option<usize>,
     append_at: Option<usize>,
     /// The hard state last sent to the WAL, used to distinguish a new term or vote from a new
@@ -100,12 +104,13 @@ struct Forming {
     /// Whether anything is waiting for this batch, so that it must be written as soon as possible.
     urgent: bool,
     held: Vec<Message>,
-    /// What this batch makes durable for each group. It lists the groups whose `Slot` must be
-    /// updated when the batch is handed to the WAL, and again when it is persisted.
+    /// What this batch makes durable for each group. The `Slot` (per-replica state) of each of
+    /// these groups is updated when the batch is sealed, and again when it is persisted.
     parts: Map<GroupId, GroupPart>,
 }
 
-/// The end of the log and the commit index that one WAL batch makes durable for one group.
+/// One group's share of a WAL batch: the end of its Raft log and its commit index, which become
+/// durable with the batch.
 #[derive(Clone, Copy, Debug, Default)]
 struct GroupPart {
     end: Option<LogEnd>,
@@ -126,7 +131,8 @@ struct LogEnd {
 struct InFlight {
     id: BatchId,
     held: Vec<Message>,
-    /// In ascending order of group, so that the groups are stepped in a fixed order.
+    /// What the batch makes durable for each group. Sorted by group, so that the replicas are
+    /// notified in a deterministic order.
     parts: Vec<(GroupId, GroupPart)>,
 }
 
@@ -144,7 +150,7 @@ pub struct Host {
     forming: Forming,
     in_flight: Option<InFlight>,
     last_batch: BatchId,
-    /// The latest batch that drops a group's log, until that batch is persisted.
+    /// The latest WAL batch that contains a `drop_log` record. `None` once that batch is persisted.
     dropping: Option<BatchId>,
     /// The groups that were stepped since the last `take_stepped`.
     stepped: Map<GroupId, Stepped>,
@@ -153,7 +159,7 @@ pub struct Host {
     lazy_ticks: u32,
     turn: HostOutput,
     policy: TrimPolicy,
-    /// Number of messages handed out so far.
+    /// Number of Raft messages that `drain` has returned for sending.
     messages_out: u64,
 }
 
@@ -192,8 +198,9 @@ impl Host {
         self.slots.insert(group, slot);
     }
 
-    /// Adds a newly created replica, of which the WAL has no records yet. Its messages that depend
-    /// on durable state wait for the batch that records its initial state.
+    /// Adds a newly created replica, and queues its initial state for the WAL. Until that is
+    /// persisted, the host holds back the replica's messages that depend on durable state, such as
+    /// votes.
     pub fn create(&mut self, config: Config, boot: quorate_raft::Boot) {
         let (group, hard, (index, term)) = (config.group, boot.hard, boot.start);
         self.add(config, boot);
@@ -247,7 +254,7 @@ impl Host {
         self.slots.get(&group).map(|slot| &slot.replica)
     }
 
-    /// Returns the number of messages handed out so far.
+    /// Returns the number of Raft messages that `drain` has returned for sending.
     #[cfg(any(test, feature = "inside"))]
     pub fn messages_out(&self) -> u64 {
         self.messages_out
@@ -288,8 +295,9 @@ impl Host {
         self.awake.remove(&group);
     }
 
-    /// Evicts the quiesced replicas whose logs and commit indexes are fully durable. The evicted
-    /// replicas share `config`, and each keeps only its own random seed.
+    /// Replaces each quiesced replica with a compact form, provided that its whole log and its
+    /// commit index are durable. To save memory, the evicted replicas share one `config`, and keep
+    /// only their own random seeds.
     pub fn evict(&mut self, config: Config) {
         let (config, mut voters) = (Arc::new(config), Arc::default());
         self.awake.shrink_to(2 * self.awake.len());
@@ -357,8 +365,8 @@ impl Host {
         self.effects = effects;
     }
 
-    /// Takes the groups whose Raft state may have changed since the last call. It omits a group
-    /// whose only inputs were ticks or messages that did nothing but send messages.
+    /// Takes the groups whose Raft state may have changed since the last call. A tick or an
+    /// incoming message does not count as a change if its only effect was to send messages.
     pub fn take_stepped(&mut self) -> BTreeMap<GroupId, Stepped> {
         self.stepped.drain().collect()
     }
@@ -398,16 +406,17 @@ impl Host {
         for (index, change) in confs {
             self.step(group, Input::ConfApplied { index, change });
         }
-        // A Raft snapshot installed in the meantime may already be past these entries.
+        // Raft's applied index may already be past `index`, if a snapshot was installed while these
+        // entries were being applied.
         let behind = self.replica(group).is_some_and(|replica| replica.applied() < index);
         if behind {
             self.step(group, Input::Applied { index });
         }
     }
 
-    /// Trims the group's Raft log up to `held`, the index that both checkpoints cover, but keeps
-    /// the entries that `TrimPolicy` reserves for slow followers. If `is_short` is set, as when
-    /// disk space is low, it does not keep those.
+    /// Trims the group's Raft log up to `held`, the highest index that both of the store's
+    /// checkpoints cover. Recent entries are kept for slow followers, as `TrimPolicy` specifies,
+    /// unless `is_short` is set (for example, because disk space is short).
     pub fn trim(&mut self, group: GroupId, held: LogIndex, is_short: bool) {
         let policy = match is_short {
             true => TrimPolicy { keep_entries: 0, keep_bytes: 0, step_entries: 1 },
@@ -425,8 +434,9 @@ impl Host {
         }
     }
 
-    /// Takes all pending output except the WAL batch. If the caller responds with new inputs before
-    /// calling `seal`, their records go into the same batch.
+    /// Takes all pending output except the WAL batch, which `seal` returns. The caller may handle
+    /// the output and step replicas again before it calls `seal`. The resulting WAL records then
+    /// join the same batch.
     pub fn drain(&mut self) -> Option<HostOutput> {
         let (turn, slots) = (&mut self.turn, &mut self.slots);
         self.waiting.retain(|&group| {
@@ -437,8 +447,8 @@ impl Host {
             };
             if let Some(at) = slot.waiting.iter().take(ready).position(unsure) {
                 // A configuration change may be applied only once a commit index that covers it is
-                // durable. That commit index may still be in the next WAL batch, so have that batch
-                // written without delay.
+                // durable. That commit index may be in the batch that is still forming, so mark the
+                // batch as urgent instead of letting it wait for the timer.
                 self.forming.urgent |= !self.forming.records.is_empty();
                 ready = at;
             }
@@ -452,8 +462,8 @@ impl Host {
         (!turn.is_empty()).then(|| std::mem::take(turn))
     }
 
-    /// Closes the WAL batch that is collecting records and returns it for writing, if it is urgent
-    /// and no other batch is in flight.
+    /// Closes the WAL batch that is collecting records, and returns it for writing. Returns `None`
+    /// if another batch is in flight, or if the batch is not urgent yet (see `LAZY_TICKS`).
     pub fn seal(&mut self) -> Option<WalBatch> {
         self.check();
         if self.in_flight.is_some() || !self.forming.urgent {
@@ -544,8 +554,9 @@ impl Host {
                 self.turn.installs_wanted.push(InstallWanted { group, from, meta });
             }
             Effect::SoftState { leader, role, term } => {
-                // The leader, role or term changed, so wake the group. Even an input that normally
-                // wakes no group, such as a heartbeat reply, may bring a newer term.
+                // The leader, role or term changed, so mark the group as awake. It may still be
+                // quiesced here, because a heartbeat reply does not wake a group but can carry a
+                // newer term.
                 self.awake.insert(group, 0);
                 self.turn.soft.push(SoftState { group, leader, role, term });
             }
@@ -637,8 +648,9 @@ impl Host {
     /// Sends a message that no longer has to wait for the WAL.
     fn release(&mut self, message: Message) {
         if message.to == self.node {
-            // A replica sends itself a message to count its own vote once that is durable. It does
-            // so at most once per term, so the recursion through `step` is bounded.
+            // A candidate votes for itself by a message, so that the vote counts only once it is
+            // durable. That happens at most once per term, so this recursion through `step` is
+            // bounded.
             let group = message.group;
             self.step(group, Input::Message(message));
         } else {
@@ -647,7 +659,8 @@ impl Host {
     }
 }
 
-/// Returns whether an input wakes a group and keeps it awake. Heartbeat replies do not.
+/// Returns whether an input counts as work, which wakes a quiesced group and resets its idle time.
+/// Ticks, log trims and heartbeat replies, for example, do not count.
 fn is_work(input: &Input) -> bool {
     match input {
         Input::Tick | Input::Rest | Input::Wake { .. } => false,

@@ -1,6 +1,8 @@
-//! Tracks how long each peer has been silent. One counter per peer replaces the heartbeats of all
-//! quiesced groups. It counts ticks, like Raft's timers, so a node that was paused does not
-//! conclude that its peers are down.
+//! Tracks how long each peer has been silent. Quiesced groups exchange no Raft heartbeats, so they
+//! rely on these per-peer counters to detect a failed member.
+//!
+//! Silence is measured in ticks, like Raft's timers, and not by the clock. A node that was paused
+//! has missed its ticks, so it does not conclude on resuming that its peers are down.
 
 use crate::types::NodeId;
 use std::collections::BTreeMap;

@@ -10,9 +10,9 @@
 //!                          store   SnapshotServer ─┴─ Installer   (snapshots between nodes)
 //! ```
 //!
-//! There are four components, which communicate only by passing values: `Host` on the core's
-//! thread, `Applier` on the apply worker, and on the store worker both `CheckpointJob` and the
-//! snapshot transfer (`SnapshotServer`, `Installer`). The simulator runs each of them as separate
+//! `Host` runs on the core's thread, and `Applier` on the apply worker. The store worker runs
+//! checkpoints (`CheckpointJob`) and snapshot transfers (`SnapshotServer`, `Installer`). These
+//! components communicate only by passing values, so the simulator can run their steps as separate
 //! events.
 //!
 //! Invariants:

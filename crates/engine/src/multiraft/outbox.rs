@@ -6,8 +6,9 @@ use crate::types::limits::{FRAME_BYTES_MAX, QUEUE_CAPACITY_KEPT};
 use crate::types::{Message, MessageBody, NodeId};
 use std::collections::BTreeMap;
 
-/// Size at which a new frame is started. It is far enough below the frame limit that the largest
-/// message still fits.
+/// Maximum size of a frame that combines several Raft messages; a message that would exceed it
+/// starts a new frame. It is far below the hard limit, `FRAME_BYTES_MAX`, which even the largest
+/// single message stays within.
 const FRAME_BYTES_GOAL: usize = FRAME_BYTES_MAX / 4;
 const MESSAGE_OVERHEAD: usize = 64;
 /// Maximum number of per-peer lists kept for reuse, so that lists of removed peers do not
@@ -41,8 +42,9 @@ impl Outbox {
 
     /// Queues a non-Raft message as a frame of its own.
     pub fn other(&mut self, to: NodeId, message: NodeMessage) {
-        // If the last frame holds Raft messages, insert this one before it, so that more Raft
-        // messages can still join that frame. The order of the two frames does not matter.
+        // If the peer's last frame holds Raft messages, keep it last, so that more Raft messages
+        // can still join it. The new frame goes before it, which is harmless because their order
+        // does not matter.
         let (frames, _) = self.of(to);
         let at = match frames.last() {
             Some(NodeMessage::Raft(_)) => frames.len() - 1,

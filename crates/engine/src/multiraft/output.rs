@@ -147,9 +147,11 @@ impl HostOutput {
     }
 }
 
-/// The log index of every group's initial state, which includes the initial members. No log entry
-/// carries that state. The index is above zero so that a node that joins later cannot catch up from
-/// the log alone, and gets the state in a Raft snapshot.
+/// The log index of every group's initial state, which includes the initial members.
+///
+/// No log entry carries that state, so a node that joins later must get it in a Raft snapshot.
+/// Starting the log above index zero ensures that: to Raft, the log looks already compacted, so the
+/// leader sends a snapshot.
 pub const BOOT_INDEX: LogIndex = LogIndex(1);
 /// The term of every group's initial state, at `BOOT_INDEX`.
 pub const BOOT_TERM: Term = Term(1);

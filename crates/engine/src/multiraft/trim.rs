@@ -8,7 +8,8 @@ use std::collections::VecDeque;
 /// sampling interval doubles.
 const MARKS_MAX: usize = 1024;
 
-/// A running total of a log's entry bytes, sampled at intervals (*marks*).
+/// Tracks the size of a Raft log. It keeps a running total of the entries' bytes, and samples that
+/// total at some log indexes.
 #[derive(Clone, Debug)]
 pub struct LogSizes {
     /// (index, bytes of all entries up to and including it), ascending.
@@ -62,8 +63,8 @@ impl LogSizes {
         }
     }
 
-    /// Returns whether the log has at most one size sample, in which case it is too short to be
-    /// trimmed by size.
+    /// Returns whether the log is too short to be trimmed by size, because its size was sampled at
+    /// no more than one index.
     pub fn is_small(&self) -> bool {
         self.marks.len() <= 1
     }

@@ -21,8 +21,8 @@ pub enum NodeMessage {
     /// A message between the state machine's extensions on two members. Its first byte is one of
     /// `EXTENSION_TAGS`.
     Extension(Bytes),
-    /// The Raft messages of one iteration for the receiver, including the heartbeats of many
-    /// groups.
+    /// The Raft messages that one iteration of the sender's core produced for the receiver. They
+    /// may belong to many groups.
     Raft(Vec<Message>),
     /// Requests the next chunk of a Raft snapshot.
     SnapshotFetch(SnapshotFetch),
@@ -68,7 +68,8 @@ pub enum NodeMessage {
     PrepareVersion {
         /// The cluster version to prepare for.
         version: ClusterVersion,
-        /// Whether the leader started the finalization itself, without an operator's command.
+        /// True if the root leader is finalizing the upgrade automatically, and false if an
+        /// operator requested it.
         is_automatic: bool,
     },
 }
@@ -76,9 +77,10 @@ pub enum NodeMessage {
 /// The sender's state in an upgrade that is not finalized.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct VersionReport {
-    /// The cluster version that the sender's data directory durably requires.
+    /// The cluster version that the sender has prepared for: a binary must support it to open the
+    /// sender's data directory.
     pub prepared: ClusterVersion,
-    /// Whether the sender finalizes only on the operator's command.
+    /// Whether the sender forbids finalizing the upgrade automatically (`UpgradeConfig::hold`).
     pub hold: bool,
 }
 
@@ -89,7 +91,8 @@ pub struct NodeHeartbeat {
     /// Groups that the sender leads and is now quiescing, each with the sender's term and last
     /// index.
     pub quiesced: Vec<(GroupId, Term, LogIndex)>,
-    /// Groups in which the sender is awake and hears from no leader, or has just stopped leading.
+    /// The groups whose leader the sender reports as missing. Either its replica is awake and hears
+    /// from no leader, or it has just stopped being the leader itself.
     pub missed: Vec<GroupId>,
 }
 
@@ -98,8 +101,8 @@ pub struct NodeHeartbeat {
 pub struct SnapshotFetch {
     /// The group that the snapshot belongs to.
     pub group: GroupId,
-    /// 0 in the first fetch, and afterwards the pin ID from the first chunk, so that chunks of two
-    /// pinned snapshots never mix.
+    /// The ID of the pinned snapshot to read from (`Pin::id`), so that chunks of two snapshots
+    /// never mix. It is 0 in the first request, and the first chunk supplies it for the later ones.
     pub id: u64,
     /// The snapshot's log index.
     pub meta_index: LogIndex,
@@ -116,7 +119,8 @@ pub struct SnapshotChunk {
     pub id: u64,
     /// The snapshot's log index.
     pub meta_index: LogIndex,
-    /// The cursor from the request, which lets the receiver detect a late duplicate.
+    /// The position after which `items` begin, copied from `SnapshotFetch::cursor`. The receiver
+    /// uses it to recognize a late reply to an earlier request.
     pub after: Option<(u8, Bytes)>,
     /// Up to about `SNAPSHOT_CHUNK_BYTES` of items, in ascending order of (kind, key).
     pub items: Vec<SnapshotItem>,
@@ -136,7 +140,8 @@ pub struct SnapshotItem {
     pub key: Bytes,
     /// The pair's value.
     pub value: Bytes,
-    /// The pair's `live` flag. The B+tree keeps a count of the flagged pairs in each subtree.
+    /// The `live` flag that the state machine stored with the pair (see `Tree::put`). The B+tree
+    /// counts the live pairs in each subtree.
     pub live: bool,
 }
 
@@ -319,8 +324,8 @@ impl NodeMessage {
     }
 }
 
-/// The errors with which a leader refuses a membership change. The position is the wire code, so
-/// only append to this list.
+/// The errors with which a leader refuses a membership change. An error is encoded as its index in
+/// this array, so add new ones only at the end.
 pub const REFUSALS: [Error; 14] = [
     Error::Unhealthy,
     Error::NotLeader,

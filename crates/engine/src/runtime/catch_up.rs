@@ -12,13 +12,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A request waits for its replica to catch up for this long plus two election timeouts, which is 4
-/// s by default. A typical client gives up after 5 s, so it still receives the error that explains
-/// the wait.
+/// A request waits for its replica to catch up for this long plus two election timeouts: 4 s in
+/// total by default. That is less than a typical client timeout of 5 s, so the client receives an
+/// error that explains the wait.
 const WAIT: Duration = Duration::from_secs(2);
 
 /// Minimum and maximum backoff between failed read-index rounds. The minimum is short because the
-/// core may learn of a new replica slightly after this module does, which fails the first round.
+/// first round of a new replica can fail merely because it started just before the core learned of
+/// that replica.
 const RETRY_MIN: Duration = Duration::from_millis(2);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 
@@ -27,8 +28,9 @@ const RETRY_MAX: Duration = Duration::from_millis(200);
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
 const REPORTED_NAMES_MAX: usize = 10;
 
-/// Starts catching up each replica as soon as it is registered, without waiting for a client
-/// request, because the quorum may be gone by the time a request arrives.
+/// Spawns a catch-up task for each replica that needs one, and periodically reports those that are
+/// still catching up. Catching up needs a quorum, so it starts at once: by the time a client
+/// request arrives, the quorum may be gone.
 pub(super) async fn run<F: Frontend>(shared: Arc<Shared<F>>) {
     let (clock, readiness) = (&*shared.io.clock, &shared.readiness);
     if let Some((group, cause)) = readiness.blocker(GroupId::ROOT) {
@@ -124,13 +126,15 @@ impl<F: Frontend> Shared<F> {
         self.readiness.pending().iter().filter(|it| it.1 == cause).count()
     }
 
-    /// Waits, for a few seconds at most, until this group and the root group have caught up.
+    /// Waits until this member's replicas of `group` and of the root group have caught up. Gives up
+    /// after `WAIT` plus two election timeouts, and returns the reason.
     pub async fn wait_current(&self, group: GroupId) -> Result<(), CatchingUp> {
         let clock = &*self.io.clock;
         let election = Duration::from_millis(self.election_ms.load(Ordering::Relaxed));
         let deadline = clock.now() + WAIT + 2 * election;
         loop {
-            // Created before the check, so that a notification in between is not missed.
+            // Create the future before checking `is_current`, so that a notification between the
+            // check and the wait is not missed.
             let removed = self.readiness.removed.notified();
             if self.is_current(group) {
                 return Ok(());

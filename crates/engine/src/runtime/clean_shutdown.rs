@@ -3,8 +3,9 @@
 //!
 //! The file lists the replicas that had caught up (`readiness`), each with its applied index and
 //! last log index. The next start removes the file before anything runs, so it never describes the
-//! state after a crash. An older release leaves the file in place, but the positions then no longer
-//! match and are ignored. A file that is torn or belongs to another data directory is ignored too.
+//! state after a crash. An older release does not know the file and leaves it in place. If that
+//! release advances a replica, the recorded indexes no longer match and are ignored. A file that is
+//! torn or belongs to another data directory is ignored too.
 //!
 //! ```text
 //! one frame (`codec::frame`): incarnation u64 | count | for each replica: group, applied, last, as varints
@@ -34,8 +35,9 @@ impl Position {
     /// Returns whether the replica still has the applied index and last log index that were
     /// recorded at shutdown.
     pub fn matches<M: StateMachine>(&self, core: &Core<M>) -> bool {
-        // Also accept a log that ends at the applied index. If a snapshot was installed just before
-        // the shutdown, recovery has moved the log's end to that index.
+        // The log may now end at the applied index even if it ended earlier at shutdown. That
+        // happens if a Raft snapshot was installed just before the shutdown, because recovery then
+        // restarts the log at the snapshot's index.
         core.applied_index(self.group) == Some(self.applied)
             && core.logged(self.group).is_some_and(|(_, last)| last <= self.last.max(self.applied))
     }

@@ -26,36 +26,42 @@ pub enum Observation<'a, M: StateMachine> {
     ClusterChanged(&'a Arc<ClusterState>),
     /// The core has ticked. The value is the number of groups that are not quiesced.
     Ticked(usize),
-    /// The root group's leader has ticked late: the tick interval, and the time since the last tick.
+    /// This member leads the root group and has ticked late, which delays its heartbeats. The
+    /// values are the configured tick interval and the actual time since the last tick.
     HeartbeatLate(Duration, Duration),
     /// A WAL batch was written: the time taken, and its size in bytes.
     WalWritten(Duration, u64),
-    /// The WAL was synced, in this time.
+    /// The WAL was synced. The value is how long the sync took.
     WalSynced(Duration),
-    /// A batch was applied in this time, and is about to be published.
+    /// A batch of entries was applied, and is about to become visible to readers. The `Duration` is
+    /// how long applying it took.
     Applied(&'a AppliedBatch<M>, Duration),
-    /// A batch of committed entries was applied and made visible to readers, in this time.
+    /// A batch of entries was applied and made visible to readers. The `Duration` is how long both
+    /// steps took.
     Published(&'a ApplyJob, Duration),
     /// The time at which the oldest entry that is not yet checkpointed was applied, or `None` if
     /// there is no such entry.
     StoreBehindSince(Option<Mono>),
-    /// One chunk of a checkpoint was written and synced in this time.
+    /// One chunk of a checkpoint was written and synced. The value is how long that took.
     CheckpointChunk(Duration),
     /// A step of installing a snapshot is about to run.
     Installing(&'a InstallStep),
-    /// A reply to a Raft snapshot fetch is being sent to the given peer.
+    /// A chunk of a Raft snapshot, or a notice that the snapshot is gone, is being sent to the
+    /// given peer.
     ChunkSent(NodeId, &'a NodeMessage),
     /// Some replicas have yet to catch up. This repeats every few seconds until they have.
     CatchingUp {
-        /// The number of such replicas.
+        /// The number of replicas that are still catching up.
         count: usize,
-        /// The names of the first few of their groups.
+        /// The group names of the first few replicas that are still catching up.
         names: &'a [String],
-        /// Why the first of them is not served.
+        /// The details for the first group in `names`: why it has to catch up, and whether it has a
+        /// leader.
         first: &'a CatchingUp,
     },
-    /// A majority of the peers, of which this one was the last, know this member with another data
-    /// directory. The member is about to stop.
+    /// A majority of the peers have rejected this member, because they have another data directory
+    /// registered for its ID. The member is about to stop. The value is the peer whose rejection
+    /// completed the majority.
     DirectoryRefused(NodeId),
     /// An idle group was evicted from memory.
     Evicted,
@@ -108,8 +114,9 @@ pub trait Frontend: Sized + Send + Sync + 'static {
     /// group, or is shutting down.
     fn interrupt(slot: &Self::Slot) {}
 
-    /// Frees what `view` keeps in memory after its group has left this member. Clients may still
-    /// hold the [`GroupSlot`] that owns the view, so the view itself cannot be dropped yet.
+    /// Frees the memory and store pages that `view` holds. Called when the view's group has left
+    /// this member. The runtime cannot simply drop the view, because clients may still hold the
+    /// [`GroupSlot`] that owns it.
     fn release_view(view: &mut ViewOf<Self>) {}
 
     /// Runs on the apply worker before it applies a job of the group.

@@ -2,12 +2,12 @@
 //! and the state that clients' threads share with them.
 //!
 //! This code reaches the operating system only through the traits in [`crate::io`], so it can run
-//! in a simulator too. Most applications use it through [`crate::Node`]. One that needs its own
-//! per-group state or metrics implements [`Frontend`], and calls [`start`].
+//! in a simulator too. Most applications use it through [`crate::Node`]. An application that needs
+//! its own per-group state or metrics implements [`Frontend`], and calls [`start`].
 //!
 //! `frontend`, `shared`, `slots` and `peers` import each other, because their types are mutually
-//! recursive: `Shared<F>` holds the slots and the peer streams, which call the frontend's hooks,
-//! and the hooks receive `Shared<F>`.
+//! recursive: `Shared<F>` holds the per-group state (`slots`) and the peer connections (`peers`),
+//! both call the frontend's hooks, and the hooks receive `Shared<F>`.
 
 mod catch_up;
 mod clean_shutdown;

@@ -5,10 +5,10 @@
 //! Raft retransmits. Incoming frames are dropped too while the core has `INBOX_MAX` actions queued:
 //! a core that far behind is limited by its disk, so buffering more would not help.
 //!
-//! The applied membership determines which peers are trusted. A member whose incarnation (the
-//! random ID of its data directory) is not yet in the Raft log may not know of members that were
-//! added after it, and cannot prove its identity to them. Until its incarnation is registered, it
-//! requests the member list once a second (`poll_member_list`).
+//! The applied membership determines which peers are trusted. A new member is a special case until
+//! its incarnation (the random ID of its data directory) is registered in the membership. It may
+//! not know the members that were added after it, and it cannot prove its identity to them. So
+//! until then, it requests the member list from its peers once a second (`poll_member_list`).
 
 use super::shared::{ExitReason, Shared, lock};
 use super::{Frontend, Observation};
@@ -31,7 +31,8 @@ use std::time::Duration;
 
 /// Length of the core's queue at which incoming frames are dropped.
 const INBOX_MAX: usize = 65_536;
-/// Maximum number of peers to dial that are not in the applied membership yet.
+/// Maximum number of extra peers to dial. These are peers that have completed a handshake, but are
+/// not yet in the membership that this member has applied.
 const AHEAD_MAX: usize = 16;
 const ASK_EVERY: Duration = Duration::from_secs(1);
 
@@ -46,14 +47,15 @@ pub struct Streams<F: Frontend> {
     book: Arc<Mutex<PeerBook>>,
     peers: OnceLock<Peers>,
     known: Mutex<Known>,
-    /// The addresses that peers advertised in their handshakes. They let a member that has moved be
-    /// dialed before its peer URLs are updated, which may be needed to restore a quorum.
+    /// The addresses that each peer advertised in its handshake. With them, a peer whose address
+    /// has changed can be dialed before the membership has its new URLs. That matters when updating
+    /// the membership needs that peer for a quorum.
     advertised: Mutex<Known>,
     shared: OnceLock<Weak<Shared<F>>>,
     /// Rate limit for warnings about peers that reject this member.
     refusal_log_limit: RateLimiter,
-    /// Peers that were refused because they started from different data than this member. A peer is
-    /// removed from the set once a connection to it succeeds.
+    /// Peers whose handshake failed because they were bootstrapped or restored from different data
+    /// than this member. A peer is removed from the set once a connection to it succeeds.
     mismatched: Mutex<BTreeSet<NodeId>>,
 }
 
@@ -85,8 +87,9 @@ impl<F: Frontend> Streams<F> {
         let _ = self.shared.set(Arc::downgrade(shared));
         let root = lock(&shared.root).clone();
         self.fill_book(&root);
-        // A joining member with no address to ask for the member list knows no peers, so it must
-        // accept unknown ones.
+        // A member that is joining has no membership yet. If it also has no address from which to
+        // request the member list, it cannot learn who its peers are, so it must accept unknown
+        // ones.
         lock(&self.book).admit_unknown(root.members.is_empty() && ask.is_empty());
         let this = Arc::downgrade(self);
         let sink = Arc::new(move |event: PeerEvent| {
@@ -133,9 +136,10 @@ impl<F: Frontend> Streams<F> {
         for member in root.members.values() {
             self.reach(peers, &mut known, member.id, &member.peer_urls);
         }
-        // A peer that is not in the applied membership may have come from another member's newer
-        // list. Drop it only if the membership marks it as removed, or is recent enough to contain
-        // this member's own incarnation (data directory ID).
+        // A peer that is missing from the applied membership may be a newer member, learned from
+        // another member's list. So drop it only if it is marked as removed, or if the applied
+        // membership is recent enough to trust. It is once it contains this member's own data
+        // directory ID.
         let is_gone = |id: &&NodeId| {
             !root.members.contains_key(id)
                 && (self.is_registered(root) || root.removed.contains(id))
@@ -251,9 +255,9 @@ impl<F: Frontend> Streams<F> {
         }
     }
 
-    /// Returns the ID of the peer's data directory as published in the membership, or the unset
-    /// value if there is none yet. The handshake ensures that only that directory can connect as
-    /// the peer.
+    /// Returns the ID of the peer's data directory from the membership, or `Incarnation::default()`
+    /// if the peer has not published one yet. The handshake rejects a connection that claims to be
+    /// the peer but has another ID.
     fn incarnation(&self, peer: NodeId) -> Incarnation {
         lock(&self.book).published(peer).unwrap_or_default()
     }
@@ -333,8 +337,9 @@ impl<F: Frontend> Streams<F> {
                             "the member has been permanently removed from the cluster"
                         );
                     }
-                    // Let the core decide when to stop. It keeps this member running while other
-                    // members still need it in order to learn of the removal.
+                    // Do not stop here, but let the core decide when. Other members may not know
+                    // yet that the removal is committed, and the core keeps this member running
+                    // while they need it.
                     shared.core.send(Action::RemovalReported { by: peer, agreed });
                 }
                 _ => {}
@@ -363,8 +368,8 @@ impl<F: Frontend> Streams<F> {
     }
 }
 
-/// Requests the member list from other members once a second, until the cluster has registered this
-/// member's incarnation.
+/// Requests the member list from other members once a second, to learn of peers that this member
+/// does not know yet. Ends once the applied membership contains this member's data directory ID.
 async fn poll_member_list<F: Frontend>(
     this: Weak<Streams<F>>,
     io: Io,

@@ -1,16 +1,17 @@
-//! Tracks which replicas have caught up, so that a member never answers from a state older than one
-//! it has served.
+//! Tracks which replicas have caught up, so that a member never serves an older state than it has
+//! served before, even across a restart.
 //!
-//! After a crash the store is behind the WAL. Replaying the WAL is not enough either: the commit
-//! index on disk lags, and an installed snapshot is visible before it is durable. A replica that
-//! was just bootstrapped, restored or added has never been compared with its group at all. So a
-//! replica serves clients only after one of these:
+//! After a crash the store is behind the WAL. Even replaying the WAL may not restore all that
+//! clients have seen: the commit index on disk lags, and an installed snapshot is visible before it
+//! is durable. A replica that was just bootstrapped, restored or added has never been compared with
+//! its group at all. So a replica serves clients only after one of these:
 //!
 //! - it has completed a read-index round and applied up to that index, which covers everything
 //!   committed earlier;
-//! - the previous process had caught it up and stopped gracefully at this very state
+//! - it had caught up before a graceful shutdown, and its state has not changed since
 //!   (`clean_shutdown`);
-//! - its group was created after the root group had caught up, so no earlier answer exists.
+//! - its group was created after the root group had caught up, so no earlier process can have
+//!   served it.
 //!
 //! The root group routes every request, so no group is served until the root group has caught up. A
 //! replica that has caught up stays caught up: within one process the applied state only moves
@@ -58,8 +59,8 @@ pub struct CatchingUp {
 }
 
 impl CatchingUp {
-    /// Explains why the member does not serve the group. `noun` is the application's word for a
-    /// group.
+    /// Returns a message that explains why this member does not serve the group yet. `noun` is the
+    /// word to use for "group" in it, such as "keyspace".
     pub fn describe(&self, noun: &str) -> String {
         let cause = match self.cause {
             Cause::UncleanShutdown => "its last shutdown was not clean",
@@ -104,8 +105,8 @@ pub(super) struct Readiness {
 }
 
 impl Readiness {
-    /// Registers a replica before clients can see it, and records whether it has to catch up.
-    /// `applied` is its first applied index in this process.
+    /// Records whether a replica has to catch up. Call it before clients can see the replica.
+    /// `applied` is the replica's applied index when this process opened or created it.
     pub fn add(&self, group: GroupId, applied: LogIndex) {
         let has_state = applied > LogIndex::ZERO;
         if group != GroupId::ROOT && has_state && self.is_current(GroupId::ROOT) {
@@ -161,8 +162,9 @@ impl Readiness {
         lock(&self.state).pending.iter().map(|(group, it)| (*group, it.cause)).collect()
     }
 
-    /// Returns the group and generation of each replica that has to catch up and has no task for
-    /// that yet, and marks it as having one.
+    /// Returns the replicas that need a catch-up task and have none yet, as (group,
+    /// `Pending::generation`). Each replica is returned only once, so the caller must spawn its
+    /// task.
     pub fn take_unassigned(&self) -> Vec<(GroupId, u64)> {
         let mut state = lock(&self.state);
         let take = |(group, it): (&GroupId, &mut Pending)| {

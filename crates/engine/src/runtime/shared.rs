@@ -63,8 +63,8 @@ impl<M: StateMachine> Waiters<M> {
         self.count.fetch_add(1, Ordering::Relaxed);
         (token, receiver)
     }
-    /// Adds the response to `woken` for delivery. Does nothing if the request was already answered
-    /// or cancelled.
+    /// Adds the response for `token` to `woken`, a batch that the caller delivers later. Does
+    /// nothing if the request was already answered or cancelled.
     pub fn answer(&self, token: Token, answer: RequestResult<M>, woken: &mut WakeBatch<M>) {
         if let Some((sender, wake_queue)) = self.remove(token) {
             woken.add(wake_queue.as_ref(), Wakeup::Answer(sender, answer));
@@ -107,7 +107,7 @@ pub enum ExitReason {
     /// The data directory is an outdated copy: its Raft log ends at `last`, but this member had
     /// acknowledged `acked`.
     OlderCopy {
-        /// The index that this member had acknowledged.
+        /// The highest log index that this member had acknowledged to a leader.
         acked: LogIndex,
         /// The last index of this member's Raft log.
         last: LogIndex,

@@ -94,9 +94,9 @@ impl<F: Frontend> GroupSlot<F> {
     fn follow(&self, root: &ClusterState, node: NodeId) {
         if let Some(listed) = root.catalogue.groups.get(&self.group) {
             F::on_settings(&self.frontend, &listed.keyspace);
-            // If the group is moving away, stop serving it before this replica stops receiving
-            // entries. Clients' streams (such as watches) then resume on the new replicas instead
-            // of stalling here.
+            // If the group is moving away from this member, stop serving it now, while this replica
+            // still receives entries. Clients then reopen their streams (such as watches) on the
+            // new replicas. Otherwise those streams would stall here.
             let is_leaving = listed.placement.as_ref().is_some_and(|it| it.is_left_by(node));
             self.close(listed.keyspace.phase != Phase::Serving || is_leaving);
         }
@@ -215,7 +215,8 @@ impl<F: Frontend> Shared<F> {
                 SlotEntry::Slot(slot) => return Some(slot),
                 SlotEntry::Evicted(evicted) => evicted,
             };
-            // Created before the second lookup, so that a notification in between is not missed.
+            // Create the future before looking the group up again. If the group is loaded between
+            // that lookup and the wait, the notification is then not missed.
             let loaded_or_removed = evicted.loaded_or_removed.notified();
             if !matches!(self.slots.get(group), Some(SlotEntry::Evicted(now)) if Arc::ptr_eq(&now, &evicted))
             {
@@ -292,9 +293,9 @@ impl<F: Frontend> Shared<F> {
     /// Publishes a new membership and catalogue. Updates the published state (`GroupSlot`) of each
     /// group that has changed, and removes that of each group that has left this member.
     pub fn follow(&self, root: Arc<ClusterState>) {
-        // Remove only the groups that were on this member before and are not in `root`. Absence
-        // from `root` is not enough: the apply worker may be ahead, and may already have published
-        // a group that a later catalogue places here.
+        // Remove only the groups that the previous catalogue placed on this member and the new one
+        // does not. Other groups that are missing from the new catalogue must stay: the apply
+        // worker may be further ahead in the log, and may have created them for a later catalogue.
         let before = lock(&self.root).clone();
         let (was, now) = (&before.catalogue, &root.catalogue);
         let is_gone =

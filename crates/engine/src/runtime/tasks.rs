@@ -43,12 +43,13 @@ use std::time::Duration;
 
 /// Maximum number of WAL maintenance steps per tick. Each writes about a megabyte and syncs.
 const WAL_UPKEEP_STEPS_PER_TICK: usize = 4;
-/// WAL maintenance, which prepares segments in advance, is skipped once this many bytes are written
-/// per tick. Such a busy WAL grows through its own writes, and soon has old segments to reuse.
+/// WAL maintenance, which prepares segment files in advance, is skipped in a tick in which this
+/// many bytes were appended. A WAL that busy allocates segments through its own writes, and soon
+/// has old ones to reuse.
 const BUSY_BYTES_PER_TICK: u64 = 64 << 10;
-/// A checkpoint that is not urgent syncs in small chunks, and after each one pauses for this
-/// multiple of the time that the chunk took. Without the pauses, WAL syncs would queue behind the
-/// checkpoint's writes to the same disk.
+/// A checkpoint that is not urgent is written and synced in small chunks. After each chunk it
+/// pauses for this many times as long as the chunk took. Without the pauses, WAL syncs would queue
+/// behind the checkpoint's writes to the same disk.
 const PAUSE_PER_WORK: u32 = 3;
 /// Time after which a checkpoint stops pausing between chunks and continues at full speed.
 const PACING_MAX: Duration = Duration::from_secs(5);
@@ -79,7 +80,7 @@ impl<F: Frontend> Running<F> {
         self.shared.core.send(Action::Stop);
     }
 
-    /// Waits until every task has exited, and returns the reason.
+    /// Waits until all of the member's tasks have exited, and returns why the member stopped.
     pub async fn ended(&self) -> ExitReason {
         for task in &self.tasks {
             task.finished().await;
@@ -88,8 +89,8 @@ impl<F: Frontend> Running<F> {
         self.why()
     }
 
-    /// Takes the reason why the member is stopping. Returns `Asked` if there is none, or it was
-    /// already taken.
+    /// Takes the reason why the member is stopping, so that only the first call returns it. Returns
+    /// `ExitReason::Asked` on later calls, and if no reason was recorded.
     pub fn why(&self) -> ExitReason {
         self.shared.take_end().unwrap_or(ExitReason::Asked)
     }
@@ -235,8 +236,9 @@ impl<F: Frontend> CoreTask<F> {
         let mut next_tick = clock.now();
         let mut inbox = Vec::new();
         let mut appended = 0;
-        // Whether to start the next iteration without waiting. It is set after an iteration that
-        // produced effects, because the results of WAL jobs may have given the core more to do.
+        // Whether to start the next iteration without waiting for an action or a tick. It is set
+        // after any iteration that produced effects. Those may include WAL jobs, whose results go
+        // straight to the core and need another iteration to be acted on.
         let mut is_busy = false;
         while !shared.is_stopping() {
             if !is_busy && shared.core.is_empty() {
@@ -246,9 +248,9 @@ impl<F: Frontend> CoreTask<F> {
                 }
             }
             let now = clock.now();
-            // In every iteration, handle the clock before the queued actions, so that heartbeats go
-            // out even under load. The core also uses this time for requests and for the
-            // extension's timers.
+            // Update the core's clock and run a due tick before handling the queued actions, so
+            // that heartbeats go out even under load. The clock is updated in every iteration,
+            // because request deadlines and the extension's timers start from it.
             self.core.at(now.0 / 1_000_000);
             let is_tick = now >= next_tick;
             if is_tick {
@@ -350,9 +352,9 @@ impl<F: Frontend> CoreTask<F> {
         });
         shared.update_statuses(stepped.iter().map(|it| (*it.0, it)), |shown, (group, stepped)| {
             shown.commit.store(stepped.commit.0, Ordering::Relaxed);
-            // While `alone` is set, reads skip the read-index round. Update it before the apply
-            // task can make a configuration change visible, so that it is cleared before a second
-            // voter appears.
+            // While the `alone` flag is set, this member counts as the only voter, and reads skip
+            // the read-index round. The flag must be cleared before a second voter appears, so
+            // update it here, before the apply task can make a configuration change visible.
             let is_alone = stepped.leads_alone && self.core.reads_alone(*group);
             shown.alone.store(is_alone, Ordering::Release);
         });
@@ -426,7 +428,8 @@ impl<F: Frontend> StoreTask<F> {
         if let Err(error) = self.run_loop().await {
             tracing::error!(error = %error, "store operation failed; stopping the member");
             self.router.shared.end(ExitReason::Storage(error));
-            // Notify the apply task, which would otherwise wait forever for the failed checkpoint.
+            // Make the apply task exit. It would otherwise wait forever for a checkpoint that this
+            // task will never finish.
             self.router.shared.state.send(ApplyWorkerJob::Abandon);
         }
     }
@@ -434,7 +437,8 @@ impl<F: Frontend> StoreTask<F> {
     async fn run_loop(&mut self) -> Result<(), StorageError> {
         let clock = self.router.shared.io.clock.clone();
         let mut inbox = Vec::new();
-        // When the running checkpoint began, and the time spent on its current chunk.
+        // `began` is when the running checkpoint started. `chunk_time` is the time spent writing it
+        // since its last sync.
         let (mut began, mut chunk_time) = (None, Duration::ZERO);
         while !self.worker.is_over() {
             if self.router.store.is_empty() && self.worker.next().is_none() {

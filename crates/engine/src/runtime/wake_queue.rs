@@ -11,9 +11,9 @@ use crate::io::yield_now;
 use std::sync::Arc;
 use tokio::sync::{Notify, oneshot};
 
-/// Number of responses to deliver before yielding, so that clients can process the first responses
-/// of a batch while the rest are produced. With 100 requests on one connection, yielding gave about
-/// an eighth more puts per second than delivering the whole batch at once.
+/// Number of responses to deliver before yielding to other tasks. Yielding lets the first responses
+/// of a batch go out to clients before the rest are delivered. With 100 concurrent requests on one
+/// connection, it raised the puts per second by about an eighth.
 const ANSWERS_PER_YIELD: usize = 16;
 
 /// A client thread's queue of pending wake-ups.
@@ -71,8 +71,8 @@ impl<M: StateMachine> Default for WakeBatch<M> {
 }
 
 impl<M: StateMachine> WakeBatch<M> {
-    /// Adds a wake-up for the thread that owns the given queue, or for direct delivery if there is
-    /// none.
+    /// Adds `wakeup` to the batch. `wake` later passes it to `wake_queue`, so that the queue's
+    /// thread delivers it. If `wake_queue` is `None`, `wake` delivers it directly.
     pub fn add(&mut self, wake_queue: Option<&Arc<WakeQueue<M>>>, wakeup: Wakeup<M>) {
         let which = wake_queue.map(Arc::as_ptr);
         match self.0.iter_mut().find(|(other, _)| other.as_ref().map(Arc::as_ptr) == which) {

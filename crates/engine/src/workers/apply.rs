@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
-/// Cap on the records that one compaction step examines while the disk is short of space. It is low
-/// because removing one record may dirty two B+tree leaves, which the next checkpoint needs space
-/// for.
+/// Maximum number of records that one compaction step examines while the disk is short of space. It
+/// is low because removing one record may dirty two B+tree leaves, and the next checkpoint needs
+/// disk space for every dirty leaf.
 const SHORT_COMPACT_ENTRIES: usize = 64;
 
 /// The next step of the apply worker.
@@ -52,7 +52,8 @@ pub struct ApplyWorkerLimits {
     /// Number of applied entries that triggers a checkpoint, provided that it is cheap (like etcd's
     /// snapshot count).
     pub save_entries: u64,
-    /// Minimum time from the end of a checkpoint to one that is triggered only by `save_entries`.
+    /// Minimum time after the end of a checkpoint before the `save_entries` threshold may trigger
+    /// the next one. Other triggers ignore it.
     pub save_gap_ms: u64,
     /// Maximum time that an applied entry may wait to be checkpointed under light load. Under heavy
     /// load the limit grows to five times this.
@@ -85,16 +86,18 @@ pub struct ApplyWorker<M: StateMachine> {
     pub applier: Applier<M>,
     /// The limits that schedule the worker's checkpoints and background work.
     pub bounds: ApplyWorkerLimits,
-    /// Jobs that change a group's state, in order.
+    /// The queued jobs that change a group's state: applying entries, installing a snapshot, or
+    /// loading an evicted group. Each group's jobs run in order.
     changes: VecDeque<ApplyWorkerJob>,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
-    /// Control jobs, which run first and are not subject to back-pressure.
+    /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
+    /// the jobs in `changes`, and even while those wait for a checkpoint.
     others: VecDeque<ApplyWorkerJob>,
     /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
-    /// For each running compaction: its target, the number of records removed so far, and its start
-    /// time.
+    /// The running compaction of each group, as (`Compaction::target`, number of records removed,
+    /// start time in milliseconds).
     compactions: BTreeMap<GroupId, (i64, u64, u64)>,
     checkpoint_ended_ms: Option<u64>,
     age: FileAge,
@@ -104,7 +107,7 @@ pub struct ApplyWorker<M: StateMachine> {
     reported_space: StoreSpace,
     reported_version: ClusterVersion,
     defragment_began_ms: Option<u64>,
-    /// When the last step ran.
+    /// When the worker last ran a step. Its idle time counts from then.
     busy_ms: u64,
     reported_pressure: Pressure,
     /// The job that the last step applied, if any.
@@ -189,7 +192,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
     }
 
-    /// When the worker counts as idle if no job arrives.
+    /// Returns the time at which the worker runs its `Idle` step, unless other work comes first.
     pub fn idle_at_ms(&self) -> u64 {
         self.busy_ms + self.bounds.idle_ms
     }
@@ -249,9 +252,10 @@ impl<M: StateMachine> ApplyWorker<M> {
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
-                // Assert that writes do not starve defragmentation. There is no such assertion for
-                // compaction, because other threads can change whether a compaction step is due:
-                // that depends on the store's memory usage.
+                // Assert that this job does not run ahead of a defragmentation step whose turn it
+                // is. The same cannot be asserted for compaction. Whether a compaction step is due
+                // depends on the store's memory usage, which other threads may have changed since
+                // `next` checked it.
                 let is_its_turn = self.changes_first > 0 || self.is_stopping;
                 let waits = !is_its_turn && self.applier.has_defragment_step();
                 assert!(!waits, "upkeep gets its turn, however busy the writers are");
@@ -277,8 +281,9 @@ impl<M: StateMachine> ApplyWorker<M> {
             Some(ApplyWorkerStep::Idle) => {
                 self.changes.shrink_to_fit();
                 self.applier.request_checkpoint();
-                // The need to defragment is normally checked at the end of a checkpoint, but a
-                // member that has just started may not run any checkpoint.
+                // Check here too whether the store file needs defragmenting. The usual check is at
+                // the end of each checkpoint, and a member that gets no writes after startup may
+                // never run one.
                 self.applier.defragment_if_worth_it();
                 self.applier.refill_reserve_file()?;
                 self.expire_copy_window(now_ms);
@@ -286,14 +291,14 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.report_pressure(&mut effects);
             }
         }
-        // While stopping, request another checkpoint for any entries that were queued after
-        // `ApplyWorkerJob::Stop`. Otherwise the store would lack writes that clients have seen.
+        // Entries can still be applied after `ApplyWorkerJob::Stop` has requested its checkpoint.
+        // Request another one for them, or the store would lack writes that clients have seen.
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
-        // Publish the views of newly created or loaded groups before this step's other effects. A
-        // client that created a group then finds it when the response arrives, and the group's
-        // subscribers miss no events.
+        // If this step created or loaded groups, publish their read-only views before its other
+        // effects. A client that created a group then finds it as soon as the response arrives, and
+        // the group's watchers miss no events.
         let opened = self.applier.take_opened().into_iter();
         effects.splice(
             ..0,
@@ -350,7 +355,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
                 let now = if ends_turn { &job.entries[..left] } else { &job.entries };
                 self.turn = (job.group, had.saturating_add(now.len()));
-                // `None`: the group was destroyed while the job waited.
+                // `apply` returns `None` if the group was destroyed while the job was queued.
                 if let Some(batch) = self.applier.apply(job.group, now)? {
                     let done = job.entries.partition_point(|entry| entry.index <= batch.index);
                     let entries = job.entries.split_off(done);
@@ -360,8 +365,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                     }
                     if ends_turn {
                         // The group's time slice is over, so move its jobs to the back of the
-                        // queue. This cannot put them behind a job that recreates the group,
-                        // because no such job is queued while the group exists.
+                        // queue. That cannot reorder them with the jobs of a later replica of the
+                        // same group: a job that recreates the group is never queued while the
+                        // group still exists.
                         let (mut own, others) = self.changes.drain(..).partition(is_own);
                         self.changes = others;
                         self.changes.append(&mut own);
@@ -445,7 +451,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects.push(Effect::Publish(Box::new(batch)));
     }
 
-    /// Publishes the group's newest view, so that the previous view stops pinning freed pages.
+    /// Publishes a new read-only view of the group's state. That drops the previous view, which may
+    /// be keeping freed pages from being reused.
     fn publish_view(&self, group: GroupId, effects: &mut Vec<Effect<M>>) {
         if let Some(view) = self.applier.view(group) {
             let applied = self.applier.state_hash(group).map_or(LogIndex::ZERO, |state| state.0);

@@ -1,7 +1,9 @@
-//! Bounds the age of the store file, so that a copy of it is a recent backup.
+//! Limits how far the store file lags behind the applied state, so that a copy of the file is a
+//! recent backup.
 //!
-//! The age is the time since the oldest entry that the file lacks was applied. Its limit includes
-//! the time that the checkpoint takes:
+//! The file's *age* is how long the oldest applied entry has been waiting to be checkpointed. A
+//! checkpoint must finish, not just begin, before the age reaches its limit. It is throttled
+//! (paced) at first, and switches to full speed in time for that deadline:
 //!
 //! ```text
 //!  oldest entry applied        checkpoint begins     pacing ends                  deadline
@@ -15,12 +17,13 @@
 use quorate_storage::btree::PageHold;
 use std::collections::VecDeque;
 
-/// Maximum number of entries that may wait for a checkpoint before the store file's age limit grows
-/// beyond `base_ms` (one second). It allows for 1,000 writes a second, plus a quarter for bursts.
+/// While at most this many applied entries wait for a checkpoint, each must reach the store file
+/// within `base_ms` (one second). With more, that time limit grows in proportion. The number allows
+/// for 1,000 writes a second, plus a quarter for bursts.
 const ENTRIES_PER_BASE: u64 = 1_250;
 const BASES_MAX: u64 = 5;
-/// A paced (throttled) checkpoint takes this many times as long as one at full speed (see
-/// `runtime::tasks`).
+/// A throttled checkpoint takes this many times as long as one at full speed. It pauses for three
+/// times the duration of each chunk that it writes (`PAUSE_PER_WORK` in `runtime::tasks`).
 const PACED_SLOWDOWN: u64 = 4;
 
 /// Applied entries that are not in the file yet.
@@ -32,7 +35,8 @@ struct Backlog {
 
 #[derive(Clone, Copy, Debug)]
 struct Running {
-    /// The entries that this checkpoint adds to the store file, or `None` if it adds none.
+    /// The applied entries that the running checkpoint is writing to the store file, or `None` if
+    /// it covers no new entries.
     backlog: Option<Backlog>,
     began_ms: u64,
     unpaced_ms: Option<u64>,
@@ -42,7 +46,8 @@ struct Running {
 /// methods, `base_ms` is that time limit under light load.
 #[derive(Debug, Default)]
 pub(super) struct FileAge {
-    /// Entries applied since the newest checkpoint began.
+    /// The entries that wait for the next checkpoint, because they were applied after the latest
+    /// one began.
     waiting: Option<Backlog>,
     running: Option<Running>,
     /// How long the last checkpoint would have taken at full speed, without throttling.
@@ -79,7 +84,8 @@ impl FileAge {
         self.work_ms = paced / PACED_SLOWDOWN + now_ms.saturating_sub(unpaced_ms);
     }
 
-    /// When the oldest entry that the file lacks was applied.
+    /// Returns when the oldest entry that is not yet checkpointed was applied, or `None` if all
+    /// entries are checkpointed.
     pub fn behind_since_ms(&self) -> Option<u64> {
         let running = self.running.and_then(|running| running.backlog);
         running.or(self.waiting).map(|backlog| backlog.since_ms)
@@ -91,13 +97,14 @@ impl FileAge {
         Some(self.unpaced_at_ms(waiting, base_ms).saturating_sub(base_ms / 4))
     }
 
-    /// Returns when to stop throttling the running checkpoint, so that it meets its deadline.
-    /// Returns `None` if no checkpoint is being throttled, or if there is no deadline to meet.
+    /// Returns when the running checkpoint must switch from throttled to full speed, to keep the
+    /// store file within its age limit. Returns `None` if no checkpoint is being throttled, or if
+    /// no applied entry is waiting to reach the file.
     pub fn end_pacing_at_ms(&self, base_ms: u64) -> Option<u64> {
         let running = self.running.filter(|running| running.unpaced_ms.is_none())?;
         let own = running.backlog.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
-        // Entries applied since this checkpoint began have a deadline too. Their checkpoint cannot
-        // begin until this one ends, so this one must also end in time for them.
+        // The entries applied since the running checkpoint began have a deadline too. They need the
+        // next checkpoint, so the running one must end early enough to leave time for it.
         let next = self.waiting.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
         own.into_iter().chain(next.map(|at| at.saturating_sub(self.work_ms))).min()
     }
@@ -134,23 +141,25 @@ pub(super) struct CopyWindow {
 #[derive(Debug)]
 struct Held {
     _pages: PageHold,
-    /// When the checkpoint became durable. The next field, `bytes`, is how much the checkpoint
-    /// wrote, which approximates the size of the pages that it replaced.
+    /// When the checkpoint became durable. `bytes` is how much the checkpoint wrote, and serves as
+    /// an estimate of the size of the pages that it replaced.
     at_ms: u64,
     bytes: u64,
 }
 
 impl CopyWindow {
-    /// Records a checkpoint that has just become durable. The guard `pages` keeps its pages from
-    /// being reused until `expire` drops the guard.
+    /// Records a checkpoint that has just become durable. `pages` is a guard that keeps the
+    /// checkpoint's pages from being reused, and it is held until `expire` drops it.
     pub fn add(&mut self, now_ms: u64, pages: PageHold, written_bytes: u64) {
         self.holds.push_back(Held { _pages: pages, at_ms: now_ms, bytes: written_bytes });
         self.bytes += written_bytes;
     }
 
-    /// Lets the pages of old checkpoints be reused. A checkpoint is released once its successor is
-    /// older than the time needed to copy the store file. The oldest ones are released early while
-    /// more than about `bytes_max` is held.
+    /// Releases the pages of old checkpoints for reuse.
+    ///
+    /// A copy of the store file can start from a checkpoint only until the next one is durable. So
+    /// a checkpoint is released once enough time to copy the whole file has passed since then. If
+    /// the held pages exceed about `bytes_max`, the oldest checkpoints are released early.
     pub fn expire(&mut self, now_ms: u64, file_bytes: u64, bytes_max: u64) {
         let window_ms = COPY_MS + file_bytes / COPY_BYTES_PER_MS;
         while let Some(oldest) = self.holds.front() {

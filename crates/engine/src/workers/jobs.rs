@@ -18,8 +18,8 @@ pub enum WalJob {
     Sync(BatchId),
     /// Reads entries back for Raft.
     Read(LogRead),
-    /// Measures the free space and reports it with `Action::WalMeasured`. If `is_short` is set,
-    /// spare segments are deleted first.
+    /// Measures the WAL's free disk space and reports it with `Action::WalMeasured`. If `is_short`
+    /// is set, it first deletes most of the segment files that were preallocated for future use.
     Measure {
         /// Whether disk space is short.
         is_short: bool,
@@ -59,8 +59,9 @@ pub enum ApplyWorkerJob {
 }
 
 impl ApplyWorkerJob {
-    /// Returns the group whose state the job changes, or `None` for a control job. Loading an
-    /// evicted group counts as a change, so that it stays in order with the group's other jobs.
+    /// Returns the group whose state the job changes, or `None` if it changes no group's state.
+    /// Loading an evicted group counts as a change, so that the load is queued in order with the
+    /// group's other jobs.
     pub(super) fn changes(&self) -> Option<GroupId> {
         match self {
             ApplyWorkerJob::Apply(job) => Some(job.group),

@@ -28,7 +28,8 @@ pub struct StoreWorker {
     installer: Installer,
     jobs: VecDeque<StoreJob>,
     checkpoint: Option<Box<CheckpointJob>>,
-    /// Jobs and checkpoint steps alternate, so that neither delays the other for long.
+    /// Whether the next step goes to the running checkpoint instead of a queued job. The two
+    /// alternate, so that neither delays the other for long.
     is_checkpoints_turn: bool,
     is_over: bool,
 }
@@ -66,7 +67,7 @@ impl StoreWorker {
     pub fn waiting(&self) -> usize {
         self.jobs.len()
     }
-    /// Returns whether a checkpoint is running.
+    /// Returns whether the worker is in the middle of writing a checkpoint.
     pub fn is_saving(&self) -> bool {
         self.checkpoint.is_some()
     }
@@ -76,9 +77,10 @@ impl StoreWorker {
         self.jobs.iter().any(|job| matches!(job, StoreJob::Install(_)))
     }
 
-    /// Turns throttling of the running checkpoint on or off, and returns whether the checkpoint's
-    /// next step is a sync. A throttled checkpoint syncs in smaller portions, so that other users
-    /// of the disk wait less.
+    /// Turns throttling of the running checkpoint on or off. A throttled checkpoint syncs after
+    /// smaller amounts of data, so that other writers to the disk, such as the WAL, wait less.
+    ///
+    /// Returns whether the checkpoint's next step is a sync, after which the driver may pause.
     pub fn set_gentle(&mut self, is_paced: bool) -> bool {
         self.checkpoint.as_mut().is_some_and(|job| job.set_gentle(is_paced))
     }

@@ -17,8 +17,8 @@ pub enum Maintenance {
     More,
     /// No maintenance remains.
     Done,
-    /// There is no space for a spare segment. This is not fatal, because no write needs the space
-    /// yet.
+    /// The disk has no space to preallocate a future WAL segment. This is not fatal, because no
+    /// write needs that segment yet.
     NoRoom(StorageError),
 }
 
@@ -31,15 +31,15 @@ pub struct WalWorker {
     needs_upkeep: bool,
     /// Whether the first job is a batch that did not fit on the disk.
     is_blocked: bool,
-    /// The WAL's free bytes when preallocating a segment last failed. Preallocation is retried once
-    /// more than this is free.
+    /// Bytes of free disk space that the WAL had when it last failed to preallocate a segment. It
+    /// tries again once it has more.
     free_at_failure: Option<u64>,
 }
 
 impl WalWorker {
     /// Creates a worker for `wal` with an empty queue.
     pub fn new(wal: Wal) -> WalWorker {
-        // Opening the WAL leaves some maintenance to do.
+        // `needs_upkeep` starts as true, because a newly opened WAL has maintenance left to do.
         WalWorker {
             wal,
             jobs: VecDeque::new(),
