@@ -2,9 +2,9 @@
 
 fn main() {
     println!("cargo:rerun-if-changed=build.rs");
-    // Set the flag here, because the Cargo profile's `debug-assertions` would also enable the
-    // standard library's checks of its unsafe code, which are compiled into every use of a slice or
-    // a map.
+    // Enable `debug_assertions` here and not in the Cargo profile. The profile's setting would also
+    // enable the standard library's own debug checks, which are compiled into every use of a slice
+    // or a map.
     if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
         println!("cargo:rustc-cfg=debug_assertions");
     }

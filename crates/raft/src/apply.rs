@@ -4,7 +4,8 @@
 //!   applied <= handed_out <= commit
 //! ```
 //!
-//! The bytes between `applied` and `handed_out` are limited, so that a slow state machine does not
+//! `handed_out` is the index of the last entry passed to the state machine. The total size of the
+//! entries between `applied` and `handed_out` is limited, so that a slow state machine does not
 //! build up an unbounded queue. Entries that are no longer in memory are first read back from the
 //! WAL.
 
@@ -17,8 +18,8 @@ use crate::{Bounds, Effect, Effects, ReadFor};
 pub struct Apply {
     applied: LogIndex,
     handed_out: LogIndex,
-    /// The batches of entries that were passed to the state machine and are not applied yet. They
-    /// cover the indexes after `applied`, up to `handed_out`.
+    /// The entries that were passed to the state machine and are not applied yet, counted in
+    /// batches for flow control. They cover the indexes `applied + 1 ..= handed_out`.
     out: Window,
     reading: bool,
 }

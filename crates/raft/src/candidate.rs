@@ -73,7 +73,8 @@ pub fn on_pre_vote(
     let answer_term = if granted { term } else { common.term() };
     let body = MessageBody::PreVoteReply { granted };
     if answer_term.0 == 0 {
-        // Peers drop a reply with term 0, so a rejection cannot be sent before our first term.
+        // This is a rejection, and our term is still 0. Send nothing, because peers drop a reply
+        // with term 0.
         return;
     }
     common.send_in_term(from, answer_term, body, fx);

@@ -17,8 +17,8 @@ pub struct Common {
     saved: HardState,
     pub log: Log,
     pub apply: Apply,
-    /// The configuration in effect. A change takes effect when it is applied, not when it is
-    /// committed.
+    /// The group's current voters and learners. A configuration change takes effect when its entry
+    /// is applied, not when the entry is committed.
     pub conf: ConfState,
     /// The leader of the current term, or `NodeId::NONE` if unknown.
     pub leader: NodeId,

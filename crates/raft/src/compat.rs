@@ -1,5 +1,5 @@
-//! Methods under the names that they had in earlier releases of `quorate`, which re-exports these
-//! types. They are hidden and deprecated, and nothing in this crate uses them.
+//! Deprecated, hidden aliases for renamed methods. The `quorate` crate re-exports this crate's
+//! types, and its earlier releases had these method names. Nothing in this crate uses them.
 
 impl crate::Replica {
     #[doc(hidden)]

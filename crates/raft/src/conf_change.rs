@@ -8,8 +8,8 @@
 //!   that are being demoted wait in `learners_next`, because a node is never both voter and
 //!   learner.
 //!
-//! `changed` is total and depends only on its arguments, so every node reaches the same result for
-//! the same entry.
+//! The function `changed` accepts any input without panicking and depends only on its arguments, so
+//! every node reaches the same result for the same entry.
 
 use crate::types::{ConfChange, ConfChangeKind, ConfState, NodeId};
 

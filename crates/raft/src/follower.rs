@@ -28,8 +28,8 @@ impl Follower {
             return false;
         }
         let Some(why) = common.campaign_obstacle() else { return true };
-        // The election timeout has passed, but this replica may not campaign. It still forgets the
-        // silent leader, so that it stops forwarding requests there.
+        // The election timeout has passed, but this replica may not campaign. Forget the
+        // unresponsive leader anyway, so that requests are no longer forwarded to it.
         if common.is_voter(common.id()) {
             fx.push(Effect::Note(Note::NoCampaign { why }));
         }
@@ -143,8 +143,9 @@ pub fn on_snapshot(common: &mut Common, leader: NodeId, meta: SnapshotMeta, fx: 
     let index = meta.index;
     let ignored = |why| Effect::Note(Note::SnapshotIgnored { from: leader, index, why });
     if common.installing.is_some() {
-        // This offer is a repeat or comes from a new leader. Ignore it, because we reply to the
-        // leader when the current installation ends.
+        // A snapshot is already being installed, so this offer is a repeat or comes from a new
+        // leader. It needs no reply, because we reply to the current leader when the installation
+        // ends.
         return fx.push(ignored("another is being installed"));
     }
     if index <= common.commit() {

@@ -32,9 +32,9 @@ struct Transfer {
 pub struct Leader {
     /// The replication progress of every other member, learners included.
     pub(super) peers: BTreeMap<NodeId, Progress>,
-    /// Index of the empty entry that began this term. Once it is committed, so are all earlier
-    /// entries, and the commit index covers everything that earlier leaders acknowledged (paper
-    /// 5.4.2). Only then are reads safe.
+    /// Index of the empty entry that began this term. The leader serves reads only once this entry
+    /// is committed, because only then does its commit index cover every write that earlier leaders
+    /// acknowledged (paper 5.4.2).
     pub(super) first: LogIndex,
     /// Index of the newest entry that is, or may be, a configuration change. No further change is
     /// accepted until this entry is applied.
@@ -46,7 +46,7 @@ pub struct Leader {
     heartbeat_elapsed: u32,
 }
 
-/// When to send a message to a follower although there are no entries to send.
+/// Whether the leader sends a message to a follower for which it has no entries to send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SendEmpty {
     Never,
@@ -86,9 +86,9 @@ impl Leader {
         common.append(entries, fx);
         self.uncommitted.add(common.log.last(), bytes);
         self.replicate_to_all(common, SendEmpty::Never, fx);
-        // An append also serves as a heartbeat, so postpone the next one. Do this only if no
-        // earlier append is in flight to any follower, because the new append might be stuck in a
-        // queue behind it.
+        // An append also serves as a heartbeat, so postpone the next heartbeat. Do this only if the
+        // new append is the only one in flight to each follower. Otherwise it might be stuck in a
+        // queue behind an earlier append.
         if self.is_streaming(common) && self.peers.values().all(|peer| peer.window.len() == 1) {
             self.heartbeat_elapsed = 0;
         }
@@ -156,9 +156,9 @@ impl Leader {
         self.append(common, vec![Entry { term, index, kind: EntryKind::ConfChange, data }], fx);
     }
 
-    /// Proposes leaving a joint configuration that has `auto_leave` set. This is called when
-    /// entries are applied, and also on every tick, because a leadership transfer may have blocked
-    /// the first attempt.
+    /// Proposes leaving the joint configuration, if that configuration has `auto_leave` set. This
+    /// is called when entries are applied. It is also called on every tick, because nothing can be
+    /// proposed during a leadership transfer and the first attempt may have failed.
     pub fn leave_joint_if_due(&mut self, common: &mut Common, fx: &mut Effects) {
         let due = common.conf.auto_leave && self.pending_conf <= common.apply.applied();
         if due && self.transfer.is_none() {
@@ -181,8 +181,8 @@ impl Leader {
         if self.transfer.as_ref().is_some_and(|transfer| !common.is_voter(transfer.to)) {
             self.abort_transfer(fx);
         }
-        // A quorum of the new configuration may already hold entries past the commit index, and new
-        // members need a first probe.
+        // Recompute the commit index, because a quorum of the new configuration may already hold
+        // more entries. Then replicate, which also sends new members their first probe.
         self.maybe_commit(common, fx);
         self.replicate_to_all(common, SendEmpty::ForCommit, fx);
         if !common.is_voter(common.id()) {
@@ -231,13 +231,13 @@ impl Leader {
         })
     }
 
-    /// Sends every peer a heartbeat with the commit index and the context of the pending read
-    /// round.
+    /// Sends every peer a heartbeat. It carries the commit index and, if reads are pending, the
+    /// number (context) of the round of heartbeats that confirms them.
     fn heartbeat(&mut self, common: &Common, fx: &mut Effects) {
         self.heartbeat_elapsed = 0;
-        // Queued reads normally wait until the current round of heartbeats is answered. Those
-        // heartbeats may have been lost, so start a new read-index round now. Replies to the new
-        // round confirm both rounds.
+        // Queued reads normally wait until a quorum has answered the previous round of heartbeats.
+        // That round may have been lost, so start a round for the queued reads now. Replies to the
+        // new round also confirm the reads of the previous one.
         if self.reads.has_waiting() && self.has_committed_in_term(common) {
             self.reads.begin_round(common.commit());
         }
@@ -250,8 +250,8 @@ impl Leader {
         }
     }
 
-    /// Resumes leading after quiescence. All peers count as active, because they had no heartbeats
-    /// to reply to.
+    /// Resumes leading after quiescence. All peers are marked active so that the next quorum check
+    /// passes: they got no heartbeats while the group was quiesced, and so could not reply.
     pub fn wake(&mut self, common: &mut Common, fx: &mut Effects) {
         common.election_elapsed = 0;
         for peer in self.peers.values_mut() {
@@ -304,9 +304,9 @@ impl Leader {
         }
     }
 
-    /// Answers a read from a follower in the current term immediately, if that follower and the
-    /// leader form a quorum. Returns false if the read needs a heartbeat round. The `read_index`
-    /// module explains why this is safe.
+    /// Answers a follower's read-index request immediately, if that follower and the leader form a
+    /// quorum. The request must be from the current term. Returns false if the read needs a round
+    /// of heartbeats instead. The `read_index` module explains why this is safe.
     pub fn answer_follower(
         &self,
         common: &Common,
@@ -324,8 +324,8 @@ impl Leader {
         answers
     }
 
-    /// Answers the read rounds that a quorum has confirmed, and starts the next round if reads are
-    /// queued.
+    /// Answers the reads whose round of heartbeats a quorum has acknowledged. If more reads are
+    /// queued, starts the next round for them.
     pub(super) fn serve_reads(&mut self, common: &Common, fx: &mut Effects) {
         let me = common.id();
         while !self.reads.is_empty() {
@@ -410,8 +410,9 @@ impl Leader {
     pub fn is_quiet(&self, common: &Common, is_present: impl Fn(NodeId) -> bool) -> bool {
         let is_served = |(&id, peer): (&NodeId, &Progress)| match is_present(id) {
             true => peer.is_caught_up(common.log.last()),
-            // A snapshot that the host has pinned for an unreachable follower is released only by a
-            // tick, so the leader must keep ticking until then.
+            // The host may have pinned a snapshot for this unreachable follower. Only a tick
+            // releases that snapshot, so the leader must not quiesce while the follower is in
+            // `Snapshot` state.
             false => peer.state() != PeerState::Snapshot,
         };
         self.reads.is_empty()

@@ -177,7 +177,8 @@
 //! `scripts/*.txt` are test scenarios that show every message; start with `election.txt`.
 
 #![deny(missing_docs)]
-// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+// build.rs passes `--cfg debug_assertions`, which triggers this lint. Doctests get that flag too,
+// but not the workspace's setting that allows the lint.
 #![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 mod replica;
@@ -224,9 +225,9 @@ pub struct Config {
     /// Ticks without contact from a leader before a follower campaigns. The actual timeout is drawn
     /// from `election_ticks..2 * election_ticks` at every reset of the timer.
     pub election_ticks: u32,
-    /// Maximum number of ticks between two messages from an idle leader to a follower. While any
-    /// follower has unsent entries, or a read is pending, the leader sends a heartbeat on every
-    /// tick instead.
+    /// Maximum number of ticks between two messages from the leader to a follower. The leader sends
+    /// a heartbeat on every tick instead while it has entries left to send to any follower, or
+    /// while a read is pending.
     pub heartbeat_ticks: u32,
     /// Run a pre-vote round before incrementing the term (thesis 9.6).
     pub pre_vote: bool,
@@ -235,8 +236,8 @@ pub struct Config {
     pub check_quorum: bool,
     /// Seed for the randomized election timeouts. Must differ between nodes.
     pub seed: u64,
-    /// Encodes the data of an `EntryKind::ConfChange` entry. It is passed in so that this crate
-    /// does not depend on the host's encoding.
+    /// The function that encodes a `ConfChange` as the data of a log entry. The host supplies it,
+    /// so that this crate does not depend on the host's encoding.
     pub encode_conf_change: fn(&ConfChange) -> Bytes,
     /// Limits on message sizes, queues and memory.
     pub bounds: Bounds,
@@ -306,8 +307,9 @@ impl Default for Bounds {
 /// The persisted state from which a replica starts.
 ///
 /// The host guarantees that `start <= applied <= last`, and that the log's entry at `applied` is
-/// the one that the store has applied. After a crash between installing a snapshot and writing its
-/// `LogStart` record, the host must first write that record again.
+/// the one that the state machine has applied. A crash can break this if it comes after a snapshot
+/// is installed but before the snapshot's `LogStart` record is in the WAL. The host must then write
+/// that record before it starts the replica.
 #[derive(Clone, Debug, Default)]
 pub struct Boot {
     /// The persisted term, vote and commit index.
@@ -346,8 +348,9 @@ pub enum Input {
     /// Requests a read index for a linearizable read. Answered by `Effect::ReadReady` or
     /// `Effect::ReadDropped`.
     ReadIndex {
-        /// Identifies the request, or a batch of requests. It must never be reused, even after a
-        /// restart, because an old reply could be mistaken for a new one.
+        /// An ID for the read, or for a batch of reads, that is returned with the answer. An ID
+        /// must never be reused, even after a restart, because a late answer could be matched to
+        /// the wrong read.
         context: u64,
     },
     /// Transfers leadership to the given node.
@@ -356,8 +359,8 @@ pub enum Input {
     Campaign,
     /// Hints that a quorum is reachable, so that a replica without a leader should campaign soon.
     ///
-    /// Like any timeout, the hint cannot affect safety. It is ignored if pre-vote is disabled,
-    /// because the campaign could then depose a healthy leader.
+    /// The hint only shortens the election timeout, so it cannot affect safety. It is ignored if
+    /// pre-vote is disabled, because the campaign could then depose a healthy leader.
     Hurry {
         /// Maximum number of ticks until the campaign; 0 starts it at once.
         ticks: u32,
@@ -418,8 +421,8 @@ pub enum Input {
     },
     /// A message to the given node was lost in transit.
     Unreachable(NodeId),
-    /// Allows the log to be trimmed, because the state machine has durably stored the result of
-    /// applying the entries. The replica may trim less than is allowed.
+    /// Allows the replica to trim its log up to `index`. The host sends this once the state
+    /// machine's state is durable up to that entry. The replica may trim fewer entries.
     Trim {
         /// Index of the last entry that may be removed.
         index: LogIndex,
@@ -429,15 +432,15 @@ pub enum Input {
     Rest,
     /// The host wakes this quiesced replica and resumes ticking it.
     Wake {
-        /// Number of ticks since the host last heard from the leader's node.
+        /// Number of ticks since the host last heard from the node that leads this group.
         silent_ticks: u32,
     },
 }
 
 /// An action that a replica asks its host to perform.
 ///
-/// Order matters: the host must write durable effects to the WAL in the order emitted, and all
-/// those of one `step` in a single atomic batch.
+/// The host must write the effects that go to the WAL in the order in which they are emitted. All
+/// such effects of one `step` must go into a single atomic batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// Write the term, vote and commit index to the WAL.

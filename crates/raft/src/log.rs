@@ -70,8 +70,9 @@ pub enum Found {
     Older { to: LogIndex },
 }
 
-/// A range of entries of one term that was emitted for the WAL and is not yet reported durable. A
-/// write that starts at or before the end of the previous one has replaced the log's suffix.
+/// A pending WAL write: a range of entries, all of one term, that the host has not yet reported as
+/// durable. If a write's range starts at or before the end of the previous write's, its entries
+/// replaced the end of the log.
 #[derive(Clone, Copy, Debug)]
 struct Write {
     from: LogIndex,
@@ -85,15 +86,17 @@ pub struct Log {
     last: LogIndex,
     /// The first index and the term of each run of entries with the same term, in ascending order.
     runs: VecDeque<(LogIndex, Term)>,
-    /// The term at `last`. Every step reads it, and reading it from `runs` would miss the CPU cache
-    /// on a member with thousands of groups.
+    /// The term of the last entry. It duplicates information in `runs` because every step reads it,
+    /// and following the pointer to `runs` would miss the CPU cache on a member with thousands of
+    /// groups.
     last_term: Term,
     /// The newest entries, without gaps, ending at `last`.
     cache: VecDeque<Entry>,
     cache_bytes: usize,
     cache_bytes_max: usize,
     persisted: LogIndex,
-    /// The outstanding writes, in the order in which they were emitted and will reach the disk.
+    /// The WAL writes that the host has not yet reported as durable. They are in the order in which
+    /// they were emitted, which is also the order in which they reach the disk.
     writes: VecDeque<Write>,
     /// Indexes of the `ConfChange` entries for which `Input::ConfApplied` has not arrived yet.
     conf_changes: VecDeque<LogIndex>,
@@ -103,8 +106,9 @@ pub struct Log {
 }
 
 impl Log {
-    /// Creates the log from what recovery found on disk. Panics if the arguments are inconsistent:
-    /// the WAL has validated them, so that is a bug and not a damaged file.
+    /// Creates the log from what recovery found on disk. Panics if the arguments are inconsistent.
+    /// WAL recovery has already validated them, so an inconsistency here is a bug, not a damaged
+    /// file.
     pub fn new(
         start: (LogIndex, Term),
         last: LogIndex,
@@ -198,9 +202,9 @@ impl Log {
         (last_term, last) >= (self.last_term(), self.last)
     }
 
-    /// Returns the index and term of the last entry at or before `index` whose term is at most
-    /// `term`. This is the last position where this log could match a log that has `term` at
-    /// `index`. The search skips a whole term per step.
+    /// Returns the index and term of the last entry that is at or before `index` and has a term of
+    /// at most `term`. If another log has an entry of `term` at `index`, the two logs cannot match
+    /// beyond the returned entry. The search skips a whole term at a time.
     pub fn find_conflict_by_term(&self, index: LogIndex, term: Term) -> (LogIndex, Term) {
         let mut index = index.min(self.last);
         if index <= self.start.0 {
@@ -275,11 +279,12 @@ impl Log {
         self.evict(self.cache_bytes_max);
     }
 
-    /// Compares `slice` with the log and truncates any conflicting suffix. Returns the entries that
-    /// remain to be appended, and the range that was truncated.
+    /// Compares the leader's entries in `slice` with the log, and truncates the log at the first
+    /// conflict. Returns the entries that remain to be appended, and the range of indexes that was
+    /// truncated.
     ///
-    /// The slice's `prev` must match the log. `keep` is the commit index, up to which nothing may
-    /// be truncated.
+    /// The log must contain `slice.prev`, the entry that precedes the slice. `keep` is the commit
+    /// index: no entry up to it may be truncated.
     pub fn merge(
         &mut self,
         slice: LogSlice,
@@ -402,9 +407,9 @@ impl Log {
         self.cache_bytes = 0;
         self.conf_changes.clear();
         self.unloaded_through = LogIndex::ZERO;
-        // WAL writes from before the snapshot may still be reported as durable. Queue an empty
-        // write after them as a barrier, so that those reports do not count for later entries with
-        // the same index and term.
+        // The host may still report WAL writes from before the snapshot as durable. Such a report
+        // must not count for a later entry with the same index and term. Queue an empty write after
+        // the old ones, which marks their entries as replaced.
         self.writes.push_back(Write { from: index.next(), last: index, term });
     }
 

@@ -97,7 +97,7 @@ pub enum Note {
     /// from an older copy. The replica no longer takes part in the group, and the host should stop
     /// the member.
     OlderCopy {
-        /// An index that the leader knows this replica to have acknowledged.
+        /// An index that this replica acknowledged earlier, according to the leader.
         acked: LogIndex,
         /// The last index in this replica's log.
         last: LogIndex,
@@ -134,7 +134,8 @@ pub enum Note {
         /// Index of the preceding entry that did not match.
         prev: LogIndex,
     },
-    /// The leader goes back to probing a follower.
+    /// The leader goes back to probing a follower, that is, to searching for the last entry at
+    /// which their logs match.
     Probing {
         /// The follower.
         peer: NodeId,

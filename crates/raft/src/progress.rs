@@ -102,17 +102,20 @@ impl Progress {
         self.is_suspect = true;
     }
 
-    /// Returns the match index and read-index context that count toward a quorum. Both are zero
-    /// while `is_suspect` is set.
+    /// Returns the follower's match index and its newest acknowledged read-index context, for
+    /// computing quorums. Both are zero while the follower is suspected of having lost acknowledged
+    /// entries (`is_suspect`).
     pub fn quorum_acks(&self) -> (LogIndex, u64) {
         if self.is_suspect { (LogIndex::ZERO, 0) } else { (self.matched, self.context) }
     }
 
-    /// Handles the rejection of an append whose previous index was `refused`, by probing from
-    /// `hint`, where the logs may match. Returns false if the rejection is stale.
+    /// Handles a rejected append by switching to probing. `refused` is the append's `prev_index`,
+    /// and `hint` is the highest index at which the logs may still match. Returns false if the
+    /// rejection is stale.
     pub fn on_rejected(&mut self, refused: LogIndex, hint: LogIndex) -> bool {
         let stale = match self.mode {
-            // The rejection is stale if a later reply has shown that the logs match at this index.
+            // The rejection is stale if a later reply has shown that the logs match at index
+            // `refused`.
             Mode::Replicate => refused <= self.matched,
             // Only a rejection of the current probe counts.
             Mode::Probe { .. } => self.next.prev() != refused,
@@ -191,9 +194,9 @@ impl Progress {
     }
 }
 
-/// Counts batches of entries that await an acknowledgement, for flow control. It is used for
-/// appends sent to a follower, for a leader's uncommitted entries, and for entries passed to the
-/// state machine.
+/// A flow-control window: the number and size of the batches of entries that await an
+/// acknowledgement. It tracks the appends sent to a follower, a leader's uncommitted entries, or
+/// the entries passed to the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Window {
     /// The last index and the size in bytes of each batch, oldest first.
@@ -214,7 +217,7 @@ impl Window {
         self.batches.push_back((last, bytes));
         self.bytes += bytes;
     }
-    /// Removes the batches that end at or before `index`.
+    /// Removes the batches of entries that are acknowledged up to `index` from the window.
     pub fn free(&mut self, index: LogIndex) {
         while let Some(&(last, bytes)) = self.batches.front()
             && last <= index

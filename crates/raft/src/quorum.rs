@@ -1,8 +1,9 @@
 //! Quorum arithmetic for simple and joint configurations.
 //!
-//! A joint configuration decides only what the majorities of both its halves decide (paper, section
-//! 6). An empty set of voters agrees to everything. That makes the empty outgoing half of a simple
-//! configuration harmless, and it is why callers must not pass a configuration without voters.
+//! A joint configuration has two sets of voters, incoming and outgoing, and a decision needs a
+//! majority of each (paper, section 6). A simple configuration is handled as one whose outgoing set
+//! is empty, and an empty set agrees to everything. Callers must therefore not pass a configuration
+//! without any voters, which would agree to everything too.
 
 use crate::types::{ConfState, NodeId};
 
@@ -41,8 +42,9 @@ pub fn majority_reached(voters: &[NodeId], value: impl Fn(NodeId) -> u64) -> u64
     values[values.len() - (values.len() / 2 + 1)]
 }
 
-/// Returns the largest value that a quorum of `conf` has reached. For match indexes this is the
-/// highest index that a quorum has stored, and for read contexts the newest confirmed round.
+/// Returns the largest number `n` such that `value(voter) >= n` for a quorum of `conf`. With match
+/// indexes, this is the highest index that a quorum has stored. With read-index contexts, it is the
+/// newest round of heartbeats that a quorum has answered.
 pub fn reached(conf: &ConfState, value: impl Fn(NodeId) -> u64) -> u64 {
     majority_reached(&conf.voters, &value).min(majority_reached(&conf.voters_outgoing, &value))
 }
@@ -75,8 +77,8 @@ pub fn majority_tally(voters: &[NodeId], vote: impl Fn(NodeId) -> Option<bool>) 
     }
 }
 
-/// Counts the votes of a configuration. The election is lost as soon as it is lost in one half, and
-/// won when it is won in both.
+/// Counts the votes of a configuration, which may be joint. The election is won when both the
+/// incoming and the outgoing voters grant a majority, and lost as soon as either set cannot.
 pub fn tally(conf: &ConfState, vote: impl Fn(NodeId) -> Option<bool>) -> Tally {
     match (majority_tally(&conf.voters, &vote), majority_tally(&conf.voters_outgoing, &vote)) {
         (Tally::Lost, _) | (_, Tally::Lost) => Tally::Lost,

@@ -47,8 +47,8 @@ pub struct ReadQueue {
 }
 
 impl ReadQueue {
-    /// Returns an empty queue whose rounds of heartbeats are numbered after `newest`, so that a
-    /// late reply to an old round cannot confirm a new one.
+    /// Returns an empty queue whose first round of heartbeats gets the number `newest + 1`.
+    /// Continuing the numbering keeps a late reply to an old round from confirming a new one.
     pub fn after(newest: u64) -> ReadQueue {
         ReadQueue { newest, ..ReadQueue::default() }
     }
@@ -90,8 +90,8 @@ impl ReadQueue {
         self.rounds.push_back(Round { context: self.newest, index: commit, reads });
     }
 
-    /// Answers the reads of every heartbeat round up to number `context`, which a quorum has
-    /// acknowledged.
+    /// Calls `answer` for each read that the rounds of heartbeats up to number `context` confirm. A
+    /// quorum must have acknowledged round `context`.
     pub fn confirm(&mut self, context: u64, mut answer: impl FnMut(Read, LogIndex)) {
         while let Some(round) = self.rounds.front()
             && round.context <= context

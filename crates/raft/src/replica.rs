@@ -74,7 +74,9 @@ impl Replica {
         if self.common.is_older_copy
             && matches!(input, Input::Tick | Input::Message(_) | Input::Campaign)
         {
-            // Keep reporting the lost log to the leader, in case an earlier report did not arrive.
+            // This replica's disk has lost acknowledged entries, so it takes no part in the group.
+            // It only answers each message from the leader by reporting the loss, in case an
+            // earlier report did not arrive.
             return match input {
                 Input::Message(message) if message.from == self.common.leader => {
                     follower::send_forgotten(&self.common, fx);
@@ -262,8 +264,8 @@ impl Replica {
             // figure 2). It may have no other way to learn the term: if our configuration does not
             // list it as a voter yet, we never send it vote requests.
             //
-            // Do not reply with a vote rejection. That would carry our term, and the candidate may
-            // still request our vote in that term.
+            // Do not reply with a vote rejection. The rejection would carry our term, so if the
+            // candidate later campaigned in that term, it could take the rejection as our answer.
             MessageBody::Vote { last_index, .. } => {
                 common.send(from, term_only_reply(), fx);
                 candidate::send_commit(common, from, *last_index, fx);
@@ -405,16 +407,17 @@ impl Replica {
     }
 
     /// Handles proposals forwarded by a follower. If this node is no longer the leader, it forwards
-    /// them to its own leader. Each hop leads to the leader of a newer term, so proposals cannot
-    /// circulate forever.
+    /// them to the leader that it knows. That leader has a newer term than the one in which this
+    /// node led, so proposals cannot be forwarded in a circle.
     fn on_forwarded_proposal(&mut self, from: NodeId, data: Vec<Bytes>, fx: &mut Effects) {
         let served = match &mut self.state {
             State::Leader(leader) => {
                 let mut mine = Effects::new();
                 leader.propose(&mut self.common, data, &mut mine);
-                // No local client waits for forwarded proposals, so do not report
-                // `ProposalsDropped` for them. The exception is `Dropped::TooMany` (overload),
-                // which is reported so that the host can propose them again later.
+                // If the leader drops forwarded proposals, do not emit `ProposalsDropped`, because
+                // no client of this node waits for them. The exception is overload
+                // (`Dropped::TooMany`): the host gets those proposals back, so that it can propose
+                // them again later.
                 let mut refused = false;
                 for effect in mine.drain() {
                     match effect {

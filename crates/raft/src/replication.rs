@@ -31,7 +31,8 @@ impl Leader {
                 return;
             }
             if peer.next <= common.log.start().0 {
-                // Do not pin a snapshot for a member that is not responding.
+                // The follower's next entry is trimmed, so it needs a snapshot. Ask the host for
+                // one only if the follower is responding.
                 if peer.active {
                     fx.push(Effect::Note(Note::SnapshotNeeded { peer: id, next: peer.next }));
                     peer.wait_for_snapshot();
@@ -61,7 +62,8 @@ impl Leader {
             let has_newer_commit =
                 empty == SendEmpty::ForCommit && usable_commit > peer.sent_commit;
             if was_empty && has_newer_commit && peer.mode == Mode::Replicate {
-                // Send only the commit index. An empty append would cause a useless reply.
+                // Send the commit index in a `Committed` message, which gets no reply. An empty
+                // append would also work, but would cause a useless reply.
                 peer.sent_commit = usable_commit;
                 common.send_commit(id, usable_commit, fx);
             } else if !was_empty || has_newer_commit || empty == SendEmpty::Always {
@@ -122,8 +124,9 @@ impl Leader {
         }
     }
 
-    /// Handles a follower's report that its disk was restored from an older copy. The follower's
-    /// host will stop it. Until then, this leader excludes it from quorums.
+    /// Handles a follower's report that it has lost acknowledged entries, because its disk was
+    /// restored from an older copy. This leader excludes the follower from quorums, and the
+    /// follower's own host will shut it down.
     pub fn on_forgotten(&mut self, from: NodeId, last: LogIndex, fx: &mut Effects) {
         let Some(peer) = self.peers.get_mut(&from) else { return };
         if !peer.has_lost_log {
@@ -149,8 +152,8 @@ impl Leader {
             // A reply at the match index shows that the logs match there. That ends probing, even
             // if the match index did not advance.
             Mode::Probe { .. } => peer.matched == index,
-            // Resume streaming once the follower needs no trimmed entries, whether or not it caught
-            // up through the snapshot.
+            // The follower was waiting for a snapshot. Resume streaming once it needs no trimmed
+            // entries, even if it got that far without the snapshot.
             Mode::Snapshot(_) => advanced && peer.matched >= common.log.start().0,
         };
         if streams {
@@ -186,8 +189,9 @@ impl Leader {
         if let Mode::Probe { paused } = &mut peer.mode {
             *paused = false;
         }
-        // The follower may be missing entries. If there is nothing to send, or the window is full,
-        // an empty append still detects whether earlier appends were lost.
+        // The follower may be missing entries, so replicate. Send an empty append if no entries can
+        // be sent (none are left, or too many are in flight). The follower rejects it if earlier
+        // appends were lost.
         if peer.matched < common.log.last() || peer.mode != Mode::Replicate {
             Leader::replicate(peer, from, common, SendEmpty::Always, fx);
         }
@@ -211,8 +215,8 @@ impl Leader {
             return;
         }
         if entries.is_empty() {
-            // The entries were trimmed meanwhile or are unreadable. The next heartbeat reply
-            // retries.
+            // The WAL read failed, or the entries were trimmed meanwhile. The leader tries again
+            // when the follower next replies to a heartbeat.
             return;
         }
         // The follower's progress may have changed while the read was in flight.
@@ -265,9 +269,9 @@ impl Leader {
         }
     }
 
-    /// Returns the highest index up to which the log may be trimmed. A follower that is installing
-    /// a snapshot continues from the snapshot's index, and would need another snapshot if the
-    /// following entries were gone.
+    /// Returns the highest index up to which the log may be trimmed: the lowest index of any
+    /// snapshot offered to a follower. After installing the snapshot, the follower needs the
+    /// entries that follow it. If those were trimmed, it would need another snapshot.
     pub fn trim_bound(&self) -> LogIndex {
         let points = self.peers.values().filter_map(|peer| match &peer.mode {
             Mode::Snapshot(Some(meta)) => Some(meta.index),

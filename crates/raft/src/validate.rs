@@ -10,8 +10,8 @@ use crate::conf_change;
 use crate::types::{Message, MessageBody, Term};
 
 /// Maximum index or term in a message. Normal operation never reaches it, and larger values could
-/// overflow in additions. It is above 2^62 because clusters that accepted a huge term under an
-/// earlier release have terms near 2^62 on disk, and must keep working.
+/// overflow in additions. The limit must stay above 2^62: an earlier release accepted terms that
+/// high, and clusters that have such a term on disk must keep working.
 const COUNTER_MAX: u64 = 1 << 63;
 /// Maximum distance by which a message's term may be ahead of ours. An isolated node that campaigns
 /// twenty times a second without pre-vote needs seven years to get this far.
@@ -76,25 +76,26 @@ pub fn check(message: &Message) -> Result<(), &'static str> {
     }
 }
 
-/// Classifies how plausible it is that a message's term is so far ahead of ours.
+/// How far a message's term is ahead of ours, which decides whether the message is accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Ahead {
     /// An ordinary increase, which is always accepted.
     Step,
-    /// An increase that implies many missed elections. It is accepted at most once per election
-    /// timeout.
+    /// A term increase so large that this replica must have missed many elections. At most one such
+    /// increase is accepted per election timeout.
     Leap,
     /// A term increase too large for real elections to have produced. It is never accepted.
     Never,
 }
 
-/// Classifies `term` by how far it is ahead of `own`.
+/// Classifies a message's `term` by how far it is ahead of this replica's term `own`.
 ///
-/// Terms never decrease, so a faulty peer that keeps raising the term could use them all up. The
-/// limits here slow it down. Reaching term 2^62 takes 34 years with the largest accepted jump
-/// (2^32) in every one-second election timeout, and longer with a million ordinary increases per
-/// second. A replica that has not seen a term yet has nothing to compare with, and accepts any
-/// term.
+/// Terms never decrease, so a faulty peer that keeps raising the term could use them all up.
+/// Limiting the increases makes that impractical. With the largest accepted jump (2^32) once per
+/// one-second election timeout, reaching term 2^62 takes 34 years. With a million ordinary
+/// increases per second it takes even longer.
+///
+/// A replica that is still in term 0 has nothing to compare with, and accepts any term.
 pub fn ahead(own: Term, term: Term) -> Ahead {
     match term.0.saturating_sub(own.0) {
         _ if own == Term::ZERO => Ahead::Step,

@@ -35,7 +35,8 @@
 //! ```
 
 #![deny(missing_docs)]
-// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+// build.rs passes `--cfg debug_assertions`, which triggers this lint. Doctests get that flag too,
+// but not the workspace's setting that allows the lint.
 #![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 pub mod btree;

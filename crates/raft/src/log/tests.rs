@@ -104,7 +104,7 @@ fn a_whole_term_is_skipped_per_refusal() {
 fn an_old_report_does_not_count_for_what_replaced_and_came_back() {
     let mut log = log_of(&[1, 1, 1, 1]);
     assert!(log.persist(Term(1), at(4)));
-    // Write A: entries 5 and 6 of term 2.
+    // The first of three pending WAL writes (A, B and C). A holds entries 5 and 6 of term 2.
     log.append(vec![entry(5, 2), entry(6, 2)]);
     let put = |log: &mut Log, e: Entry| {
         let prev = (e.index.prev(), log.term(e.index.prev()).unwrap());
@@ -113,7 +113,7 @@ fn an_old_report_does_not_count_for_what_replaced_and_came_back() {
         assert!(cut.is_some());
         log.append(entries);
     };
-    // Write B: entry 6 of term 3. Write C: entry 6 of term 2 again.
+    // WAL write B replaces entry 6 with one of term 3. Write C then restores entry 6 of term 2.
     put(&mut log, entry(6, 3));
     put(&mut log, entry(6, 2));
     log.check();
@@ -183,8 +183,8 @@ fn op() -> impl Strategy<Value = Op> {
 }
 
 proptest! {
-    /// Compares terms, bounds and durability with a model: a vector of terms and a disk that writes
-    /// in order.
+    /// Compares the log's terms, first and last index and persisted index with a model. The model
+    /// is a vector of terms, and a disk that completes writes in order.
     #[test]
     fn behaves_like_a_vector(ops in proptest::collection::vec(op(), 1..60)) {
         let mut log = Log::new((at(0), Term(0)), at(0), &[], Vec::new(), 300);
@@ -234,7 +234,8 @@ proptest! {
             for i in log.start().0.0..=log.last().0 {
                 prop_assert_eq!(log.term(at(i)), Some(Term(model[i as usize])));
             }
-            // Entries that count as durable are on disk, and no outstanding write removes them.
+            // The entries up to `log.persisted()` must be on the model's disk, and must stay there
+            // as each pending write completes.
             let mut worst = disk.clone();
             let through = log.persisted().0 as usize;
             prop_assert_eq!(&worst[..=through], &model[..=through]);

@@ -63,9 +63,9 @@ impl Replica {
         self.become_follower(term, NodeId::NONE, fx);
     }
 
-    /// Campaigns now, or as soon as the committed entries that may hold a configuration change are
-    /// applied. Having to wait is usual at startup. A message from a leader cancels the pending
-    /// campaign.
+    /// Campaigns now if possible. A replica must not campaign while an unapplied committed entry
+    /// may be a configuration change, which is usual at startup. In that case the campaign starts
+    /// once those entries are applied, unless a message from a leader arrives first.
     pub(super) fn campaign_soon(&mut self, fx: &mut Effects) {
         self.campaign(Campaign::Usual, fx);
         let common = &mut self.common;
@@ -75,8 +75,8 @@ impl Replica {
 
     pub(super) fn on_hurry(&mut self, ticks: u32, fx: &mut Effects) {
         let common = &mut self.common;
-        // A candidate ignores `Input::Hurry`, because campaigning again would only restart its
-        // election in yet another term.
+        // Only a follower or pre-candidate acts on `Input::Hurry`. A candidate is already in an
+        // election, and campaigning again would only restart that election in a higher term.
         let waits = matches!(self.state, State::Follower(_) | State::PreCandidate(_));
         if !waits || !common.leader.is_none() || !common.config.pre_vote {
         } else if ticks == 0 {

@@ -8,8 +8,9 @@ use crate::types::{ConfState, HardState, LogIndex, NodeId, Term};
 use crate::{Boot, Config};
 use std::sync::Arc;
 
-/// The compact form of an idle replica that is evicted from memory, without its `Config`. The whole
-/// log is committed and applied, and if the replica is the leader, every member has all entries.
+/// The state that is kept of an idle replica after it is evicted from memory. It does not include
+/// the `Config`. A replica is evicted only if its whole log is committed and applied and, for a
+/// leader, if every member has all entries.
 #[derive(Debug)]
 pub struct EvictedReplica {
     hard: HardState,
@@ -20,18 +21,19 @@ pub struct EvictedReplica {
     election_timeout: u32,
     /// Seed for the election timeouts that are drawn after the replica is loaded again.
     seed: u32,
-    /// For a leader, the index of its term's first entry and the number of its newest round of
-    /// read-index heartbeats.
+    /// Set only for a leader: the index of the first entry of its term, and the number of its
+    /// newest round of heartbeats for confirming reads.
     leader_state: (LogIndex, u64),
 }
 
 impl Replica {
-    /// Returns the compact form of this replica for eviction, or `None` if the replica has state
-    /// that this form cannot hold. The host must send `Input::Wake` before the next tick.
+    /// Returns the compact form that replaces this replica when it is evicted from memory, or
+    /// `None` if the replica has state that this form cannot hold. After loading the replica again,
+    /// the host must send `Input::Wake` before the first tick.
     ///
-    /// `voters` is the voter list of the previously evicted replica. If this replica has the same
-    /// voters, the result shares that list to save memory. Otherwise `voters` is replaced with this
-    /// replica's list.
+    /// `voters` lets evicted replicas share one voter list to save memory. If it equals this
+    /// replica's voters, the result shares it. Otherwise it is replaced with this replica's list,
+    /// for the next call.
     pub fn evict(&self, voters: &mut Arc<[NodeId]>) -> Option<EvictedReplica> {
         let common = &self.common;
         let is_plain = self.is_quiet(|_| true)

@@ -93,9 +93,9 @@ impl Replica {
         (!self.common.leader.is_none()).then_some(self.common.election_elapsed)
     }
 
-    /// Returns true if no work is in progress, either locally or toward the members for which
-    /// `is_present` holds. The host may then stop ticking the replica, and must send `Input::Wake`
-    /// before the next tick.
+    /// Returns true if the replica has no work in progress, so that the host may quiesce it (stop
+    /// ticking it). A leader does not wait for members to catch up if `is_present` is false for
+    /// them. The host must send `Input::Wake` before it resumes ticking.
     pub fn is_quiet(&self, is_present: impl Fn(NodeId) -> bool) -> bool {
         let common = &self.common;
         let idle = common.apply.is_idle()

@@ -121,8 +121,9 @@ impl Disk {
     }
 
     fn boot(&mut self, tail_max: usize) -> Boot {
-        // The store is ahead of the log if a snapshot was installed but the crash lost its
-        // `LogStart` record. Restart the log after the snapshot.
+        // The state machine is ahead of the log if a snapshot was installed and the crash then lost
+        // the snapshot's `LogStart` record. In that case, empty the log and start it at the
+        // snapshot.
         if self.term(self.store.index) != Some(self.store.term) {
             self.start = (self.store.index, self.store.term);
             self.log.clear();
@@ -188,7 +189,7 @@ pub enum Seen {
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
     pub net: VecDeque<Message>,
-    /// Pinned snapshots, keyed by leader and follower.
+    /// The snapshots that leaders hold ready for followers to fetch, keyed by (leader, follower).
     pub pinned: BTreeMap<(NodeId, NodeId), (SnapshotMeta, Store)>,
     pub safety: Safety,
     /// The events since the test last drained this list, in order.
@@ -272,8 +273,9 @@ impl Cluster {
         }
         if replica.role() == Role::Leader && role != Role::Leader {
             let start = replica.log_start().0;
-            // The new leader has already appended its empty entry. That entry comes after all
-            // committed entries, so it does not affect the leader completeness check.
+            // Check that the new leader has every committed entry. It has already appended the
+            // empty entry of its term, but that comes after all committed entries and does not
+            // affect the check.
             self.safety.elected(id, replica.term(), start, |index| replica.log_term(index));
         }
         let moved = replica.role() == Role::Leader && replica.commit() > commit;

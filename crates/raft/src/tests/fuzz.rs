@@ -18,8 +18,9 @@ struct Fuzz {
     rng: Prng,
     replica: Replica,
     disk: BTreeMap<LogIndex, Entry>,
-    /// The appends that the host has yet to report as persisted. The fields from `held` to
-    /// `installing` likewise hold effects that await the host's answer.
+    /// The term and index of each append that the host has yet to report as persisted. The
+    /// following fields, `held` to `installing`, hold the other effects that the host has yet to
+    /// answer.
     persisting: VecDeque<(Term, LogIndex)>,
     held: VecDeque<Message>,
     applying: VecDeque<Entry>,
@@ -77,8 +78,8 @@ impl Fuzz {
         }
     }
 
-    /// Returns a term that is rarely newer than the replica's. Otherwise the replica would keep
-    /// changing terms and never handle messages from an established leader.
+    /// Returns a term for a random message, usually the replica's own. If it were often newer, the
+    /// replica would keep changing terms and never handle messages from an established leader.
     fn term(&mut self) -> Term {
         let own = self.replica.term().0;
         Term(match self.rng.below(30) {
@@ -158,8 +159,8 @@ impl Fuzz {
                 MessageBody::AppendReply { index, reject: flag.then_some(hint) }
             }
             13 => {
-                // A commit index past the end of the log disables the replica permanently, so keep
-                // that rare.
+                // Rarely allow a commit index past the end of the log. The replica takes it as
+                // proof that its disk lost entries, and stops taking part permanently.
                 let last = if self.rng.chance(1, 500) { index } else { self.replica.last() };
                 MessageBody::Heartbeat { commit: index.min(last), context: number }
             }
@@ -313,8 +314,8 @@ fn random_messages_do_no_harm() {
     assert!(leaders > 100, "rubbish reached a leader in {leaders} runs only");
 }
 
-/// Any slice that `LogSlice::valid` accepts can be merged into a log that matches its previous
-/// entry.
+/// Any entries that `LogSlice::valid` accepts can be merged into a log, provided that the log has
+/// the entry that precedes them.
 #[test]
 fn a_checked_slice_always_merges() {
     let mut rng = Prng::new(7);

@@ -146,8 +146,8 @@ impl Run {
                 self.cluster.step(id, input);
             }
             29..=40 => {
-                // Often send the read to a random node that believes it leads, which may be a
-                // deposed leader.
+                // Half of the time, prefer a node that believes it is the leader. That also sends
+                // reads to deposed leaders.
                 let id = if self.rng.chance(1, 2) { self.likely_leader() } else { id };
                 if self.cluster.node(id).is_up() {
                     self.contexts += 1;
@@ -283,13 +283,14 @@ fn run(seed: u64, steps: u64, notes: &mut BTreeMap<&'static str, u64>) {
         rounds += 1;
         assert!(rounds < 300, "no agreement after {rounds} fault-free rounds:{}", run.describe());
     }
-    // A node that never learned of its removal may campaign forever, so stop it as its host would.
+    // Stop the nodes that are no longer members, as a real host would. A node that never learned of
+    // its removal could otherwise campaign forever.
     let members = run.members();
     run.gone = (1..=NODES).map(NodeId).filter(|id| !members.contains(id)).collect();
     for id in run.gone.clone() {
         run.cluster.crash(id, 0);
     }
-    // Wait until any leadership transfer has ended and any forwarded read has timed out.
+    // Run enough ticks for any leadership transfer to end and any forwarded read to time out.
     for _ in 0..12 {
         run.fault_free_round();
     }

@@ -9,8 +9,8 @@ pub struct Safety {
     leaders: BTreeMap<Term, NodeId>,
     /// Every vote that was sent, keyed by term and voter.
     votes: BTreeMap<(Term, NodeId), NodeId>,
-    /// For every entry that was ever in a log, the term of the preceding entry and the entry's
-    /// data.
+    /// Every entry that was ever in any node's log, keyed by index and term. The value is the
+    /// preceding entry's term and this entry's data.
     entries: BTreeMap<(LogIndex, Term), (Term, Bytes)>,
     /// Every entry that any node has known to be committed.
     pub committed: BTreeMap<LogIndex, Term>,

@@ -37,8 +37,8 @@ impl Entry {
     }
 }
 
-/// Raft state that must be durable before a message that depends on it is sent (Raft paper, figure
-/// 2).
+/// A replica's persistent term, vote and commit index. A change must be durable before any message
+/// that depends on it is sent (Raft paper, figure 2).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HardState {
     /// The latest term that the replica has seen.
@@ -72,9 +72,9 @@ impl ConfState {
         voters.dedup();
         ConfState { voters, ..ConfState::default() }
     }
-    /// Returns the voters as a shared slice. If `last` holds the same voters, the result shares it.
-    /// Otherwise `last` is replaced with the new slice. This saves memory when thousands of groups
-    /// have the same voters.
+    /// Returns the voters as a shared slice, so that thousands of groups with the same voters need
+    /// only one copy. `last` caches the previous result: it is reused if it holds the same voters,
+    /// and replaced otherwise.
     pub fn shared_voters(&self, last: &mut Arc<[NodeId]>) -> Arc<[NodeId]> {
         if **last != *self.voters {
             *last = self.voters.as_slice().into();
@@ -126,7 +126,8 @@ pub struct ConfChange {
     pub joint: bool,
     /// Leave the joint configuration automatically once it is in force.
     pub auto_leave: bool,
-    /// The encoded membership change for the root group (the member's name and URLs), or empty.
+    /// Data from the host that Raft does not interpret. In the root group it is the encoded cluster
+    /// membership change, with the member's name and URLs. May be empty.
     pub context: Bytes,
 }
 

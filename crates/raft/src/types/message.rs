@@ -75,7 +75,8 @@ pub enum MessageBody {
     Heartbeat {
         /// The commit index, capped at the last entry that the leader knows the receiver has.
         commit: LogIndex,
-        /// The latest read-index context that the leader wants confirmed, or 0 for none.
+        /// The number of the newest round of heartbeats, which the reply echoes to confirm pending
+        /// reads. It is 0 if no read is waiting for confirmation.
         context: u64,
     },
     /// The reply to `Heartbeat`.
@@ -96,18 +97,19 @@ pub enum MessageBody {
     },
     /// Tells the target of a leadership transfer to start an election immediately.
     TimeoutNow,
-    /// Announces that an entry is committed. It is valid in any term and has no reply. A leader
-    /// sends it to pass on its commit index when it has no entries to send. A voter sends it to a
-    /// candidate, which may be campaigning under an obsolete configuration because it does not know
-    /// that a change is committed.
+    /// Announces that an entry is committed. The message is valid in any term and has no reply.
+    ///
+    /// A leader sends it to pass on its commit index when it has no entries to send. A voter sends
+    /// it to a candidate, in case the candidate does not know that a configuration change is
+    /// committed and is campaigning under the old configuration.
     Committed {
         /// Index of the committed entry.
         index: LogIndex,
         /// Term of the committed entry.
         term: Term,
     },
-    /// Reports that the sender's disk was restored from an older copy, so its acknowledgements of
-    /// entries after `last` are void.
+    /// Tells the leader that the sender has lost the entries after `last` although it acknowledged
+    /// them, because its disk was restored from an older copy.
     Forgotten {
         /// Index of the last entry that the sender still has.
         last: LogIndex,

@@ -33,9 +33,9 @@ const INDEX_MAGIC: u8 = 0xd1;
 /// holes lets checkpoints make long sequential writes. The minimum no longer applies once more than
 /// a quarter of the file is free, so that the file does not grow needlessly.
 const HOLE_PAGES_MIN: u64 = 8;
-/// With more than this many free pages (256 MiB), even short runs of free pages are reused. Without
-/// this limit, a large file could grow until a quarter of it is free, and shrinking it again would
-/// mean moving that much data.
+/// Number of free pages (256 MiB) above which the allocator reuses even short runs of free pages.
+/// Otherwise it does so only once a quarter of the file is free. In a large file that is a lot of
+/// space, and shrinking the file again would mean moving that much data.
 const FREE_PAGES_MAX: u64 = 1 << 16;
 /// Minimum number of free pages at the end of the file before it is truncated, so that its length
 /// does not oscillate.
@@ -90,8 +90,8 @@ pub(super) struct Allocator {
     free: u64,
     /// The page at which the next search for free pages starts.
     next: u64,
-    /// While the file is being shrunk (`Store::pack`), its target length in pages. All data beyond
-    /// that must move to lower pages.
+    /// The length in pages to which the file is being shrunk (`Store::pack`), or `None` if it is
+    /// not. All data beyond that length must move to lower pages.
     shrink_target: Option<u64>,
     /// Set while the disk is short of space, so that even short runs of free pages are reused
     /// before the file grows.
@@ -203,16 +203,17 @@ impl Allocator {
             self.pages = start + want;
         }
         self.free -= want;
-        // The next search normally starts after this allocation. When disk space is tight, a large
-        // allocation is an exception: it may have skipped short runs of free pages that later nodes
-        // can still use.
+        // Start the next search for free pages after this allocation. The exception is an
+        // allocation of more than two pages while the disk is short of space: it may have skipped
+        // short runs of free pages, which smaller allocations should still find.
         if !self.tight || want <= 2 {
             self.next = start + want;
         }
         start
     }
 
-    /// Sets whether disk space is tight, and returns the previous setting.
+    /// Sets whether the disk is short of space, in which case even short runs of free pages are
+    /// reused before the file grows. Returns the previous setting.
     pub fn set_tight(&mut self, tight: bool) -> bool {
         std::mem::replace(&mut self.tight, tight)
     }
@@ -236,8 +237,9 @@ impl Allocator {
 
     /// Returns the number of pages that can be allocated now, and the number that the next
     /// checkpoint will make reusable. Returns `None` if the free-space map has not been read.
-    /// `oldest` is the oldest epoch (checkpoint number) that a view still reads; pages freed after
-    /// it are not counted.
+    ///
+    /// `oldest` is the number of the oldest checkpoint that a read snapshot (`View`) may still
+    /// read. Pages freed by later checkpoints are not counted, because that snapshot may need them.
     pub fn reusable(&self, oldest: u64) -> Option<(u64, u64)> {
         let unpinned = self.deferred.iter().take_while(|(freed_by, _)| *freed_by <= oldest);
         let releasable = unpinned.flat_map(|(_, extents)| extents).map(|it| u64::from(it.1));
@@ -262,7 +264,8 @@ impl Allocator {
                 }
             }
             let run = self.run_at(page, hole);
-            // A hole at the end of the file is always large enough, because the file can grow.
+            // A run of free pages at the end of the file is always long enough, because the file
+            // can grow.
             if run >= hole || (run > 0 && page + run >= self.pages) {
                 return page;
             }
@@ -306,19 +309,19 @@ impl Allocator {
         }
     }
 
-    /// Makes a bulk loader's pages part of the checkpoint being written, which then records them as
-    /// used in the on-disk map.
+    /// Transfers pages that a bulk loader wrote to the running checkpoint, which will record them
+    /// as used in the on-disk free-space map.
     pub fn own(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
-            // A page that the tree has replaced since the load is already freed, and its `loose`
-            // bit is clear. Skip such pages.
+            // The `loose` bit marks bulk-loaded pages that no checkpoint owns. It is already clear
+            // if the page was freed because the tree changed after the load. Skip such pages.
             if self.loose.set(page, false) {
                 self.dirty.insert((page / CHUNK_PAGES) as usize);
             }
         }
     }
 
-    /// Frees the pages in the range that a bulk loader wrote and no checkpoint has taken over.
+    /// Frees those of the given pages that a bulk loader wrote and that no checkpoint includes.
     pub fn discard(&mut self, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             if self.loose.get(page) {
@@ -338,7 +341,8 @@ impl Allocator {
         }
     }
 
-    /// Records that `checkpoint` no longer uses these pages. They cannot be reused until `release`.
+    /// Frees pages that checkpoint number `checkpoint` no longer uses. The previous checkpoint or a
+    /// reader may still need them, so they cannot be reused until `Allocator::release` allows it.
     pub fn defer(&mut self, checkpoint: u64, page: u64, pages: u32) {
         for page in page..page + u64::from(pages) {
             assert!(self.used.get(page), "page {page} is freed twice");
@@ -352,9 +356,11 @@ impl Allocator {
         }
     }
 
-    /// Makes the pages that were freed by checkpoints up to `checkpoint` reusable. `oldest` is the
-    /// oldest epoch (checkpoint number) that a view still reads. Pages freed after it stay held,
-    /// because that view may need them.
+    /// Makes the pages that were freed by checkpoints up to number `checkpoint` reusable.
+    ///
+    /// `oldest` is the number of the oldest checkpoint that a read snapshot (`View`) may still
+    /// read. Pages freed by later checkpoints do not become reusable, because that snapshot may
+    /// need them.
     pub fn release(&mut self, checkpoint: u64, oldest: u64) {
         while let Some((freed_by, _)) = self.deferred.front() {
             if *freed_by > checkpoint || *freed_by > oldest {
@@ -371,9 +377,9 @@ impl Allocator {
         }
     }
 
-    /// Returns the first page of the file's tail that should be emptied, or `None` unless the file
-    /// is being shrunk or is mostly free. The next checkpoint moves the catalogue and the
-    /// free-space map below that page.
+    /// Returns the page number from which on the file should be emptied, so that it can be
+    /// truncated there. Returns `None` unless the file is being shrunk or is mostly free. The next
+    /// checkpoint moves the catalogue and the free-space map below that page.
     pub fn tail_start(&self) -> Option<u64> {
         if let Some(page) = self.shrink_target {
             return (self.source.is_none() && page < self.pages).then_some(page);
@@ -405,8 +411,9 @@ impl Allocator {
             let chunks = self.chunks.iter().enumerate().filter(|(_, at)| is_there(at));
             self.dirty.extend(chunks.map(|(chunk, _)| chunk));
             if is_there(&self.index) {
-                // The map's index of chunks must move too. It is rewritten whenever a chunk is, so
-                // mark a chunk as dirty.
+                // The free-space map's index is in the part of the file to be truncated, so it must
+                // be rewritten elsewhere. It is rewritten whenever any chunk of the map is, so mark
+                // one chunk as dirty.
                 self.dirty.insert(0);
             }
         }
@@ -419,8 +426,8 @@ impl Allocator {
                 if let Some(old) = self.chunks.pop().flatten() {
                     self.defer(checkpoint, old.page, old.pages);
                 }
-                // The map has shrunk, so free any page that an earlier pass of this loop allocated
-                // for the removed chunk.
+                // The free-space map no longer needs chunk `gone`. If an earlier pass of this loop
+                // allocated a page for that chunk, free the page.
                 if let Some(page) = placed.remove(&gone) {
                     self.free_now(page, 1);
                 }
@@ -487,8 +494,8 @@ impl Allocator {
         // listed in `deferred`, so it will be released.
         assert_eq!(used + held + self.free, self.pages, "pages used, held and free");
         let deferred = self.deferred.iter().flat_map(|(_, extents)| extents);
-        // This sum can be slow, because an old view can keep the extents of many checkpoints in
-        // `deferred`, so it is checked only in debug builds.
+        // Summing the pages in `deferred` can be slow, because a long-lived read snapshot keeps the
+        // pages of many checkpoints there. The sum is therefore checked only in debug builds.
         let deferred = deferred.map(|(_, pages)| u64::from(*pages));
         debug_assert_eq!(
             held,
@@ -504,8 +511,8 @@ impl Allocator {
         }
     }
 
-    /// Returns one past the highest used page, ignoring bulk-loaded pages that are in no checkpoint
-    /// yet.
+    /// Returns the number of the highest used page plus one. Bulk-loaded pages that are in no
+    /// checkpoint yet do not count as used.
     fn stored_top(&self) -> u64 {
         let word = |index: usize| self.used.word(index) & !self.loose.word(index);
         let last = (0..self.used.0.len()).rfind(|index| word(*index) != 0);
@@ -515,8 +522,8 @@ impl Allocator {
     fn encode_chunk(&self, chunk: usize, page: u64, checkpoint: u64) -> Vec<u8> {
         let mut image = vec![0; PAGE_BYTES];
         header(&mut image, CHUNK_MAGIC, chunk as u32, page, checkpoint);
-        // A chunk holds 4064 bytes of the bitmap, a multiple of 8, so it starts at a `u64`
-        // boundary.
+        // The index of the bitmap's first `u64` in this chunk. A chunk holds 4064 bytes of the
+        // bitmap, which is a whole number of `u64`s.
         let first = chunk * (PAGE_BYTES - HEADER_BYTES) / 8;
         for (i, out) in image[HEADER_BYTES..].chunks_exact_mut(8).enumerate() {
             let word = self.used.word(first + i) & !self.loose.word(first + i);
@@ -619,8 +626,9 @@ mod tests {
         assert_eq!((space.allocate(2), space.allocate(2), space.pages()), (8, 24, pages));
     }
 
-    /// The last chunk of the free-space map covers only one used page, which holds the map's own
-    /// index. Rewriting the map moves the index to a lower page, so the last chunk must be dropped.
+    /// In this test, the only used page that the free-space map's last chunk covers is the page of
+    /// the map's own index. Rewriting the map moves the index to a lower page. The last chunk then
+    /// covers no used page, and must be dropped.
     #[test]
     fn a_chunk_that_is_given_up_while_it_is_placed_has_no_page() {
         let at = |page| PageRef { page, checkpoint: 1, crc: 0, pages: 1 };
@@ -641,8 +649,9 @@ mod tests {
             (1, 2),
             "one chunk, and the index"
         );
-        // The two meta pages, the new chunk and the new index are in use. The old map's pages are
-        // not reusable yet, because the previous checkpoint needs them.
+        // Four pages are in use: the two meta pages, and the free-space map's new chunk and new
+        // index. They end at page 7 because the old map's pages are not reusable yet; the previous
+        // checkpoint needs them.
         assert_eq!((encoded_map.used, encoded_map.high), (4, 7));
         space.release(2, u64::MAX);
         assert_eq!(space.free, CHUNK_PAGES + 10 - 4);

@@ -10,9 +10,10 @@
 //!   tree     [a b c d] [e f g h] [i j k l m] [n o]
 //! ```
 //!
-//! Only a live value that replaces a live value is buffered. The main tree alone therefore
-//! determines which keys exist, which of them are live, and all counts. Both trees are in every
-//! checkpoint. Readers cannot tell which values are buffered, and that may differ between members.
+//! A value is buffered only if both it and the value that it replaces have the `live` flag (see
+//! `Tree::put`). The main tree alone therefore determines which keys exist, which of them are live,
+//! and all counts. Both trees are in every checkpoint. Readers cannot tell which values are
+//! buffered, and that may differ between members.
 
 use super::node::Item;
 use super::tree::Tree;
@@ -20,8 +21,9 @@ use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
 
-/// Number of values that each put merges from a full buffer into the main tree. Two is more than
-/// the one value that a put adds, so the buffer shrinks, and is too little work to affect latency.
+/// Number of values that each put moves from a full overwrite buffer into the main tree. A put adds
+/// at most one value to the buffer, so moving two shrinks it. Moving so few does not affect
+/// latency.
 const SWEPT_AT_ONCE: u64 = 2;
 
 /// A tree with an overwrite buffer: a small second tree that collects overwrites and merges them in
@@ -30,17 +32,18 @@ const SWEPT_AT_ONCE: u64 = 2;
 pub struct Buffered {
     tree: Tree,
     buffer: Tree,
-    /// Maximum size of the buffer in bytes. The buffer is also limited to a quarter of the main
-    /// tree's size, because a checkpoint may have to write the whole buffer. Overwrites are
-    /// buffered only while the main tree is larger than `buffer_bytes / 2`.
+    /// Maximum size of the overwrite buffer in bytes. The buffer is also limited to a quarter of
+    /// the main tree's size, because a checkpoint may have to write the whole buffer. While the
+    /// main tree is no larger than `buffer_bytes / 2`, overwrites bypass the buffer.
     pub buffer_bytes: u64,
-    /// The key from which merging buffered values into the main tree continues.
+    /// The next key to move from the overwrite buffer into the main tree. Values are moved in key
+    /// order, wrapping around at the end.
     sweep_key: Vec<u8>,
 }
 
 impl Buffered {
-    /// Combines a main tree with its buffer. No further values are buffered until `buffer_bytes` is
-    /// set.
+    /// Combines a main tree with its overwrite buffer. New overwrites go directly to the main tree
+    /// until the caller sets `buffer_bytes`.
     pub fn new(tree: Tree, buffer: Tree) -> Buffered {
         Buffered { tree, buffer, buffer_bytes: u64::MAX, sweep_key: Vec::new() }
     }
@@ -96,8 +99,8 @@ impl Buffered {
 
     fn sweep(&mut self) -> Result<(), StorageError> {
         let capacity = self.buffer_bytes.min(self.tree.bytes() / 4);
-        // Even a nearly empty buffer takes a page, which may exceed `capacity`. Let it keep a few
-        // values anyway.
+        // Even a nearly empty buffer takes a whole page, which may exceed `capacity`. A buffer with
+        // only a few values therefore never counts as full.
         if self.buffer.bytes() <= capacity || self.buffer.len() <= 2 * SWEPT_AT_ONCE {
             return Ok(());
         }
@@ -113,8 +116,8 @@ impl Buffered {
         Ok(())
     }
 
-    /// Returns the first buffered key at or after `key`. It is a copy, because holding a slice
-    /// would force the next change to copy the leaf.
+    /// Returns a copy of the overwrite buffer's first key at or after `key`. A slice would share
+    /// the leaf's memory, and the next change to that leaf would then have to copy the whole leaf.
     fn first_from(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         let mut cursor = self.buffer.view().cursor();
         cursor.seek(key)?;

@@ -16,7 +16,7 @@ const SHARDS: usize = 16;
 
 /// B-tree nodes of up to this many bytes are cached however small the cache's limit is.
 const ALWAYS_BYTES: usize = 16 << 10;
-/// A page number that no node has.
+/// A placeholder page number that matches no node, because page 0 is a meta page.
 const NO_PAGE: u64 = 0;
 
 #[derive(Debug)]
@@ -47,7 +47,8 @@ impl Cache {
     }
 
     fn shard(&self, page: u64) -> &Mutex<Shard> {
-        // Extents are often two pages long, so mix in the higher bits to use all shards.
+        // Many nodes take two pages, so their page numbers alone would map to only every other
+        // shard. Mix in higher bits to use all shards.
         &self.shards[((page ^ (page >> 4) ^ (page >> 9)) % SHARDS as u64) as usize]
     }
 
@@ -94,11 +95,13 @@ impl Cache {
         }
     }
 
-    /// Adds a clean node, and evicts others until its shard is within its share of `limit`.
+    /// Caches a node that is already written to the file. `limit` is the size limit of the whole
+    /// cache in bytes. Other nodes are evicted until this node's shard is within its share of that
+    /// limit.
     pub fn insert(&self, at: PageRef, node: Arc<Node>, limit: usize) {
         let bytes = node.bytes();
-        // Do not cache a node larger than the shard's share of the limit: it would evict everything
-        // else and still exceed that share.
+        // Do not cache a node that is larger than one shard's share of `limit`. It would evict all
+        // other nodes of the shard, and the shard would still be too large.
         if bytes > (limit / SHARDS).max(ALWAYS_BYTES) {
             return;
         }
@@ -128,7 +131,8 @@ impl Cache {
 }
 
 impl Shard {
-    /// Returns the next slot to evict by the CLOCK algorithm, never the slot of page `keep`.
+    /// Picks the next node to evict with the CLOCK algorithm, and returns its index in `slots`. The
+    /// node at page `keep` is never picked.
     fn victim(&mut self, keep: u64) -> usize {
         loop {
             self.hand = if self.hand + 1 >= self.slots.len() { 0 } else { self.hand + 1 };

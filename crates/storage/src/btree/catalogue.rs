@@ -44,7 +44,8 @@ impl Catalogue {
         part
     }
 
-    /// Replaces `old`, which is a part of this catalogue, with `new`.
+    /// Replaces the entries of some groups. `old` holds those groups' current entries (see `part`),
+    /// and `new` their new ones.
     pub fn replace(&mut self, old: &Catalogue, new: Catalogue) {
         for key in old.trees.keys().filter(|key| !new.trees.contains_key(key)) {
             self.trees.remove(key);
@@ -53,8 +54,8 @@ impl Catalogue {
             self.metas.remove(group);
         }
         self.trees.extend(new.trees);
-        // Insert only the metadata that has changed, so that the rest keeps its existing
-        // allocation.
+        // Insert only the group metadata that has changed. Unchanged metadata keeps its existing
+        // heap allocation.
         self.metas.extend(
             new.metas.into_iter().filter(|(group, meta)| old.metas.get(group) != Some(meta)),
         );
@@ -83,7 +84,8 @@ pub(super) fn encode_root(page: PageRef, root: &Root) -> Vec<u8> {
     page.encode(&mut out);
     out[24..32].copy_from_slice(&root.entries.to_le_bytes());
     out[32..40].copy_from_slice(&root.live.to_le_bytes());
-    // The level takes the first byte, and the page count the other seven.
+    // Pack two fields into one `u64`: the root's level in the low byte, and the tree's page count
+    // in the other seven bytes.
     let pages = u64::try_from(root.pages).unwrap_or(0).min(u64::MAX >> 8);
     out[40..48].copy_from_slice(&(pages << 8 | u64::from(root.level)).to_le_bytes());
     out
@@ -119,8 +121,8 @@ pub(super) fn root_of(meta: &Meta) -> Root {
 
 pub(super) fn read(pager: &Pager, meta: &Meta) -> Result<Catalogue, StorageError> {
     let mut catalogue = Catalogue { root: root_of(meta), ..Catalogue::default() };
-    // A valid tree references each page once, so reading more pages than the file has means
-    // corruption.
+    // Limit the number of pages read, so that a corrupt catalogue cannot cause endless reading. A
+    // valid tree references each page once, so it never has more pages than the file.
     let mut pages_left = pager.file_pages.load(Ordering::Acquire);
     if let Some(page) = meta.catalogue {
         read_below(pager, &page, meta.catalogue_level, &mut pages_left, &mut catalogue)?;

@@ -38,8 +38,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum number of B-tree nodes that one step processes if it does no I/O. That many take a
-/// fraction of a millisecond.
+/// Maximum number of B-tree nodes that one checkpoint step processes without doing I/O. Processing
+/// that many takes a fraction of a millisecond.
 const NODES_PER_STEP: usize = 256;
 /// Bytes written between syncs. Syncing as we go keeps the final sync short, and keeps the WAL on
 /// the same device from waiting behind a long flush.
@@ -73,8 +73,8 @@ pub struct CheckpointJob {
     bytes_per_sync: u64,
     /// The store's count of pages in use when this checkpoint began.
     in_use_before: i64,
-    /// The snapshots of the trees to checkpoint, as passed by the caller. They keep the trees'
-    /// nodes alive while they are written.
+    /// Snapshots of the trees to checkpoint, as passed by the caller. Holding the snapshots keeps
+    /// the trees' nodes in memory until the job has written them.
     trees: Vec<(GroupId, TreeKind, View)>,
     finished: bool,
 }
@@ -160,8 +160,8 @@ impl Store {
     }
 
     /// Begins a checkpoint with the same contents as the newest one. It writes only a meta page, so
-    /// it needs no disk space. That page replaces the older checkpoint's, so the pages that only
-    /// the older checkpoint used become free.
+    /// it needs no disk space. The new meta page overwrites that of the second newest checkpoint,
+    /// which frees the pages that only that checkpoint used.
     pub fn begin_empty_checkpoint(&self) -> CheckpointJob {
         self.begin_checkpoint_of(BTreeSet::new(), Vec::new(), BTreeMap::new()).into_empty()
     }
@@ -176,8 +176,9 @@ impl CheckpointJob {
         let was_busy = store.0.busy.swap(true, Ordering::AcqRel);
         assert!(!was_busy, "two checkpoints at a time");
         let checkpoint = store.checkpoint() + 1;
-        // A failed checkpoint had the same number as this one and may have begun its epoch already,
-        // so do not begin it again. This job's first step will report the error.
+        // If the store is poisoned, an earlier checkpoint with this same number has failed and may
+        // already have begun this epoch. An epoch must not begin twice. This job's first step will
+        // report the error.
         if !store.0.poisoned.load(Ordering::Acquire) {
             store.0.epochs.begin(checkpoint);
         }
@@ -214,9 +215,9 @@ impl CheckpointJob {
         self
     }
 
-    /// Finds the changed and deleted trees. This is a step of the job and not part of
-    /// `begin_checkpoint`, because with thousands of trees it would block the caller for
-    /// milliseconds.
+    /// Finds the trees that have changed or were deleted since the last checkpoint. With thousands
+    /// of trees this takes milliseconds, so it runs as a step of the job instead of blocking the
+    /// caller of `begin_checkpoint`.
     fn compare(&mut self, store: &StoreInner) -> Phase {
         let state = store.state();
         self.before = state.catalogue.part(state.part.as_ref());
@@ -248,8 +249,9 @@ impl CheckpointJob {
         Phase::NextTree
     }
 
-    /// Turns gentle mode on or off. In gentle mode the job syncs after fewer bytes, so it delays
-    /// other users of the disk less. Returns true if the next step will be such a sync.
+    /// Turns gentle mode on or off. In gentle mode the job syncs more often, so each sync is
+    /// shorter and delays other users of the disk less. Returns true if the next step will sync the
+    /// file.
     pub fn set_gentle(&mut self, is_gentle: bool) -> bool {
         self.bytes_per_sync = if is_gentle { GENTLE_BYTES_PER_SYNC } else { BYTES_PER_SYNC };
         self.unsynced >= self.bytes_per_sync
@@ -309,9 +311,9 @@ impl CheckpointJob {
         Ok(Step::More)
     }
 
-    /// Performs the smallest unit of work in `phase`. Returns the next phase, and true if the work
-    /// was slow (such as a read or a sync), so that the step should end. The caller detects writes
-    /// through `self.writer` by itself.
+    /// Performs the smallest unit of work in `phase`, and returns the next phase. The returned flag
+    /// is true if the work was slow (such as a read or a sync), so that the step should end. The
+    /// flag does not cover writes, which the caller detects by looking at `self.writer`.
     fn run_phase(
         &mut self,
         store: &StoreInner,
@@ -449,8 +451,8 @@ impl CheckpointJob {
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // `Allocator::own` skips the bulk-loaded pages that the tree has replaced since the
-                // load, which are already freed.
+                // Take over the bulk-loaded pages. Some may already be freed because the tree
+                // changed after the load, and `Allocator::own` skips those.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
@@ -474,11 +476,12 @@ impl CheckpointJob {
         Ok(Phase::Flush(encoded_map.images.into(), meta))
     }
 
-    /// Publishes the new checkpoint, whose meta page is durable.
+    /// Makes this checkpoint the store's newest in memory. Its meta page must already be durable.
     fn publish(&mut self, store: &StoreInner, meta: Meta) {
         let mut state = store.state();
-        // `in_use` also counts the trees' growth since this checkpoint began. Add the difference
-        // instead of overwriting it, so that this growth is kept.
+        // `in_use` includes pages that the trees have gained since this checkpoint began, and
+        // `meta.used` does not. Overwriting `in_use` would lose those, so adjust it by the
+        // difference.
         store.in_use.fetch_add(meta.used as i64 - self.in_use_before, Ordering::Relaxed);
         let catalogue = std::mem::take(&mut self.catalogue);
         state.older_metas = self.before.metas_before(&catalogue);
@@ -489,9 +492,10 @@ impl CheckpointJob {
         drop(state);
         let oldest = store.epochs.oldest();
         let mut space = store.space();
-        // Make only the pages freed by earlier checkpoints reusable. The pages that this checkpoint
-        // freed still belong to the previous one, which is the fallback if the new meta page is
-        // lost. (Until this job is dropped, its views also keep those pages from being reused.)
+        // Allow reuse only of the pages that earlier checkpoints freed. The pages that this
+        // checkpoint freed still belong to the previous checkpoint, to which the store falls back
+        // if the new meta page is lost. (This job's snapshots of the trees also protect those pages
+        // until the job is dropped.)
         space.release(self.checkpoint - 1, oldest);
         space.rewind();
     }
@@ -528,8 +532,8 @@ impl Walk {
         walk
     }
 
-    /// Advances through the tree until one dirty node has been written. Returns true when the whole
-    /// tree is written.
+    /// Finds the tree's next dirty node, children before parents, and writes it. Returns true when
+    /// the whole tree is written.
     fn advance(
         &mut self,
         store: &StoreInner,
@@ -570,8 +574,8 @@ fn write_node(
     let at = writer.node(store, node.level, &node.body, record)?;
     node.set_written(at);
     if !node.is_leaf() {
-        // Cache a copy without in-memory children. The node itself holds its children, which a
-        // cached node must not do.
+        // Cache a copy of the inner node that refers to its children only by page. `node` itself
+        // points to its children in memory, and a cached node must not keep them alive.
         let mut body = node.body.unshared();
         for (i, record) in (0..body.len()).filter_map(|i| Some((i, record(i)?))).collect::<Vec<_>>()
         {
@@ -585,8 +589,9 @@ fn write_node(
     Ok(())
 }
 
-/// Finds and frees the pages that a tree's old versions (stored or bulk-loaded) use and its new
-/// version does not.
+/// Compares a tree's new version with its old one, and frees the pages that only the old one uses.
+/// The old version comes from the previous checkpoint or from a bulk load, and a tree may have
+/// both.
 #[derive(Debug)]
 struct Diff {
     /// The root and level of each subtree of the old tree that remains to be compared with the new
@@ -598,8 +603,9 @@ struct Diff {
 }
 
 impl Diff {
-    /// Frees one node of the old tree unless the new tree shares it. Returns `None` if no node is
-    /// left, and otherwise whether the call may have read from the disk.
+    /// Examines the next node of the old tree, and frees its pages unless the new tree uses the
+    /// same node. Returns `None` if no node is left. Otherwise the flag tells whether the call may
+    /// have read from the disk.
     fn advance(
         &mut self,
         store: &StoreInner,
@@ -621,8 +627,8 @@ impl Diff {
                 }
             }
         }
-        // Evict the freed nodes from the cache, since only views from before this checkpoint can
-        // still read them.
+        // Evict the freed nodes from the cache. They are unlikely to be read again, since only read
+        // snapshots from before this checkpoint can reach them.
         freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;

@@ -1,9 +1,9 @@
-//! Removing one entry, and the resulting node merges.
+//! Removing one entry from a tree, and the resulting node merges.
 //!
 //! An empty node is removed from its parent. A node that is less than a quarter full is merged with
-//! a neighbour if the result has some free space, so that the next put does not split it again.
-//! Entries are never rebalanced between neighbours otherwise, because half-empty nodes cost less
-//! than moving entries.
+//! a neighbour, but only if the merged node has some free space. Otherwise the next put would split
+//! it again. Entries are never redistributed between neighbours, because that costs more than
+//! leaving nodes half empty.
 
 use super::lookup::{ValueMode, get};
 use super::node::{Child, Item, Node, Root, make_mut};
@@ -18,7 +18,8 @@ pub(super) fn remove(
     key: &[u8],
 ) -> Result<Option<Item>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // Look the key up first, so that removing a missing key does not dirty its path.
+    // Look the key up first. Removal marks every node from the root to the leaf as dirty, which
+    // would be wasted if the key is missing.
     let Some(old) = get(pager, &node, key, ValueMode::Copy)? else { return Ok(None) };
     root.child = None;
     let removed = remove_at(pager, &mut node, key, old.live, &mut root.pages);
@@ -113,7 +114,8 @@ fn merge(pager: &Pager, node: &mut Node, i: usize, grown: &mut i64) -> Result<()
         body.push(a.body.key(k), a.body.value(k), a.body.is_live(k));
     }
     for k in 0..b.body.len() {
-        // The right inner node's first key is empty, so take its lower bound from the parent.
+        // An inner node's first key is stored as empty. In the merged node, `b`'s first child is no
+        // longer first and needs a real key, so use the parent's separator key.
         let key = if level > 0 && k == 0 { &separator[..] } else { b.body.key(k) };
         body.push(key, b.body.value(k), b.body.is_live(k));
     }

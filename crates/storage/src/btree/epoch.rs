@@ -1,14 +1,15 @@
 //! Epochs, which track the pages that views (read snapshots of trees) may still read.
 //!
 //! Epoch `e` lasts from when checkpoint `e` begins until the next checkpoint begins. A view created
-//! in epoch `e` references only pages of checkpoint `e` or later. A page that checkpoint `f` frees
-//! can therefore be read only by views from epochs before `f`.
+//! in epoch `e` references only pages that are in use in checkpoint `e` or a later one. A page that
+//! checkpoint `f` frees can therefore be read only by views from epochs before `f`.
 
 use std::sync::{Arc, Mutex, Weak};
 
-/// Marks an epoch (the time from the start of one checkpoint to the start of the next) as in use.
-/// While the pin exists, pages freed by later checkpoints are not reused. Every view of a tree
-/// holds the pin of the epoch in which it was created.
+/// Keeps the pages that a read snapshot (`View`) may need from being reused. An epoch is the time
+/// from the start of one checkpoint to the start of the next, and every view holds the pin of the
+/// epoch in which it was created. While that pin exists, pages freed by later checkpoints are not
+/// reused.
 #[derive(Debug)]
 pub(super) struct Pin {
     pub epoch: u64,
@@ -27,11 +28,14 @@ pub(super) struct Epochs {
 
 #[derive(Debug)]
 struct Inner {
-    /// The epoch of the newest checkpoint that has begun. Views of in-memory trees pin it.
+    /// The pin for the most recently begun checkpoint. Each new view of a tree holds a reference to
+    /// it.
     current: Arc<Pin>,
-    /// The epoch of the newest durable checkpoint. Readers of that checkpoint pin it.
+    /// The pin for the newest durable checkpoint. Code that reads that checkpoint from the file
+    /// holds a reference to it.
     durable: Arc<Pin>,
-    /// Every epoch that may still have views, oldest first.
+    /// The pins of all epochs, oldest first. The references are weak, so an epoch's pin disappears
+    /// with its last holder.
     all: Vec<Weak<Pin>>,
 }
 
@@ -53,8 +57,8 @@ impl Epochs {
         Arc::clone(&self.inner().durable)
     }
 
-    /// Starts the epoch of a new checkpoint. Views created from now on cannot reach the pages that
-    /// this checkpoint frees.
+    /// Records that checkpoint number `checkpoint` has begun, which starts a new epoch. Read
+    /// snapshots (`View`) created from now on cannot reach the pages that this checkpoint frees.
     pub fn begin(&self, checkpoint: u64) {
         let pin = Arc::new(Pin { epoch: checkpoint });
         let mut inner = self.inner();
@@ -69,8 +73,8 @@ impl Epochs {
         inner.durable = Arc::clone(&inner.current);
     }
 
-    /// Returns the oldest epoch (checkpoint number) whose pages a view or another reader may still
-    /// need.
+    /// Returns the number of the oldest checkpoint whose pages a reader, such as a `View`, may
+    /// still need.
     pub fn oldest(&self) -> u64 {
         let mut inner = self.inner();
         inner.all.retain(|pin| pin.strong_count() > 0);

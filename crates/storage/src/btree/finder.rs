@@ -12,12 +12,14 @@ use std::sync::Arc;
 #[derive(Debug)]
 pub struct Finder {
     view: View,
-    /// The leaf that covers the previous key.
+    /// The leaf that the previous lookup reached. The next lookup reuses it if the key is within
+    /// `bounds`.
     leaf: Option<Arc<Node>>,
     /// The key range of `leaf`: an inclusive lower bound and an optional exclusive upper bound.
     bounds: (Bytes, Option<Bytes>),
     descents: usize,
-    /// Bytes of leaves that this finder may still add to the cache.
+    /// How many more bytes of leaves this finder may add to the node cache. The limit keeps a long
+    /// series of lookups from evicting other readers' nodes.
     bytes_left: usize,
 }
 
@@ -50,7 +52,8 @@ impl Finder {
             let (mut from, mut below) = Default::default();
             while !node.is_leaf() {
                 let i = node.body.child_for(key);
-                // The first child's key is empty, so it inherits its parent's lower bound.
+                // An inner node's keys are the lower bounds of its children. The first key is
+                // stored as empty, so the first child keeps the lower bound of the node itself.
                 if i > 0 {
                     from = node.body.key_shared(i);
                 }

@@ -2,9 +2,11 @@
 //! bytes.
 //!
 //! An input is one byte of flags followed by the file's pages. Each page is encoded as two lengths
-//! (u16) and the bytes at its start and end, with zeros implied in between. With the `RECOMPUTE_CHECKSUMS` flag,
-//! the checksums, page numbers and checkpoint numbers along every reference are corrected first.
-//! Otherwise no mutation would pass those checks, and the code behind them would never be tested.
+//! (u16) and the bytes at its start and end, with zeros implied in between.
+//!
+//! With the `RECOMPUTE_CHECKSUMS` flag, the harness first corrects the checksums, page numbers and
+//! checkpoint numbers along every page reference. Otherwise the store would reject every mutated
+//! page on those checks, and the code that runs after them would never be tested.
 
 use super::catalogue;
 use super::meta::{META_PAGES, Meta};
@@ -20,11 +22,12 @@ use std::sync::Arc;
 const RECOMPUTE_CHECKSUMS: u8 = 1;
 /// Maximum number of pages in one input.
 const PAGES_MAX: usize = 64;
-/// Maximum number of entries read from one cursor. Repeated references to the same page can make a
-/// small file look endless.
+/// Maximum number of entries that the harness reads from one cursor. A corrupt tree can reference
+/// the same page many times, so even a small file can yield a huge number of entries.
 const WALK_MAX: usize = 5_000;
-/// Maximum number of page references followed while correcting checksums, since many may lead to
-/// the same pages.
+/// Maximum number of page references that the harness follows while it corrects checksums. A
+/// corrupt tree can reference the same page many times, so the file's size does not limit this
+/// number.
 const RECOMPUTED_MAX: usize = 1_000;
 const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 16 << 10 };
 
@@ -32,7 +35,8 @@ const OPTIONS: StoreOptions = StoreOptions { cache_bytes: 16 << 10 };
 pub fn fuzz_input(recompute_checksums: bool, file: &[u8]) -> Vec<u8> {
     let mut out = vec![if recompute_checksums { RECOMPUTE_CHECKSUMS } else { 0 }];
     for page in file.chunks(PAGE_BYTES).take(PAGES_MAX) {
-        // The longest run of zeros is left out.
+        // Find the page's longest run of zeros. To keep the fuzz input small, only the bytes before
+        // and after that run are encoded.
         let (mut best, mut run) = (page.len()..page.len(), 0);
         for (i, byte) in page.iter().enumerate() {
             run = if *byte == 0 { run + 1 } else { 0 };
@@ -149,8 +153,9 @@ fn recompute_checksums_at(
 ///
 /// # Panics
 ///
-/// Panics if reading a store that opens causes a panic or any error other than corruption, or if a
-/// store that `verify` finds clean does not accept changes and checkpoints and reopen with them.
+/// Panics if the store opens but reading it fails with an error other than corruption. If `verify`
+/// finds no problem, also panics unless the store can be changed, checkpoints the changes and
+/// reopens with them.
 pub fn fuzz_open(data: &[u8]) -> bool {
     let mut bytes = unpack(data);
     if data.first().is_some_and(|flags| flags & RECOMPUTE_CHECKSUMS != 0) {
@@ -179,8 +184,9 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     if !report.is_clean() {
         return false;
     }
-    // Try pairs of trees as a main tree and its overwrite buffer, since the file does not say which
-    // tree is which. Use a separate handle to the store, so that the changes are discarded.
+    // Test the overwrite buffer too. The file does not say which trees are buffers, so treat each
+    // pair of adjacent trees as a main tree and its buffer. Open the store a second time for this,
+    // so that the changes are discarded.
     let other = Store::open_to_read(Arc::new(disk.clone()), path, OPTIONS).expect("it has opened");
     for pair in other.trees().windows(2).take(4) {
         let [tree, buffer] = [pair[0], pair[1]].map(|(group, kind)| other.tree(group, kind));
@@ -206,8 +212,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         match store.begin_checkpoint(views, metas.clone()).run() {
             Ok(done) => trees.iter_mut().for_each(|tree| tree.adopt(&done)),
-            // A clean store can still fail here with corruption. A checkpoint reads the older
-            // checkpoint's free-space map, which `verify` does not check.
+            // The checkpoint can find corruption although `verify` found none. It reads the
+            // previous checkpoint's free-space map, which `verify` does not check.
             Err(error) => return damage(&error),
         }
         let report = store.verify().expect("a healthy disk");
@@ -223,7 +229,8 @@ pub fn fuzz_open(data: &[u8]) -> bool {
     true
 }
 
-/// Overwrites keys until the buffer merges values into the main tree.
+/// Exercises a tree with an overwrite buffer, by overwriting keys so that buffered values are moved
+/// into the main tree.
 fn sweep(mut both: Buffered) {
     both.buffer_bytes = 0;
     walk(&both.view()).expect("verified");
@@ -274,6 +281,5 @@ fn walk(view: &View) -> Result<(), StorageError> {
     Ok(())
 }
 
-// Each child is one level below its parent, so `LEVEL_MAX` limits how deep the harness recurses
-// into a tree.
+// The harness recurses once per tree level, so a small `LEVEL_MAX` keeps its stack small.
 const _: () = assert!(LEVEL_MAX < 64 && ChildRecord::BYTES >= PageRef::BYTES);

@@ -58,8 +58,8 @@ pub(super) fn put(
     let siblings = match op.put_at(&mut node, true) {
         Ok(siblings) => siblings,
         Err(error) => {
-            // A page read failed before any entry or count changed, so the tree is intact and its
-            // root can be put back. Later reads fail only if they need that page.
+            // Reading a page failed. No entry or count had changed yet, so the tree is intact: put
+            // its root back. Later operations fail only if they need the same page.
             root.child = Some(Child::Mem(node));
             return Err(error);
         }
@@ -187,8 +187,9 @@ impl Put<'_> {
         Ok(above)
     }
 
-    /// Inserts the nodes split off from child `i` after that child, and splits `node` if they do
-    /// not fit.
+    /// Adds `siblings`, the nodes that were split off from child `i`, as children of `node`
+    /// directly after child `i`. If they do not fit, splits `node` too and returns the nodes split
+    /// off from it.
     fn adopt_siblings(
         &self,
         node: &mut Node,
@@ -236,8 +237,8 @@ fn parent_of(
     Arc::new(Node::dirty(level, body, children, &pager.counters))
 }
 
-/// Returns how many more pages `node` and its new siblings need than the `before` pages of the
-/// original node.
+/// Returns by how many pages a change has grown a node. `before` is the node's page count before
+/// the change, and `siblings` are the nodes that the change split off from it.
 fn grown(before: u32, node: &Node, siblings: &[Sibling]) -> i64 {
     let split: i64 = siblings.iter().map(|sibling| i64::from(sibling.node.body.pages())).sum();
     i64::from(node.body.pages()) - i64::from(before) + split

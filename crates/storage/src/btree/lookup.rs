@@ -9,14 +9,14 @@ use crate::types::StorageError;
 pub(super) enum ValueMode {
     /// Return a slice of the node. For readers, whose nodes never change.
     Slice,
-    /// Return a copy. For the writer, because holding a slice of a dirty node would force the next
-    /// change to copy the whole node.
+    /// Return a copy of the value. The tree's writer uses this mode, because while a slice of a
+    /// node exists, changing that node requires copying all of it.
     Copy,
 }
 
 /// Maximum size in bytes of a value that `ValueMode::Copy` copies. A larger value is returned as a
-/// slice of its node, because copying the node at the next change is cheaper than copying the
-/// value.
+/// slice of its node. That forces a copy of the node if the node changes while the slice exists,
+/// but is still cheaper than always copying a large value.
 const COPY_BYTES_MAX: usize = 2048;
 
 pub(super) fn item(node: &Node, i: usize, mode: ValueMode) -> Item {
@@ -45,8 +45,8 @@ pub(super) fn get(
     }
 }
 
-/// Counts the live entries with keys below `key`, or up to and including it with `or_equal`. Takes
-/// one descent.
+/// Counts the entries that have their `live` flag set and a key below `key`. With `or_equal`, `key`
+/// itself counts too. Reads only one path from `node` to a leaf.
 pub(super) fn live_below(
     pager: &Pager,
     node: &Node,

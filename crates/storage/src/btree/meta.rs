@@ -51,8 +51,8 @@ pub(super) struct Meta {
     pub catalogue: Option<PageRef>,
     pub catalogue_level: u8,
     pub catalogue_entries: u64,
-    /// The extent that lists the chunks of the free-space map, or `None` if only the meta pages are
-    /// in use.
+    /// The location of the free-space map's index, which lists the map's chunks. `None` if the
+    /// store has no map yet, because only the meta pages are in use.
     pub space: Option<PageRef>,
     /// Number of chunks in the free-space map.
     pub chunks: u64,

@@ -17,9 +17,9 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    /// The node sizes used in production. A leaf takes two pages, which hold 25 records of 300
-    /// bytes or a hundred keys. An inner node takes only one page (about 70 children), because it
-    /// is rewritten whenever a leaf below it changes.
+    /// The node sizes used in production. A leaf takes two pages (8 KiB), which hold about 25
+    /// entries of 300 bytes or a hundred small ones. An inner node takes only one page (about 70
+    /// children), because it is rewritten whenever a leaf below it changes.
     pub const DEFAULT: Shape = Shape { leaf_bytes: 8192, inner_bytes: 4096 };
     #[cfg(any(test, fuzzing))]
     pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320 };
@@ -43,9 +43,10 @@ pub(super) struct Node {
     /// 0 for a leaf. The children of a node at level n are at level n - 1.
     pub level: u8,
     pub body: Slotted,
-    /// The children that are held in memory because they are or were dirty: `children[i]` belongs to
-    /// entry `i` of `body`. While a child is `Some`, the page reference in that entry is stale.
-    /// Empty in leaves and in nodes read from the file.
+    /// In-memory pointers to the children that are or were dirty (changed and not yet written).
+    /// `children[i]` belongs to entry `i` of `body`. If it is `Some`, it overrides the page
+    /// reference in that entry, which is stale. The vector is empty in leaves and in nodes read
+    /// from the file.
     pub children: Vec<Option<Arc<Node>>>,
     /// The node's location in the file, once a checkpoint or bulk loader has assigned one.
     written: OnceLock<PageRef>,
@@ -85,7 +86,8 @@ impl Node {
         }
     }
 
-    /// Returns a dirty copy for the writer. The children stay shared.
+    /// Returns a modifiable copy of this node, marked as not yet written. The children are not
+    /// copied.
     fn copy(&self) -> Node {
         let mut children = self.children.clone();
         if self.level > 0 {
@@ -108,7 +110,8 @@ impl Node {
         self.body.buffer_bytes() + 8 * self.children.capacity() + NODE_OVERHEAD_BYTES
     }
 
-    /// Returns the number of entries and of live entries in the subtree.
+    /// Returns the number of entries in this node's subtree, and how many of them have their `live`
+    /// flag set.
     pub fn totals(&self) -> (u64, u64) {
         if self.is_leaf() {
             return (self.body.len() as u64, self.body.live() as u64);
@@ -118,8 +121,8 @@ impl Node {
         })
     }
 
-    /// Returns the record that a parent stores for this node: its page reference and entry counts.
-    /// The reference is a placeholder if the node is dirty.
+    /// Returns the record that a parent stores for this node: the node's location in the file and
+    /// its subtree's entry counts. If the node is not written yet, the location is a placeholder.
     pub fn record(&self) -> ChildRecord {
         let (entries, live) = self.totals();
         ChildRecord { page: self.written().unwrap_or(ChildRecord::UNWRITTEN), entries, live }
@@ -183,8 +186,9 @@ pub(super) struct Root {
     pub level: u8,
     pub entries: u64,
     pub live: u64,
-    /// Number of pages that a checkpoint of the tree would use. Older releases did not store this
-    /// count, so for a tree that they wrote it covers only the growth since the upgrade.
+    /// Number of pages that the tree would take in the file if checkpointed now. Older releases did
+    /// not store this count. For a tree that such a release wrote, the count starts at zero and
+    /// covers only the growth since the upgrade.
     pub pages: i64,
 }
 
@@ -200,7 +204,8 @@ impl Root {
     }
 }
 
-/// Returns the `Root` of a tree whose root node is stored at `page`.
+/// Returns the `Root` of a tree that is not in memory, from its root node's location in the file
+/// and its totals.
 pub(super) fn stored_root(
     page: PageRef,
     level: u8,

@@ -1,9 +1,9 @@
 //! Merges leaves that removals have left partly empty.
 //!
-//! In a tree that only grows at the end, inserts never refill such leaves. Without merging, the
-//! tree of MVCC records would therefore not shrink after a compaction. Only runs of adjacent dirty
-//! leaves are merged. A checkpoint has to write those anyway, so merging reads nothing and reduces
-//! what is written.
+//! In a tree that only grows at the end, inserts never refill such leaves. The tree of MVCC records
+//! is such a tree, so without merging it would not shrink after a compaction. Only adjacent dirty
+//! leaves are merged. They are already in memory and the next checkpoint must write them anyway, so
+//! merging reads nothing and reduces what is written.
 
 use super::insert::separator;
 use super::node::{Child, Counters, Node, Root, make_mut};
@@ -19,8 +19,8 @@ pub(super) fn pack(pager: &Pager, root: &mut Root, from: &[u8], to: &[u8]) {
     }
 }
 
-/// Merges the partly empty dirty leaves of a subtree. Adds the change in the tree's page count to
-/// `grown`.
+/// Merges the partly empty, unwritten leaves in the subtree `slot` that hold keys between `from`
+/// and `to`. Adds the change in the tree's page count to `grown`.
 fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown: &mut i64) {
     if slot.is_leaf() || slot.written().is_some() {
         return;
@@ -34,8 +34,8 @@ fn pack_below(pager: &Pager, slot: &mut Arc<Node>, from: &[u8], to: &[u8], grown
         }
         return;
     }
-    // Go through the runs of adjacent dirty leaves from right to left, because merging a run shifts
-    // the children after it.
+    // Merge each group of adjacent dirty leaves. Go from right to left, because merging removes
+    // children and so changes the positions of the children to their right.
     let mut end = range.end;
     while end > range.start {
         let run =
@@ -69,8 +69,9 @@ fn pack_run(pager: &Pager, slot: &mut Arc<Node>, run: Range<usize>, grown: &mut 
         body.push(&key, &pair[1].record().encode(), false);
     }
     keep(&mut body, run.end..old.len());
-    // Give up if the new separator keys do not fit in the parent, if no leaf is saved, or if the
-    // parent, which may be the root, would have fewer than two children.
+    // Give up if the new separator keys do not fit in the parent, or if the number of leaves would
+    // not drop. Also give up if the parent would be left with a single child, because it may be the
+    // root, which must have at least two.
     let fits = body.used_bytes() <= old.used_bytes().max(pager.shape.max_bytes(1));
     if !fits || packed.len() == leaves.len() || body.len() < 2 {
         return;

@@ -22,13 +22,14 @@ const SLOT_BYTES: usize = 4;
 const LIVE: u32 = 1 << 31;
 /// First byte of every node page.
 const NODE_MAGIC: u8 = 0xb7;
-/// Maximum level of a node, where leaves are level 0. No real tree comes close: even with a fan-out
-/// of two, a root at level 24 covers 16 million entries, which is 32 TiB at 2 MiB each.
+/// Maximum level of a node, where leaves are level 0. No real tree comes close. Even with only two
+/// children per node, a tree of 24 levels has 16 million entries, which at 2 MiB per entry is 32
+/// TiB.
 pub(super) const LEVEL_MAX: u8 = 40;
 
-/// The location of a node in the file, with the checkpoint that wrote it and the CRC of its whole
-/// extent. The reference is stored in the parent, so a read detects bit rot and torn, misdirected
-/// or lost writes.
+/// A reference to a node in the file: its location, the checkpoint that wrote it and the CRC of all
+/// its pages. The node's parent stores the reference, so reading the node detects bit rot and torn,
+/// misdirected or lost writes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PageRef {
     /// Number of the first page. Pages 0 and 1 are the meta pages, so 0 never refers to a node.
@@ -65,7 +66,8 @@ impl PageRef {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ChildRecord {
     pub page: PageRef,
-    /// Number of entries in the child's subtree. `live` counts the live ones among them.
+    /// Number of entries in the child's subtree. The next field, `live`, counts those of them that
+    /// have their `live` flag set.
     pub entries: u64,
     pub live: u64,
 }
@@ -154,17 +156,22 @@ fn check_len(bytes: &[u8], at: usize) -> Option<(usize, usize)> {
     None
 }
 
-/// Returns the bytes that an entry with these key and value lengths takes in a node, without its
-/// slot.
+/// Returns the bytes that an entry with these key and value lengths takes in a node. This excludes
+/// the entry's slot, the four bytes that hold its offset.
 pub(super) fn entry_bytes(key: usize, value: usize) -> usize {
     len_bytes(key) + key + len_bytes(value) + value
 }
 
-/// A node's bytes, with the frequently used counts from the header kept as fields.
+/// The contents of a B-tree node as a slotted page: a header, an array of slots (one offset per
+/// entry), and a heap of entries at the end of the buffer. Frequently used counts from the header
+/// are kept as fields.
 ///
-/// Invariants: `HEADER_BYTES + 4 * count + heap <= buf.len()`; every slot's distance is in
-/// `1..=heap`; keys ascend; `dead <= heap` counts the heap bytes that no slot points to; `live`
-/// counts the slots with the live bit.
+/// Invariants:
+/// - `HEADER_BYTES + 4 * count + heap <= buf.len()`.
+/// - Each slot holds its entry's distance from the end of the buffer, which is in `1..=heap`.
+/// - Keys ascend.
+/// - `dead` counts the heap bytes that belong to no entry, so `dead <= heap`.
+/// - `live` counts the entries whose `live` flag is set.
 ///
 /// The buffer is a `Bytes`, so readers can hold slices of it. An edit works in place if no slice
 /// exists, which is the usual case, and copies the buffer otherwise.
@@ -198,7 +205,8 @@ impl Slotted {
     pub fn buffer_bytes(&self) -> usize {
         self.buf.len()
     }
-    /// Returns the size that the node would have without holes or free space.
+    /// Returns the bytes that the node's header, slots and entries take. This excludes free space
+    /// and the gaps that removed entries have left.
     pub fn used_bytes(&self) -> usize {
         HEADER_BYTES + SLOT_BYTES * self.count + self.heap - self.dead
     }
@@ -265,7 +273,8 @@ impl Slotted {
             return self.live;
         }
         let slots = &self.buf[HEADER_BYTES..HEADER_BYTES + SLOT_BYTES * end];
-        // The live bit is the sign bit of each little-endian slot.
+        // An entry's `live` flag is the top bit of its slot, a little-endian `u32`, so it is in the
+        // slot's last byte.
         slots.chunks_exact(SLOT_BYTES).filter(|slot| slot[SLOT_BYTES - 1] & 0x80 != 0).count()
     }
 
@@ -316,8 +325,9 @@ impl Slotted {
         result
     }
 
-    /// Compacts or grows the buffer, up to `max` bytes, to fit `need` more heap bytes and `slots`
-    /// more slots. Returns false if they do not fit. A node's only entry may have any size.
+    /// Makes space for `need` more bytes of entry data and `slots` more entries, by compacting the
+    /// buffer or growing it up to `max` bytes. Returns false if they do not fit. A node with a
+    /// single entry may exceed `max`.
     fn ensure_capacity(&mut self, need: usize, slots: usize, max: usize) -> bool {
         let fixed = HEADER_BYTES + SLOT_BYTES * (self.count + slots);
         if fixed + self.heap + need <= self.buf.len() {
@@ -327,8 +337,8 @@ impl Slotted {
         if packed > max && self.count + slots > 1 {
             return false;
         }
-        // Compact in place if that leaves an eighth of the buffer free. Otherwise grow, up to the
-        // limit.
+        // Keep the buffer's size if compacting leaves at least an eighth of it free. Otherwise grow
+        // the buffer, up to `max`.
         if packed + self.buf.len() / 8 <= self.buf.len() {
             self.rebuild(self.buf.len());
         } else {
@@ -338,17 +348,19 @@ impl Slotted {
         true
     }
 
-    /// Rewrites the entries into a fresh buffer without holes.
+    /// Copies the entries into a new buffer of `bytes` bytes, closing the gaps that removed entries
+    /// have left.
     fn rebuild(&mut self, bytes: usize) {
         let mut fresh = vec![0; bytes];
         self.heap = self.pack_into(&mut fresh);
-        // `fresh` has no spare capacity, so a later edit can turn this `Bytes` back into a mutable
-        // buffer without allocating.
+        // The vector's length equals its capacity. Only then can a later edit turn the `Bytes` back
+        // into a mutable buffer without allocating.
         self.buf = Bytes::from(fresh);
         self.dead = 0;
     }
 
-    /// Copies the slots and entries into `out` without holes. Returns the size of the new heap.
+    /// Copies the slots and entries into `out`, with no gaps between the entries. Returns the bytes
+    /// that the entries take.
     fn pack_into(&self, out: &mut [u8]) -> usize {
         let (end, mut heap) = (out.len(), 0);
         for i in 0..self.count {
@@ -405,7 +417,8 @@ impl Slotted {
             return true;
         }
         let old = self.entry_cost(i) - SLOT_BYTES;
-        // Copy the key, because holding a slice would make the edit below copy the whole node.
+        // Copy the key. A slice would share the node's buffer, and the edit below would then have
+        // to copy the whole buffer.
         let key = self.key(i).to_vec();
         let size = entry_bytes(key.len(), value.len());
         assert!(self.heap + size < LIVE as usize, "a node of 2 GiB");
@@ -419,8 +432,8 @@ impl Slotted {
             return true;
         }
         // Check that the new value fits before changing anything. Then remove the old entry before
-        // inserting the new one, so that its bytes can be reused and a rebuilt buffer has no stale
-        // slot for it.
+        // inserting the new one. If the insert has to compact the buffer, it can then reuse the old
+        // entry's bytes, and does not copy the old entry's slot.
         if self.used_bytes() - old + size > max {
             return false;
         }
@@ -488,9 +501,9 @@ impl Slotted {
         u32::try_from(self.used_bytes().div_ceil(PAGE_BYTES)).expect("a node is below 2 GiB")
     }
 
-    /// Appends the node's on-disk image for the extent at `page` to `out`, and returns its range in
-    /// `out`. For an inner node, `record(i)` returns the record to write for child `i`, or `None`
-    /// to keep the current one.
+    /// Encodes the node as it will be stored at page number `page`, and appends the bytes to `out`.
+    /// Returns their range in `out`. For an inner node, `record(i)` returns the record to write for
+    /// child `i`, or `None` to write the one that the node already holds.
     pub fn encode(
         &self,
         level: u8,

@@ -22,15 +22,16 @@ pub(super) struct Pager {
 }
 
 impl Pager {
-    /// Returns the memory budget for clean nodes: whatever the dirty nodes leave, but at least an
-    /// eighth of the total, so that a lagging checkpoint cannot starve readers.
+    /// Returns the size limit of the node cache in bytes. It is the total memory budget minus the
+    /// nodes that are not yet written. It is at least an eighth of the total, so that readers still
+    /// have a cache when checkpoints lag behind.
     fn clean_limit(&self) -> usize {
         let dirty = self.counters.dirty_bytes.load(Ordering::Relaxed) as usize;
         self.cache_bytes.saturating_sub(dirty).max(self.cache_bytes / 8)
     }
 
-    /// Evicts cached nodes until they fit in the memory that the dirty (unwritten) nodes leave for
-    /// them.
+    /// Evicts cached nodes until the cache is within its limit. The limit shrinks as more of the
+    /// memory budget goes to nodes that are not yet written.
     pub fn enforce_cache_limit(&self) {
         self.cache.shrink(self.clean_limit());
     }
@@ -112,15 +113,15 @@ impl Pager {
         }
     }
 
-    /// Returns the bytes that one scan may add to the cache. The limit keeps a full scan from
-    /// evicting other readers' nodes, but still lets a repeated scan cache more of its range each
-    /// time.
+    /// Returns how many bytes of leaves one scan may add to the node cache. The limit keeps a full
+    /// scan from evicting other readers' nodes. A scan that is repeated adds this much each time,
+    /// so its range can still become fully cached.
     pub fn walk_bytes(&self) -> usize {
         self.cache_bytes / 24
     }
 
-    /// Like `child`, but caches a newly read leaf only while the scan has `bytes_left` in its
-    /// budget.
+    /// Returns child `i` of an inner node during a scan. A leaf that is read from the file is
+    /// cached only while `bytes_left`, the scan's remaining cache allowance, is above zero.
     pub fn child_on_walk(
         &self,
         node: &Node,
@@ -142,8 +143,8 @@ impl Pager {
         Ok(leaf)
     }
 
-    /// Returns the inner node in `slot` for modification, with its child `i` in memory. The child
-    /// is read first, so an error leaves the node unchanged.
+    /// Makes the inner node `slot` modifiable, loads its child `i` into memory, and returns the
+    /// node. The child is read first, so a read error leaves the node unchanged.
     pub fn parent_mut<'a>(
         &self,
         slot: &'a mut Arc<Node>,

@@ -1,8 +1,9 @@
-//! Moves a tree's nodes out of the file's tail, so that the tail can be truncated.
+//! Moves a tree's nodes away from the end of the file, so that the file can be truncated.
 //!
 //! A checkpoint writes dirty nodes to the lowest free pages. To move a node, it is therefore enough
-//! to mark it and its ancestors as dirty, without changing their contents. Only the tree's writer
-//! can do this, since it would otherwise keep references to the old pages.
+//! to mark it and its ancestors as dirty, without changing their contents. This must be done
+//! through the tree's writer handle (`Tree`). If a checkpoint moved nodes by itself, that handle
+//! would still reference their old pages.
 
 use super::node::{Child, Node, Root, make_mut};
 use super::page::PageRef;
@@ -18,15 +19,16 @@ struct NodeToMove {
 
 struct Search<'a> {
     pager: &'a Pager,
-    /// Nodes that extend beyond this page must move.
+    /// A page number. Nodes that extend beyond that page of the file must move to lower pages.
     limit: u64,
     from: &'a [u8],
     budget: usize,
     victims: Vec<NodeToMove>,
 }
 
-/// Marks the nodes beyond page `limit` as dirty, examining about `budget` pages of nodes from key
-/// `from` on. Returns the key at which to continue, or `None` at the end of the tree.
+/// Marks the nodes stored beyond page `limit` as dirty, so that the next checkpoint moves them to
+/// lower pages. One call starts at key `from` and examines about `budget` pages. Returns the key at
+/// which to continue, or `None` at the end of the tree.
 pub(super) fn relocate(
     pager: &Pager,
     root: &mut Root,
@@ -35,7 +37,8 @@ pub(super) fn relocate(
     budget: usize,
 ) -> Result<Option<Vec<u8>>, StorageError> {
     let Some(mut node) = pager.root(root)? else { return Ok(None) };
-    // Raise the budget so that the search can reach a leaf, and every call makes progress.
+    // The budget must cover at least one path from the root to a leaf. Otherwise a call might make
+    // no progress.
     let budget = budget.max(2 * usize::from(node.level) + 2);
     let mut search = Search { pager, limit, from, budget, victims: Vec::new() };
     if node.written().is_some_and(|at| search.is_beyond(&at)) {
@@ -57,8 +60,9 @@ impl Search<'_> {
         at.page.saturating_add(u64::from(at.pages)) > self.limit
     }
 
-    /// Collects the descendants of `node` that must move. Returns the key at which to continue if
-    /// the budget runs out. Leaves are not read, because their parents hold their locations.
+    /// Adds the descendants of `node` that are stored beyond page `self.limit` to `self.victims`.
+    /// If `self.budget` runs out, returns the key at which to continue. Leaves are not read,
+    /// because their parents hold their locations.
     fn collect_victims(
         &mut self,
         node: &Node,

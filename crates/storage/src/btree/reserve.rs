@@ -1,11 +1,14 @@
-//! Reserves disk space before pages are written, because a failed write cannot be retried.
+//! Reserves disk space before pages are written, because a write that fails on a full disk cannot
+//! be retried.
 //!
-//! The caller lists the extents that it will write. The allocator forecasts where they will go, and
-//! the file is extended to cover them with `fallocate`, which can fail harmlessly. The file may
-//! therefore be a few pages longer than the allocator knows.
+//! The caller lists the extents (runs of pages) that it will write. The allocator forecasts where
+//! they will go, and the file is extended to cover them with `fallocate`, which can fail
+//! harmlessly. The file may therefore be a few pages longer than the length that the allocator has
+//! recorded.
 //!
-//! The *reserve file* next to the store holds disk space that other programs cannot take. It has no
-//! contents, and shrinks when a checkpoint finds no other space.
+//! The *reserve file* is a separate file next to the store. It has no contents, and only holds disk
+//! space so that other programs cannot take it. It is shrunk when a checkpoint finds no other
+//! space.
 
 use super::allocator::CHUNK_PAGES;
 use super::catalogue::TreeKind;
@@ -20,13 +23,14 @@ use std::path::{Path, PathBuf};
 const PAGE: u64 = PAGE_BYTES as u64;
 /// Maximum number of pages that a B-tree node takes, unless it holds an oversized entry.
 const NODE_PAGES: u32 = 2;
-/// A low estimate of the average number of entries in a catalogue node.
+/// Average number of entries in a node of the catalogue tree. The estimate is low on purpose, so
+/// that enough disk space is reserved for that tree.
 const CATALOGUE_ENTRIES_PER_NODE: u64 = 48;
-/// Maximum number of nodes of the catalogue tree that one checkpoint rewrites in order to shrink
-/// the file. It counts the nodes moved away from the end of the file, and their ancestors.
+/// Maximum number of catalogue nodes that one checkpoint rewrites in order to shrink the file. This
+/// includes both the nodes that it moves away from the end of the file and their ancestors.
 const CATALOGUE_NODES_MOVED: u64 = 272;
-/// Number of extra B-tree nodes to reserve space for. Bulk loaders hold one node per level in
-/// memory, and write them when they finish.
+/// Number of extra B-tree nodes for which a bulk load reserves disk space. They cover the partly
+/// filled nodes, one per tree level, that each loader holds in memory and writes when it finishes.
 const LOADER_NODES: usize = 32;
 
 /// Space inside the store file that can be reused for new pages.
@@ -39,10 +43,12 @@ pub struct Reusable {
 }
 
 impl Store {
-    /// Reserves disk space for a checkpoint of `trees` with metadata for `groups` groups. Returns
-    /// the number of bytes that could not be reserved; the checkpoint may begin if that is 0.
-    /// `is_short` means that the disk is short of space, so even short runs of free pages are
-    /// reused before the file is extended.
+    /// Reserves disk space for a checkpoint of `trees` and of the metadata of `groups` groups.
+    /// Returns the number of bytes that could not be reserved. The checkpoint may begin if that is
+    /// 0.
+    ///
+    /// Set `is_short` if the disk is short of space. Even short runs of free pages are then reused
+    /// before the file is extended.
     pub fn reserve_checkpoint(
         &self,
         trees: &[(GroupId, TreeKind, View)],
@@ -60,7 +66,8 @@ impl Store {
         let all = (catalogue.entries + changed) / CATALOGUE_ENTRIES_PER_NODE + 3;
         let touched = changed * (u64::from(catalogue.level) + 2) + CATALOGUE_NODES_MOVED;
         extents.extend((0..all.min(touched)).map(|_| NODE_PAGES));
-        // Allow for rewriting the whole free-space map: every chunk and the index.
+        // Also reserve space for rewriting the whole free-space map: all its chunks, and the index
+        // that lists them.
         let pages =
             self.sizes().file_bytes / PAGE + extents.iter().map(|it| u64::from(*it)).sum::<u64>();
         let chunks = pages / CHUNK_PAGES + 2;
@@ -77,14 +84,15 @@ impl Store {
         Ok(missing)
     }
 
-    /// Reserves disk space for bulk loaders to add entries of these sizes and to finish their
-    /// trees. Returns the number of bytes that could not be reserved. The reservation lasts until
-    /// the next call or `end_load`.
+    /// Reserves the disk space that bulk loaders need to add entries of the given sizes in bytes,
+    /// and to finish their trees afterwards. Returns the number of bytes that could not be
+    /// reserved. The reservation lasts until the next call of this method or of `end_load`.
     pub fn reserve_load(&self, sizes: impl Iterator<Item = usize>) -> Result<u64, StorageError> {
         let (mut extents, mut small_bytes) = (Vec::new(), 0);
         for bytes in sizes.map(|bytes| bytes + 64) {
             if bytes > PAGE_BYTES / 2 {
-                // A large entry needs its own leaf, and space for its key in the parent.
+                // A large entry may need a leaf of its own. Add one page for its key in the parent
+                // node.
                 extents.push(bytes.div_ceil(PAGE_BYTES) as u32 + 1);
             } else {
                 small_bytes += bytes;
@@ -125,8 +133,9 @@ impl Store {
     pub fn reusable(&self) -> Reusable {
         let (oldest, stored_pages) = (self.0.epochs.oldest(), self.0.state().meta.used);
         let space = self.0.space();
-        // If the free-space map has not been read yet, estimate: count every page that the newest
-        // checkpoint does not use as free, even if the older checkpoint uses it.
+        // If the free-space map has not been read yet, use an estimate: every page that the newest
+        // checkpoint does not use counts as free. That is too high if the previous checkpoint still
+        // uses some of those pages.
         let unread = (space.pages().saturating_sub(stored_pages), 0);
         let (free, releasable) = space.reusable(oldest).unwrap_or(unread);
         let beyond = self.pager().file.len().unwrap_or(0).saturating_sub(space.pages() * PAGE);
@@ -144,7 +153,8 @@ impl Store {
         };
         if file.len()? > bytes {
             file.set_len(bytes)?;
-            // Some file systems reuse freed blocks only after their journal is committed.
+            // Sync the truncation, because some file systems make the freed blocks available only
+            // after a journal commit.
             file.sync_data()?;
         } else {
             extend(disk, &*file, bytes)?;
@@ -169,8 +179,8 @@ impl Store {
         }
         let file = disk.open(path, OpenMode::ReadWrite)?;
         let (newest, older) = read_metas(&*file, file.len()? / PAGE)?;
-        // Truncate only if both meta pages are readable and known to be durable. Otherwise it is
-        // not known which pages are in use.
+        // Truncating must keep the pages of both checkpoints, so skip it unless both meta pages are
+        // readable and known to be durable.
         let Some(older) = older else { return Ok(()) };
         let bytes = newest.high.max(older.high) * PAGE;
         if !disk.exists(&unsynced_marker_path(path))? && bytes < file.len()? {
@@ -195,9 +205,10 @@ fn directory(file: &Path) -> &Path {
 fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
     let len = file.len()?;
     let Some(more) = bytes.checked_sub(len).filter(|more| *more > 0) else { return Ok(0) };
-    // Check the free space first, because a failing fallocate fills the disk until the file is
-    // truncated again. If no space is reported free, try anyway: it does no harm, and may succeed
-    // using the blocks that the file system reserves for root.
+    // Check the free space first. A fallocate that fails keeps the blocks that it got, so the disk
+    // would be full until the file is truncated again. If the free space is reported as zero, try
+    // anyway: the disk is already full, and the call may succeed with the blocks that the file
+    // system reserves for root.
     let free = disk.free_bytes(directory(file.path())).unwrap_or(u64::MAX);
     if (1..more).contains(&free) {
         return Ok(more - free);

@@ -38,8 +38,9 @@ impl Default for StoreOptions {
 pub struct Sizes {
     /// Length of the file.
     pub file_bytes: u64,
-    /// Bytes of the file that a checkpoint taken now would use, including data not yet written.
-    /// Pages that only old read snapshots (`View`) or the previous checkpoint need are not counted.
+    /// Bytes of the file that the store's data would take if it were checkpointed now. This
+    /// includes changes that are not yet written. It excludes pages that only the previous
+    /// checkpoint or old read snapshots (`View`) need.
     pub in_use_bytes: u64,
     /// Memory of the B-tree nodes that no checkpoint has written, including those held only by read
     /// snapshots (`View`).
@@ -82,12 +83,13 @@ pub(super) struct State {
     /// The metadata of the previous checkpoint, for the groups where it differs from the newest
     /// checkpoint's.
     pub older_metas: OlderMetas,
-    /// The groups that the most recently begun checkpoint covers, or `None` if it covers all.
+    /// The groups whose trees the most recently begun checkpoint writes (see
+    /// `begin_checkpoint_of`), or `None` for all groups.
     pub part: Option<BTreeSet<GroupId>>,
 }
 
-/// The disk space reserved for the next checkpoint and for bulk loaders. Each list holds the
-/// lengths in pages of the extents that will be written.
+/// The writes for which disk space is reserved: those of the next checkpoint, and those of bulk
+/// loaders. Each list has one item per planned write, which is its length in pages.
 #[derive(Debug, Default)]
 pub(super) struct Reserved {
     pub checkpoint: Vec<u32>,
@@ -114,7 +116,8 @@ impl StoreInner {
     pub fn mark_unsynced(&self) {
         mark_unsynced(&self.disk, self.pager.file.path());
     }
-    /// Records the file's new length in pages, against which references are checked.
+    /// Records the file's new length in pages. Reads reject a page reference that points beyond
+    /// this length.
     pub fn set_file_pages(&self, pages: u64) {
         self.pager.file_pages.store(pages, Ordering::Release);
     }
@@ -188,9 +191,9 @@ impl Store {
         shape: Shape,
     ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
-        // A killed process may have left a checkpoint that exists only in the page cache. Sync it
-        // now, because the caller treats it as durable, for example by starting a WAL that
-        // continues from it.
+        // A killed process may have left its last checkpoint only in the OS page cache, so sync the
+        // file. The caller relies on that checkpoint being durable, for example when it creates a
+        // WAL that continues from it.
         let has_marker = disk.exists(&unsynced_marker_path(path))?;
         file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
         let store = Store::open_file(disk, file, options, shape)?;
@@ -200,12 +203,13 @@ impl Store {
         Ok(store)
     }
 
-    /// Rewrites and syncs the newest meta page after its sync has failed, and removes the marker
-    /// file that recorded the failure.
+    /// Rewrites and syncs the newest meta page, after an earlier attempt to sync it failed. Then
+    /// removes the marker file that recorded the failure.
     ///
-    /// A crash during the rewrite is safe. If the page survives, everything that it references was
-    /// synced before it was first written. If it is lost, the store falls back to the previous
-    /// checkpoint, which is correct because the newest one was never reported as durable.
+    /// A crash during the rewrite is safe. If the meta page survives, its checkpoint is complete,
+    /// because all the checkpoint's other pages were synced before the first attempt. If the meta
+    /// page is lost, the store falls back to the previous checkpoint, which is correct because the
+    /// newest one was never reported as durable.
     fn rewrite_unsynced_meta(&self) -> Result<(), StorageError> {
         let (meta, pager, disk) = (self.0.state().meta.clone(), self.pager(), &self.0.disk);
         pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
@@ -293,10 +297,10 @@ impl Store {
     /// Makes future checkpoints write the file format version `format`, unless the store already
     /// has a newer one.
     ///
-    /// A binary that does not know one meta page's format falls back to the other meta page, so it
-    /// takes two checkpoints to lock out older binaries. Both should be empty checkpoints
-    /// (`begin_empty_checkpoint`). An older binary that opens the store between the two then loses
-    /// no data.
+    /// The store has two meta pages, and a binary that does not know the format of one opens the
+    /// other. It therefore takes two checkpoints to lock out older binaries. Both should be empty
+    /// checkpoints (`begin_empty_checkpoint`), so that an older binary that opens the store between
+    /// them finds the same data in the other meta page.
     pub fn raise_format(&self, format: u32) {
         assert!(format <= FORMAT, "store format {format} does not exist");
         let mut state = self.0.state();
@@ -350,10 +354,12 @@ impl Store {
         self.0.state().catalogue.trees.keys().copied().collect()
     }
 
-    /// Starts shrinking the file towards `offset` bytes, or stops with `None`. Meanwhile,
-    /// checkpoints reuse even short runs of free pages, move the catalogue and the free-space map
-    /// below `offset`, and truncate any free pages at the end of the file. The trees' writers must
-    /// move their own nodes with `Tree::relocate`.
+    /// Starts shrinking the file towards a length of `offset` bytes by packing its data into lower
+    /// pages. `None` stops shrinking.
+    ///
+    /// While the file shrinks, checkpoints reuse even short runs of free pages, move the catalogue
+    /// and the free-space map below `offset`, and truncate any free pages at the end of the file.
+    /// They do not move the nodes of trees; the caller must do that with `Tree::relocate`.
     pub fn pack(&self, offset: Option<u64>) {
         self.0.space().set_shrink_target(offset.map(|offset| offset / PAGE_BYTES as u64));
     }
@@ -383,7 +389,8 @@ impl Store {
     }
 }
 
-/// Returns the path of the empty marker file that `StoreInner::mark_unsynced` creates.
+/// Returns the path of the empty marker file that records a failed sync of the store at `path` (see
+/// `StoreInner::mark_unsynced`).
 pub(super) fn unsynced_marker_path(path: &Path) -> PathBuf {
     let mut marker = path.as_os_str().to_owned();
     marker.push(".unsynced");
@@ -391,8 +398,8 @@ pub(super) fn unsynced_marker_path(path: &Path) -> PathBuf {
 }
 
 fn mark_unsynced(disk: &Arc<dyn Disk>, path: &Path) {
-    // Ignore errors. The member stops anyway, and a disk that cannot create this marker file will
-    // not let the store be opened for writing either.
+    // Ignore a failure to create the marker file. The member is stopping anyway, and if the disk
+    // cannot create an empty file, the next start cannot open the store for writing either.
     let _ = disk.open(&unsynced_marker_path(path), OpenMode::CreateNew);
 }
 

@@ -14,10 +14,12 @@ use bytes::Bytes;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// The handle of a tree's only writer. A change is visible to views created after it, and durable
-/// once such a view has been checkpointed.
+/// The handle through which one tree is modified. Each tree has only one. A change is visible to
+/// read snapshots (`View`) created after it, and is durable once such a snapshot has been
+/// checkpointed.
 ///
-/// After `remove` fails, the handle's counts may be wrong, so the caller must stop using it.
+/// If `remove` fails, the tree's entry counts may be wrong, so the caller must stop using the
+/// handle.
 #[derive(Debug)]
 pub struct Tree {
     store: Store,
@@ -29,13 +31,14 @@ pub struct Tree {
 }
 
 impl Store {
-    /// Returns the writer's handle for a tree as of the newest checkpoint. The tree is empty if the
-    /// checkpoint does not contain it. There must be only one handle per tree at a time.
+    /// Returns the handle for modifying a tree, starting from the tree's state in the newest
+    /// checkpoint. The tree is empty if that checkpoint does not contain it. There must be only one
+    /// handle per tree at a time.
     ///
     /// # Panics
     ///
-    /// Panics if the tree is stored and a checkpoint of its group is running, since that checkpoint
-    /// may be about to free the tree's pages.
+    /// Panics if the newest checkpoint contains the tree and another checkpoint of its group is
+    /// running. The running checkpoint may be about to free the tree's pages.
     pub fn tree(&self, group: GroupId, kind: TreeKind) -> Tree {
         let state = self.0.state();
         let root = state.catalogue.trees.get(&(group, kind)).cloned();
@@ -122,9 +125,9 @@ impl Tree {
         Ok(old)
     }
 
-    /// Merges the leaves between `from` and `to` that removals since the last checkpoint have left
-    /// partly empty. This is for trees that only grow at the end, where inserts would never refill
-    /// those leaves.
+    /// Merges leaves that removals since the last checkpoint have left partly empty, within the key
+    /// range `from` to `to`. Use this for a tree whose new keys are always the highest, because
+    /// inserts never refill its older leaves.
     pub fn pack(&mut self, from: &[u8], to: &[u8]) {
         let before = self.root.pages;
         pack::pack(self.store.pager(), &mut self.root, from, to);
@@ -138,13 +141,15 @@ impl Tree {
         }
     }
 
-    /// Returns an immutable view of the tree's current state, for readers and checkpoints. Creating
-    /// it is cheap. While it exists, the writer copies each shared node that it modifies.
+    /// Returns an immutable snapshot of the tree, for readers and checkpoints. Creating it is
+    /// cheap, because it shares the tree's nodes. While the snapshot exists, a change to the tree
+    /// first copies the shared nodes that it touches.
     pub fn view(&self) -> View {
         self.view_with_buffer(None)
     }
 
-    /// Returns a view in which the values in `buffer` override the tree's own; see `buffered`.
+    /// Returns a snapshot of the tree in which the values in `buffer`, the tree's overwrite buffer,
+    /// take precedence. See the `buffered` module.
     pub(super) fn view_with_buffer(&self, buffer: Option<View>) -> View {
         let (store, root, loose) = (self.store.clone(), self.root.clone(), self.loose.clone());
         View::new(store, root, self.store.pin(), loose, buffer)
@@ -183,9 +188,9 @@ impl Tree {
         }
     }
 
-    /// Replaces the in-memory nodes that the checkpoint `done` has written with page references, so
-    /// that their memory can be freed. Visits only the nodes that changed since the checkpoint
-    /// began.
+    /// Adopts the pages that the finished checkpoint `done` wrote for this tree. Each node that was
+    /// written is replaced with a reference to its page, so that the node's memory can be freed.
+    /// Visits only the nodes that changed since that checkpoint began.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
         if self.loose.as_ref().is_some_and(|loose| loose.is_owned()) {

@@ -160,8 +160,8 @@ impl Verifier<'_> {
         Ok(())
     }
 
-    /// Marks an extent as referenced. Reports a problem and returns false if it is out of range or
-    /// overlaps one seen before.
+    /// Records that the pages at `at` are referenced. Reports a problem and returns false if they
+    /// are not data pages of the file, or if any of them was already referenced.
     fn reach(&mut self, at: &PageRef) -> bool {
         let pages: Range<u64> = at.page..at.page.saturating_add(u64::from(at.pages));
         let inside = self.store.pager.file_pages.load(std::sync::atomic::Ordering::Acquire);
@@ -235,7 +235,8 @@ impl Verifier<'_> {
             self.reach(at);
         }
         self.report.pages = self.seen.count();
-        // A store that has never had a tree has no free-space map, and uses only its meta pages.
+        // The free-space map is missing if no tree was ever written to the store. In that case only
+        // the meta pages are in use.
         for page in (0..META_PAGES).filter(|_| meta.space.is_none()) {
             map.used.set(page, true);
         }

@@ -21,8 +21,9 @@ struct ViewInner {
     /// Keeps the pages that this view can reach from being reused.
     pin: Arc<Pin>,
     loose: Option<Arc<BulkLoadedPages>>,
-    /// A view of the tree's overwrite buffer (see `buffered`), which readers check first. A
-    /// checkpoint ignores this field, because it receives the buffer as a separate tree.
+    /// A snapshot of the tree's overwrite buffer (see the `buffered` module), whose values take
+    /// precedence over the tree's own. Checkpoints ignore this field, because the caller passes
+    /// them the buffer as a separate tree.
     buffer: Option<View>,
 }
 
@@ -67,7 +68,8 @@ impl View {
         self.buffer().map_or(Ok(None), |buffer| buffer.get(key))
     }
 
-    /// Returns an empty view of the same store, which does not prevent any page from being reused.
+    /// Returns a view of the same store with no entries. Unlike other views, it does not keep any
+    /// pages of the file from being reused.
     pub fn emptied(&self) -> View {
         View::new(
             self.0.store.clone(),
@@ -85,7 +87,8 @@ impl View {
             Some(Child::Page(_)) => {
                 if self.0.node.get().is_none() {
                     let node = self.pager().root(&self.0.root)?.expect("a root with a page");
-                    // Another thread may have set the same node first.
+                    // Ignore the result: another thread may have loaded and stored the root node
+                    // first.
                     let _ = self.0.node.set(node);
                 }
                 Ok(self.0.node.get())
@@ -107,7 +110,8 @@ impl View {
             None => Ok(None),
         }
     }
-    /// Returns the number of entries, whatever their `live` flag.
+    /// Returns the number of entries, including those whose `live` flag is not set (see
+    /// `Tree::put`).
     pub fn len(&self) -> u64 {
         self.0.root.entries
     }

@@ -12,8 +12,9 @@ const RUN_BYTES_MAX: usize = 256 << 10;
 #[derive(Debug)]
 pub(super) struct RunWriter {
     checkpoint: u64,
-    /// Whether this writer belongs to a bulk loader. The on-disk free-space map shows a loader's
-    /// pages as free until a checkpoint includes the loaded tree.
+    /// Whether this writer belongs to a bulk loader. If so, the pages that it allocates are marked
+    /// as *loose*: the on-disk free-space map shows them as free until a checkpoint includes the
+    /// loaded tree.
     loose: bool,
     /// The page at which the contents of `buf` start.
     start: u64,
@@ -58,7 +59,8 @@ impl RunWriter {
         Ok(PageRef { page, checkpoint: self.checkpoint, crc, pages })
     }
 
-    /// Buffers `image`, which is one or more encoded pages, for writing at `page`.
+    /// Queues `image`, the encoded bytes of one or more pages, to be written to the file at page
+    /// number `page`.
     pub fn image(
         &mut self,
         store: &StoreInner,
@@ -70,7 +72,9 @@ impl RunWriter {
         Ok(())
     }
 
-    /// Flushes the buffer unless the extent at `page` directly follows it and fits.
+    /// Prepares the write buffer for `bytes` more bytes that belong at page number `page`. Flushes
+    /// the buffer first, unless the new bytes directly follow its contents in the file and fit in
+    /// it.
     fn flush_unless_contiguous(
         &mut self,
         store: &StoreInner,
@@ -108,9 +112,9 @@ impl RunWriter {
     }
 }
 
-/// Returns the record that the inner node must store for child `i`, updated with the location where
-/// the child was written. Returns `None` if the child is not in memory. A child in memory must
-/// already have been written.
+/// Returns the entry for child `i` of the inner node `node`, updated with the page to which that
+/// child was just written. Returns `None` if the child is not in memory, in which case its entry is
+/// already correct. Panics if the child is in memory but not yet written.
 pub(super) fn written_record(node: &Node, i: usize) -> Option<ChildRecord> {
     let child = node.child_in_memory(i)?;
     let page = child.written().expect("children are written before their parent");

@@ -114,8 +114,8 @@ impl Disk for OsDisk {
     fn is_locked(&self, path: &Path) -> Result<bool, StorageError> {
         let file = fs::File::open(path).map_err(|e| StorageError::io("open", path, e))?;
         let conflict = rustix::process::fcntl_getlk(&file, &FlockType::WriteLock.into());
-        // Ignore errors: on a file system without fcntl record locks, no other process can hold
-        // one.
+        // Treat an error from fcntl as "no such lock". If the file system does not support fcntl
+        // record locks, no other process can hold one.
         if matches!(conflict, Ok(Some(_))) {
             return Ok(true);
         }
@@ -165,8 +165,9 @@ impl OsFile {
         StorageError::io(op, &self.path, source)
     }
 
-    /// Builds an I/O error, and makes the handle unusable unless the disk is full. Use it only for
-    /// operations that change nothing when the disk is full.
+    /// Returns the I/O error for a failed operation. It also poisons the handle (makes it
+    /// unusable), except when the cause is a full disk. Use it only for operations that leave the
+    /// file unchanged when they fail on a full disk.
     fn poison_unless_full(&self, op: &'static str, source: io::Error) -> StorageError {
         if source.kind() == ErrorKind::StorageFull {
             return StorageError::io(op, &self.path, source);
@@ -231,7 +232,8 @@ impl File for OsFile {
 
     fn write_out(&self, offset: u64, len: u64) {
         let len = std::num::NonZeroU64::new(len);
-        // This is only a hint. The later sync reports any write error.
+        // `DontNeed` makes the kernel start writing the range back. Ignore the result, because this
+        // is only a hint and the later sync reports any write error.
         let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::DontNeed);
     }
 

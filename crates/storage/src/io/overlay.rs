@@ -1,8 +1,9 @@
 //! A disk that reads from another one and keeps every change in memory.
 //!
-//! Recovery repairs what it opens: it rewrites the newest WAL segment, for example. On an overlay the
-//! same code can read a backup or a read-only mount without changing a byte of it. Paths are compared
-//! as they are spelled, and only files can be renamed.
+//! Recovery writes to the files that it opens; for example, it rewrites the newest WAL segment. On
+//! an overlay, the same recovery code can open a backup or a read-only mount without changing it.
+//!
+//! The overlay does not normalize paths, and cannot rename directories.
 
 use super::disk::{Disk, DiskLock, File, OpenMode};
 use crate::types::StorageError;
@@ -31,7 +32,8 @@ struct Names {
 #[derive(Debug, Default)]
 struct Data {
     base: Option<Arc<dyn File>>,
-    /// Number of leading bytes of the base file that are still visible. Truncation lowers it.
+    /// Number of bytes at the start of the underlying disk's file that reads can still see.
+    /// Truncating the file in the overlay lowers this number.
     base_len: u64,
     len: u64,
     blocks: BTreeMap<u64, Vec<u8>>,
@@ -155,7 +157,8 @@ impl Data {
     }
 }
 
-/// The block that holds `offset`, the position in it, and how many of `wanted` bytes fit there.
+/// Returns the number of the block that contains file offset `offset`, the offset within that
+/// block, and how many of the `wanted` bytes from there on are in that block.
 fn locate(offset: u64, wanted: usize) -> (u64, usize, usize) {
     let within = (offset % BLOCK_BYTES) as usize;
     (offset / BLOCK_BYTES, within, wanted.min(BLOCK_BYTES as usize - within))

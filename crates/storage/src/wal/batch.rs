@@ -1,8 +1,9 @@
-//! Encoding and validation of batches. A batch is written with one call and made durable with one
-//! sync, and it is recovered either in full or not at all.
+//! Encoding and validation of WAL batches. A batch is written with one call and made durable with
+//! one sync, and it is recovered either in full or not at all.
 //!
-//! A batch consists of a head, records and a commit record. The head can be recognized at any
-//! 8-byte boundary, which lets recovery find batches after damaged data.
+//! A batch consists of a fixed-size *head*, the records, and a final commit record. Batches start
+//! at multiples of 8 bytes, and a head is recognizable by itself. Recovery can therefore find the
+//! batches that follow damaged data.
 
 use super::location::EntryLocation;
 use super::record::{
@@ -283,11 +284,11 @@ pub(super) fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64
         .then_some((number, length))
 }
 
-/// Returns the first offset at or after `from` with the head of a batch numbered `number` or
-/// higher.
+/// Searches a segment from offset `from` for the valid head of a batch numbered `number` or higher,
+/// and returns the head's offset.
 ///
-/// A batch is written only after the previous one is durable. A valid head therefore proves that
-/// batch `number - 1` was durable, even if the rest of its own batch is torn.
+/// A batch is written only after the previous one is durable. Finding such a head therefore proves
+/// that batch `number - 1` was durable, even if the batch that the head belongs to is torn.
 pub(super) fn find_head(
     bytes: &[u8],
     segment_seed: u32,

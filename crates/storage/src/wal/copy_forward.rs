@@ -3,12 +3,12 @@
 //! Segments are released oldest first, so one small Raft log that is never trimmed would retain all
 //! later segments. An entry is *live* while it is part of a Raft log. When less than a third of the
 //! WAL is live, the live entries of the oldest segment are rewritten at the end of the WAL, one
-//! limited chunk with each batch. They are written as *kept* records, which relocate existing
-//! entries and never truncate.
+//! limited chunk with each batch. They are written as `Kind::Copied` records (*kept* in the format
+//! diagram in `wal/mod.rs`), which only move existing entries and never truncate a Raft log.
 //!
 //! As a result, the WAL takes at most `SEGMENTS_MIN` segments or three times the size of its live
-//! entries. One pass through the WAL copies at most a third of its bytes and leaves two thirds for
-//! new entries, so copying adds at most 50% to the bytes written.
+//! entries. While copying goes through the whole WAL once, at most a third of the bytes written are
+//! copies and two thirds are new entries. Copying therefore adds at most 50% to the bytes written.
 
 use super::Wal;
 use super::segment::Segment;
@@ -16,14 +16,14 @@ use super::writer::Copies;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use std::collections::VecDeque;
 
-/// Entries are not copied forward while the WAL has at most this many segments.
+/// Entries are copied out of old segments only when the WAL has more than this many segments.
 const SEGMENTS_MIN: usize = 4;
 /// Entries are copied forward when the WAL is more than this many times the size of its live
 /// entries, those that are still part of a Raft log.
 const SLACK: u64 = 3;
-/// Maximum bytes of entries copied forward with one batch, unless a single entry is larger. It is
-/// small because copying delays the batch, but large enough to empty a segment in a few hundred
-/// batches.
+/// Maximum bytes of entries that one batch copies from the oldest segment to the end of the WAL. A
+/// single larger entry is still copied. The limit is low because copying delays the batch, but high
+/// enough to empty a segment in a few hundred batches.
 const STEP_BYTES_MAX: usize = 128 << 10;
 
 /// The size of a WAL and of its live entries, those that are still part of a Raft log.
@@ -33,7 +33,8 @@ pub struct LogSizes {
     pub segments: usize,
     /// Total capacity of all segments in use except the newest, in bytes.
     pub taken_bytes: u64,
-    /// Upper bound on the bytes needed to rewrite all live entries.
+    /// Upper bound on the WAL space in bytes that the entries still in a Raft log would take if
+    /// they were all rewritten.
     pub needed_bytes: u64,
 }
 
@@ -64,7 +65,8 @@ impl Wal {
         self.live.bytes().saturating_mul(SLACK) < taken
     }
 
-    /// Returns the next chunk of entries to copy forward, which is empty if no copying is needed.
+    /// Returns the next entries to copy from the oldest segment to the end of the WAL, or none if
+    /// no copying is needed.
     pub(super) fn next_copies(&mut self) -> Result<Vec<Copies>, StorageError> {
         if !self.wants_copying() {
             return Ok(Vec::new());
@@ -100,8 +102,9 @@ impl Wal {
                 let slot = self.groups.get(&group).and_then(|log| log.slot(*index));
                 slot.is_some_and(|slot| self.live.sequence(slot) == job.sequence)
             };
-            // Some entries of the range may have been trimmed or replaced since the job began. Find
-            // the first consecutive ones that are still in the segment being emptied.
+            // Entries in `first..=last` may have been trimmed or replaced since copying began.
+            // Narrow the range to the first run of consecutive entries that are still in the
+            // segment being emptied.
             let indexes = (first.0..=last.0).map(LogIndex);
             let mut remaining =
                 indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);

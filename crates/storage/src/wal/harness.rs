@@ -8,8 +8,9 @@
 //! file   | kind 1: segment, spare, preparing | number 1 | length 2 | zeros after it 2 | bytes |
 //! ```
 //!
-//! With flag 1, all checksums in the segments are first recomputed, as far as the structure can be
-//! parsed. Otherwise the checksums would keep the fuzzer from reaching the code behind them.
+//! With the `RECOMPUTE_CHECKSUMS` flag, all checksums in the segments are first recomputed, as far
+//! as the structure can be parsed. Otherwise every mutated input would fail a checksum, and the
+//! code that runs after that check would never be tested.
 
 use super::batch::{HEAD_BYTES, HEAD_MAGIC, batch_seed, head_checksum};
 use super::record::{
@@ -29,7 +30,7 @@ use std::sync::Arc;
 const RECOMPUTE_CHECKSUMS: u8 = 1;
 const OPTIONS: WalOptions = WalOptions { segment_bytes: 1024, spare_segments: 1 };
 
-/// Splits an input into files, each with its name and contents.
+/// Decodes a fuzz input into the files of a WAL directory, each with its name and contents.
 fn unpack(data: &[u8]) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     let Some((flags, mut rest)) = data.split_first() else { return files };
@@ -112,8 +113,8 @@ fn recompute_record_checksums(bytes: &mut [u8], mut at: usize, seed: u32) {
     }
 }
 
-/// Recomputes the entry checksums in `run`, the payload of a record of consecutive entries. The
-/// entries' data begins at `data_at`.
+/// Recomputes the checksum of each entry in `run`, which is the payload of a WAL record that holds
+/// log entries. The entries' data begins at offset `data_at` of `run`.
 fn recompute_data_checksums(run: &mut [u8], mut data_at: usize) {
     for row in (RUN_FIXED_BYTES..data_at).step_by(RUN_ROW_BYTES) {
         let end = data_at.saturating_add(u32_at(run, row + 1) as usize);
@@ -124,8 +125,8 @@ fn recompute_data_checksums(run: &mut [u8], mut data_at: usize) {
     }
 }
 
-/// Encodes the files of a WAL directory as an input for `fuzz_recover`. Files with more than 64 KiB
-/// of data or of trailing zeros are left out.
+/// Encodes the files of a WAL directory as an input for `fuzz_recover`. The encoding has 16-bit
+/// lengths, so a file is skipped if its data or its trailing zeros take 64 KiB or more.
 pub fn fuzz_input(recompute_checksums: bool, files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut out = vec![if recompute_checksums { RECOMPUTE_CHECKSUMS } else { 0 }];
     for (name, bytes) in files {

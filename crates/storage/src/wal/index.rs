@@ -11,7 +11,7 @@ use super::segment::GroupBounds;
 use crate::types::{GroupId, HardState, LogIndex, Term};
 use std::collections::{BTreeMap, VecDeque};
 
-/// Returns the maximum bytes needed to rewrite the entry at `slot` at the end of the WAL.
+/// Returns the maximum WAL space in bytes that a copy of the entry at location `slot` would take.
 fn disk_bytes(slot: EntryLocation) -> u64 {
     (slot.bytes() + ENTRY_OVERHEAD_MAX) as u64
 }
@@ -28,9 +28,9 @@ pub(super) struct LiveCounts {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct LiveCount {
     pub entries: u64,
-    /// Upper bound on the bytes needed to rewrite the segment's live entries at the end of the WAL.
-    /// Because it never underestimates, copying entries out of old segments always frees more space
-    /// than it uses.
+    /// Upper bound on the WAL space in bytes that copies of the segment's live entries (those still
+    /// in a Raft log) would take. It must never be too low, or copying entries out of old segments
+    /// could use more space than it frees.
     pub bytes: u64,
 }
 
@@ -60,8 +60,9 @@ impl LiveCounts {
         self.oldest += 1;
     }
 
-    /// Returns the sequence number of the segment that `slot` points into. A `EntryLocation` stores only the
-    /// low 32 bits, which is enough because far fewer than 2^32 segments exist at a time.
+    /// Returns the sequence number of the segment that holds the entry at location `slot`. An
+    /// `EntryLocation` stores only the low 32 bits of that number, which is enough because far
+    /// fewer than 2^32 segments exist at a time.
     pub fn sequence(&self, slot: EntryLocation) -> u64 {
         self.oldest + u64::from(slot.segment.wrapping_sub(self.oldest as u32))
     }
@@ -101,9 +102,9 @@ impl LiveCounts {
 /// The in-memory index of where one group's Raft log entries are in the WAL.
 ///
 /// `start` is the index and term of the last trimmed entry. `slots` holds the locations of the
-/// entries after index `base`, and `terms` holds the first index of each run of equal terms among
-/// those entries. Normally `base == start.0`. During replay `base` may be higher, and the entries
-/// between the two are collected in `copied`.
+/// entries after index `base`, and `terms` holds the index at which each term begins among those
+/// entries. Normally `base == start.0`. During replay `base` may be higher, and `copied` then
+/// collects the locations of the entries in `start.0 + 1 ..= base`.
 #[derive(Debug, Default)]
 pub(super) struct GroupIndex {
     pub hard: HardState,
@@ -111,16 +112,19 @@ pub(super) struct GroupIndex {
     base: LogIndex,
     slots: VecDeque<EntryLocation>,
     terms: VecDeque<(LogIndex, Term)>,
-    /// During replay, the locations of the entries at or before `base`; empty otherwise.
+    /// During replay, the terms and locations of the entries up to index `base`. Empty after
+    /// replay.
     ///
-    /// Replay starts from a segment header, which gives the log's first and last index but no entry
-    /// locations. Those entries were in segments that are gone. Each one that is still needed was
-    /// first copied to the end of the WAL, so replay finds its copy later and records it here.
+    /// Replay starts from the oldest segment's header, which gives the log's first and last index
+    /// but no entry locations. The entries in that range were first written to segments that no
+    /// longer exist. Any of them that is still needed was copied to a newer segment before its own
+    /// was released, and replay records the copy here when it reaches it.
     copied: BTreeMap<LogIndex, (Term, EntryLocation)>,
 }
 
 impl GroupIndex {
-    /// Creates the index from a segment header, with no entry locations known yet.
+    /// Creates a group's index from its row in a segment header. The header has no entry locations,
+    /// so replay must add them.
     pub fn of_bounds(bounds: &GroupBounds) -> GroupIndex {
         GroupIndex {
             hard: bounds.hard,
@@ -293,8 +297,9 @@ impl GroupIndex {
         self.terms.clear();
     }
 
-    /// Finishes replay by moving the locations of the entries in `copied` to the front of
-    /// `slots`. Fails with the index of the first log entry that replay did not find.
+    /// Completes the index after replay, by moving the entry locations in `copied` to the front of
+    /// `slots`. If replay did not find some entry of the Raft log, the error is the index of the
+    /// first such entry.
     pub fn finish(&mut self) -> Result<(), LogIndex> {
         let mut expected = self.start.0;
         for index in self.copied.keys() {

@@ -3,7 +3,8 @@
 use crate::types::{Entry, EntryKind, LogIndex, Term};
 use quorate_raft::types::variants::Numbered;
 
-/// The location and checksum of one entry's data, so that a read needs nothing else from the file.
+/// The location of one entry's data in the WAL, with its kind and checksum. Reading the entry
+/// therefore needs only its data from the file, and not the record around it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct EntryLocation {
     /// The low 32 bits of the segment's sequence number. `LiveCounts::sequence` restores the rest.

@@ -186,8 +186,9 @@ pub struct WalOptions {
     /// cost four syncs each, and smaller segments free space sooner. The size may change between
     /// restarts.
     pub segment_bytes: u64,
-    /// Maximum number of prepared or recycled segments kept for reuse; 4 by default. With 0, no
-    /// spares are kept or prepared, and every rotation creates a new file.
+    /// Maximum number of spare files that are kept ready to become segments; 4 by default. A spare
+    /// is a new file filled with zeros, or a recycled old segment. With 0, each new segment is a
+    /// newly created file.
     pub spare_segments: usize,
 }
 
@@ -207,8 +208,8 @@ pub enum Record {
         /// The new term, vote and commit index.
         hard: HardState,
     },
-    /// Appends entries. If the Raft log already has the first entry's index, it is first truncated
-    /// there.
+    /// Appends entries to a group's Raft log. Existing entries from the first new entry's index on
+    /// are replaced.
     Append {
         /// The Raft group.
         group: GroupId,
@@ -280,9 +281,9 @@ pub struct Wal {
     live: LiveCounts,
     groups: BTreeMap<GroupId, GroupIndex>,
     next_batch: u64,
-    /// `Some` while a written batch awaits its sync. The value is the sequence number of the oldest
-    /// segment that will still be needed once the batch is durable. Older segments can be recycled
-    /// after the sync.
+    /// `Some` while the last written batch is not yet synced. The value is the sequence number of
+    /// the oldest segment that the WAL needs as of that batch. The segments before it can be
+    /// recycled once the batch is synced.
     unsynced: Option<u64>,
     spares: Spares,
     copying: Option<CopyJob>,
@@ -306,11 +307,11 @@ impl Wal {
         writer::create(disk, dir, identity, options)
     }
 
-    /// Opens the WAL in `dir` and returns it with every group's Raft log. The caller must check
-    /// `identity` before writing anything.
+    /// Opens the WAL in `dir` and returns it with every group's Raft log. Before writing anything,
+    /// the caller must check with `identity` that the WAL belongs to this member.
     ///
-    /// Everything returned is durable, because the newest segment has been rewritten. No other
-    /// segment is removed before the first write.
+    /// Everything returned is durable, because opening replaces the newest segment with a synced
+    /// copy. All other segments stay on disk at least until the first write.
     ///
     /// # Errors
     ///
@@ -326,7 +327,8 @@ impl Wal {
         Ok((scan.open()?, logs))
     }
 
-    /// The first half of `open`: reads and checks the WAL in `dir` without changing anything.
+    /// Reads and checks the WAL in `dir` without changing anything. Call `Scan::open` on the result
+    /// to open the WAL for writing; `Wal::open` does both.
     pub fn scan(
         disk: Arc<dyn Disk>,
         dir: &Path,
@@ -376,13 +378,14 @@ impl Wal {
         &self.identity
     }
 
-    /// Returns the bytes that recovery would replay: the batches in all segments in use.
+    /// Returns the total size in bytes of the batches in the WAL's segments. This is how much
+    /// recovery would have to replay.
     pub fn tail_bytes(&self) -> u64 {
         self.segments.iter().map(|s| s.end - s.start).sum()
     }
 
-    /// Returns the total bytes written in batches since the WAL was opened. The counter never
-    /// decreases.
+    /// Returns the total size in bytes of all batches written since the WAL was opened, including
+    /// those in segments that were since recycled.
     pub fn appended_bytes(&self) -> u64 {
         self.appended_bytes
     }

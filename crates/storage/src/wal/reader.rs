@@ -8,20 +8,20 @@ use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
 
-/// Maximum bytes read with one call. Entries that are close together are read at once and share the
-/// buffer.
+/// Maximum bytes of the WAL that are read with one call. Entries that are close together in a
+/// segment are fetched with a single read, and share its buffer.
 const SPAN_BYTES_MAX: u64 = 1 << 20;
-/// Maximum gap in bytes between two entries that are read with one call. That spans the heads and
-/// commit records between two batches, but rarely another group's entries. The limit is small
-/// because the entries share the read buffer, and so keep the gap's bytes in memory.
+/// Maximum gap in bytes between two entries that are fetched with a single read. It is enough to
+/// bridge the framing between two batches, but rarely another group's entries. A larger gap would
+/// waste memory, because the returned entries keep the whole read buffer alive, gaps included.
 const GAP_BYTES_MAX: u64 = 256;
 
 impl Wal {
-    /// Reads a group's entries `from..=to_inclusive` and verifies their checksums. The result is
-    /// limited to `bytes_max` as measured by `Entry::cost`, but has at least one entry.
+    /// Reads a group's entries `from..=to_inclusive` and verifies their checksums. Stops before
+    /// their total `Entry::cost` would exceed `bytes_max`, but always reads the first entry.
     ///
-    /// Returns no entries if the Raft log does not contain `from`, since the caller may have
-    /// trimmed or truncated the log after making the request.
+    /// Returns no entries if the Raft log does not contain `from`. That is not an error, because
+    /// the log may have been trimmed or truncated after the read was requested.
     pub fn read(
         &self,
         group: GroupId,
@@ -45,8 +45,9 @@ impl Wal {
         Ok(entries)
     }
 
-    /// Returns the locations of the entries from `from` on that can be read with one call and fit
-    /// in `bytes_max`. With `at_least_one`, the first entry is included whatever its size.
+    /// Returns the locations of consecutive entries, starting at index `from`, that are close
+    /// enough together for a single read and fit in `bytes_max`. With `at_least_one`, the first
+    /// entry is included whatever its size.
     fn span(
         &self,
         index: &GroupIndex,

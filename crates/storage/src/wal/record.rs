@@ -1,8 +1,8 @@
 //! Encoding and decoding of WAL records. The format is drawn in `wal/mod.rs`.
 //!
 //! Decoding never panics on file contents, and never allocates by a size read from the file. A
-//! record's checksum starts from its batch's seed, so the same bytes are invalid at another offset,
-//! in another batch or in another segment.
+//! record's checksum is seeded with a value that depends on the segment and on the batch's offset.
+//! A valid record is therefore invalid in any other batch or segment.
 
 use super::location::EntryLocation;
 use crate::types::{EntryKind, GroupId, HardState, LogIndex, NodeId, Term};
@@ -25,8 +25,8 @@ pub(super) const ENTRY_OVERHEAD_MAX: usize = RUN_HEAD_BYTES + RUN_ROW_BYTES;
 /// Maximum log index. No real log reaches it, and it leaves enough headroom that index arithmetic
 /// cannot overflow.
 pub(super) const INDEX_MAX: u64 = 1 << 60;
-/// Maximum size of an entry's data. A `EntryLocation` stores the length in 30 bits and the kind in the other
-/// two.
+/// Maximum size in bytes of an entry's data. `EntryLocation` has only 30 bits for the length,
+/// because it packs the length and the entry's kind into one `u32`.
 pub(super) const ENTRY_DATA_BYTES_MAX: usize = (1 << 30) - 1;
 
 /// Returns the CRC32 of the concatenated `parts`, starting from `seed`.
@@ -109,8 +109,8 @@ pub(super) fn record_head(
     (head, crc)
 }
 
-/// Appends the start of a record of entries to `out`: the first index, term and count, then each
-/// entry's kind, length and checksum.
+/// Appends to `out` the table that precedes the entries' data in a WAL record. The table holds the
+/// first index, the term and the entry count, and then each entry's kind, length and checksum.
 pub(super) fn put_run_table<'a>(
     out: &mut Vec<u8>,
     first: LogIndex,

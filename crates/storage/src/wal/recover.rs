@@ -1,14 +1,14 @@
 //! Recovery: finding the segments, replaying them, and distinguishing a torn tail from corruption.
 //!
-//! There are two passes. The newest segment is read first, because it says where the WAL starts (in
-//! its header's `oldest`, or in a later release record). Then all segments from there on are
-//! replayed in order. Only one segment besides the newest is in memory at a time, and replay keeps
-//! the locations of entries, not their data.
+//! There are two passes. The first reads only the newest segment, because that segment names the
+//! oldest one still needed (in its header's `oldest` field, or in a later release record). The
+//! second pass replays all segments from that one on, in order. Only one segment besides the newest
+//! is in memory at a time, and replay keeps the locations of entries, not their data.
 //!
-//! The previous process's writes may exist only in the page cache, and a sync is not enough to fix
-//! that. If an earlier sync failed, the pages are marked clean, and a new sync succeeds without
-//! writing them. Recovery therefore rewrites the data that it relies on: it copies the newest
-//! segment, syncs the copy and renames it over the original.
+//! The previous process's last writes may exist only in the page cache, and syncing them is not
+//! enough. If that process had a failed sync, the kernel has marked the pages clean, and a new sync
+//! succeeds without writing them. Recovery therefore rewrites the data that it relies on: it copies
+//! the newest segment, syncs the copy and renames it over the original.
 
 use super::batch::{Invalid, ValidBatch, find_head};
 use super::index::{GroupIndex, LiveCounts};
@@ -33,8 +33,8 @@ pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
     newest: (Header, Vec<u8>),
-    /// The batch number of the seal (the batch that ends a segment) in the second newest segment,
-    /// if that seal may not be durable. `open` then rewrites it.
+    /// `Some` if `open` must rewrite the final batch (the seal) of the second newest segment,
+    /// because it may not be durable. The value is the seal's batch number.
     reseal: Option<u64>,
 }
 
@@ -55,7 +55,8 @@ impl Scan {
         self.wal.next_batch - 1
     }
 
-    /// Returns the data after the last valid batch, which `open` will discard.
+    /// Returns the position and size of the torn or damaged data after the WAL's last valid batch,
+    /// if there is any. `open` will discard that data.
     pub fn torn_tail(&self) -> Option<TornTail> {
         let Segment { path, seed, end, .. } = self.wal.current();
         let bytes = tail::measure(&self.newest.1, *seed, *end as usize) as u64;
@@ -68,7 +69,8 @@ impl Scan {
         self.wal.space().free_bytes >= self.wal.current().length
     }
 
-    /// Makes what was read durable, discards a torn tail, and opens the WAL for appending.
+    /// Opens the scanned WAL for appending. This makes all the scanned batches durable, and
+    /// discards any torn data after the last one.
     pub fn open(self) -> Result<Wal, StorageError> {
         let Scan { mut wal, newest: (header, bytes), reseal } = self;
         // A killed process may have left directory entries that exist only in the page cache.
@@ -165,8 +167,8 @@ fn missing_segment(dir: &Path, sequence: u64) -> StorageError {
     damage(&dir.join(segment_name(sequence)), 0, "a WAL segment", "no such file")
 }
 
-/// Checks that a segment file that is no longer needed belongs to this WAL, since it will be reused
-/// or deleted. Returns its length in bytes.
+/// Checks that an obsolete segment file belongs to this WAL, so that another WAL's file is not
+/// recycled or deleted. Returns the file's length in bytes.
 fn check_unneeded(
     disk: &dyn Disk,
     dir: &Path,
@@ -217,7 +219,8 @@ struct Loaded {
 impl Loaded {
     fn read(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<Loaded, StorageError> {
         let (segment, header) = Segment::open(disk, dir, sequence)?;
-        // `Segment::open` has checked this length against the file's.
+        // This allocation is safe although the length comes from the segment's header:
+        // `Segment::open` has checked that it equals the file's length.
         let mut bytes = vec![0; segment.length as usize];
         segment.file.read_exact_at(&mut bytes, 0)?;
         Ok(Loaded { segment, header, bytes })
@@ -288,8 +291,9 @@ fn replace_with_copy(
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
     file.write_at(&[&bytes[..segment.end as usize]], 0)?;
-    // Zero the rest of the file, which may be a reused one. An interrupted earlier recovery may
-    // have copied more batches of this same segment into it, and those would look valid.
+    // Zero the rest of the file, because it may be a reused spare file. If an earlier recovery was
+    // interrupted while it copied this same segment into that file, batches left over from that
+    // copy would look valid.
     let mut filled = segment.end;
     while filled < segment.length {
         filled += fill(&*file, filled, segment.length)?;
@@ -306,11 +310,11 @@ struct Replay {
     live: LiveCounts,
     segments: VecDeque<Segment>,
     next_batch: u64,
-    /// Offset of the seal (the batch that ends a segment) in the last replayed segment, or `None`
-    /// before the first segment.
+    /// The offset of the final batch (the seal) in the segment that was replayed last. `None` until
+    /// the first segment is replayed.
     previous_end: Option<u64>,
-    /// The batch number of the seal (the batch that ends a segment) in the second newest segment,
-    /// if that seal may not be durable and must be rewritten.
+    /// `Some` if the final batch (the seal) of the second newest segment must be rewritten, because
+    /// it may not be durable. The value is the seal's batch number.
     reseal: Option<u64>,
 }
 
@@ -327,7 +331,7 @@ impl Replay {
         }
     }
 
-    /// Replays a segment that has a successor.
+    /// Replays `loaded`, which is any segment but the newest. `tail` is the newest segment.
     fn replay_older(&mut self, mut loaded: Loaded, tail: &Loaded) -> Result<(), StorageError> {
         self.apply_header(&loaded)?;
         let (seal_at, written) = match self.batches(&mut loaded)? {
@@ -342,9 +346,10 @@ impl Replay {
             }
         };
         self.previous_end = Some(seal_at);
-        // The seal that ends this segment is synced before the next segment gets a batch, so such a
-        // batch proves that the seal is durable. Without one, an earlier process may have left the
-        // seal only in the page cache.
+        // Decide whether this segment's final batch (the seal) is known to be durable. It is synced
+        // before anything is appended to the next segment, so any batch in a later segment proves
+        // that it is. Otherwise the previous process may have left the seal only in the page cache,
+        // and it must be rewritten.
         let begun =
             |tail: &Loaded| tail.batch(tail.segment.start as usize, self.next_batch).is_ok();
         let durable = loaded.segment.sequence + 1 < tail.header.sequence || begun(tail);
@@ -356,9 +361,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns true if a crash interrupted the rotation from `loaded` to the newest segment `tail`.
-    /// In that case `tail` has its final file name but no batch yet, and `loaded` lacks only the
-    /// seal batch that would end it.
+    /// Returns true if a crash interrupted the switch from segment `loaded` to the newest segment
+    /// `tail`. In that case `tail` exists but has no batch yet, and `loaded` is complete except for
+    /// the final batch (the seal) that marks it as finished.
     fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
         segment.sequence + 1 == next.sequence
@@ -396,8 +401,9 @@ impl Replay {
         Ok(tail)
     }
 
-    /// Initializes the state from the first segment's header, or checks a later header against the
-    /// replayed state.
+    /// Processes a segment's header. The first segment's header provides the initial state of every
+    /// group. A later segment's header must match the state that replay has computed up to that
+    /// segment.
     fn apply_header(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
         let header = &loaded.header;
         check_identity(&loaded.segment.path, &header.identity, &self.identity)?;
@@ -421,7 +427,8 @@ impl Replay {
         ))
     }
 
-    /// Applies the valid batches of a segment, up to its seal or the first invalid byte.
+    /// Replays a segment's batches. Stops at the batch that marks the segment as finished (the
+    /// seal), or at the first invalid data.
     fn batches(&mut self, loaded: &mut Loaded) -> Result<End, StorageError> {
         loop {
             let at = loaded.segment.end;
@@ -489,8 +496,9 @@ impl Replay {
             DecodedRecord::DropGroup { group } => {
                 self.groups.remove(&group).ok_or(UNKNOWN)?.clear(live);
             }
-            // The caller handles seals, and `Loaded::oldest_needed` has already used the release
-            // records to find where the WAL starts.
+            // Neither record changes a group's state. The caller handles a seal, which ends the
+            // segment. A release record names the oldest segment still needed, and
+            // `Loaded::oldest_needed` has already read it.
             DecodedRecord::Seal { .. } | DecodedRecord::Release { .. } => {}
             // `ValidBatch::records` does not yield the final commit record.
             DecodedRecord::Commit { .. } => return Err("a commit record inside a batch"),

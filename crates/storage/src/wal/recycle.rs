@@ -21,9 +21,9 @@ const PREPARED_AHEAD: usize = 1;
 
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// Returns `spare-<n>.tmp`, the name of a file that waits to become a segment. Such a file has the
-/// configured segment length, holds zeros or old data, and is preallocated if the file system
-/// supports that.
+/// Returns `spare-<n>.tmp`, the name of a spare file that is ready to become a WAL segment. A spare
+/// file has the configured segment length and holds zeros or old data. Its blocks are preallocated
+/// if the file system supports that.
 fn spare_name(number: u64) -> String {
     format!("spare-{number:016x}.tmp")
 }
@@ -55,13 +55,15 @@ pub(super) struct Spares {
     next_number: u64,
     /// The spare file that is being filled with zeros, and the bytes filled so far.
     preparing: Option<(Arc<dyn File>, u64)>,
-    /// A file that `reserve` has allocated, which the next `take` returns.
+    /// A file that `Spares::reserve` has allocated for the next segment. The next call of
+    /// `Spares::take` returns it.
     reserved: Option<(PathBuf, Arc<dyn File>)>,
 }
 
 impl Spares {
-    /// Classifies the temporary files among `names`, without changing the disk. The directory must
-    /// be synced before any of them is used.
+    /// Finds the spare segment files among `names`, the files in `dir`, and sorts them into usable
+    /// ones and leftovers to delete. Does not change the disk. The caller must sync `dir` before
+    /// any spare is used.
     pub fn discover(
         disk: &dyn Disk,
         dir: &Path,
@@ -100,9 +102,9 @@ impl Spares {
         self.released.push((path, length));
     }
 
-    /// Renames the segments that are no longer needed to spare files, or deletes them if they have
-    /// the wrong length or there are enough spares. Returns false if there was nothing to rename or
-    /// delete.
+    /// Turns the segments that the WAL no longer needs into spare files by renaming them. A segment
+    /// is deleted instead if it does not have the configured length, or if there are enough spares.
+    /// Returns false if there was nothing to rename or delete.
     fn recycle(&mut self, disk: &dyn Disk) -> Result<bool, StorageError> {
         if self.released.is_empty() && self.leftovers.is_empty() {
             return Ok(false);
@@ -135,9 +137,9 @@ impl Spares {
         Ok(())
     }
 
-    /// Returns a file of `length` bytes under a temporary name, for use as the next segment. It
-    /// does not wait for a spare file to be completely filled with zeros, because a batch is
-    /// waiting and the zeros only make later syncs slightly faster.
+    /// Returns a file of `length` bytes under a temporary name, for use as the next segment. The
+    /// file may be only partly filled with zeros. Finishing that would delay the batch that needs
+    /// the segment, and the zeros only make later syncs slightly faster.
     pub fn take(
         &mut self,
         disk: &dyn Disk,
@@ -154,22 +156,22 @@ impl Spares {
         }
     }
 
-    /// Ensures that the next `take` of `length` bytes needs no more disk space. Returns false if
-    /// the disk is too full.
+    /// Reserves disk space for a next segment of `length` bytes, so that the next call of `take`
+    /// cannot run out of space. Returns false if the disk is too full.
     pub fn reserve(&mut self, disk: &dyn Disk, length: u64) -> Result<bool, StorageError> {
         self.recycle(disk)?;
         if length == self.options.segment_bytes && self.bytes() > 0 {
             return Ok(true);
         }
-        // Check the free space first, because a failing fallocate fills the disk until the file is
-        // removed.
+        // Check the free space first. A fallocate that fails keeps the blocks that it got, so the
+        // disk would be full until the file is removed.
         let free = disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         if free.saturating_add(self.bytes()) < length {
             return Ok(false);
         }
         if free < length {
-            // The batch needs a larger segment than the spare files provide. Delete them to free
-            // disk space for that segment.
+            // The spare files do not have the length that this segment needs, and the disk has too
+            // little space for a new file. Delete the spares to free space.
             self.abandon(disk)?;
             self.shed(disk, 0)?;
         }
@@ -213,8 +215,8 @@ impl Spares {
 
     /// Returns a spare or new file of `length` bytes, with arbitrary contents and a temporary name.
     ///
-    /// Unlike `take`, this never recycles an old segment. Recovery calls it at a time when the
-    /// record that marks that segment as unneeded may not be durable yet.
+    /// Unlike `take`, this never recycles an old segment, so recovery can use it. During recovery,
+    /// the record that marks an old segment as unneeded may not be durable yet.
     pub fn spare_or_new(
         &mut self,
         disk: &dyn Disk,
@@ -230,7 +232,8 @@ impl Spares {
             return Ok((path, file));
         }
         if disk.free_bytes(&self.dir).is_ok_and(|free| free < length) {
-            // The spare files have the wrong length to be used, but deleting them frees disk space.
+            // No spare file has the required length, and the disk has too little space for a new
+            // file. Delete the spares to free space.
             self.shed(disk, 0)?;
         }
         self.create(disk, length)
@@ -295,15 +298,16 @@ pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, Sto
 }
 
 impl Wal {
-    /// Performs one short step of maintenance, for use when there is nothing to write. A step
-    /// recycles segments that are no longer needed, copies still needed entries out of old
-    /// segments, or fills a spare file with zeros for use as the next segment.
+    /// Performs one short step of WAL maintenance. Call it when there is nothing to write. A step
+    /// does one of three things: it recycles segments that are no longer needed, copies entries
+    /// that are still needed out of an old segment, or prepares a spare file for the next segment
+    /// by filling it with zeros.
     ///
     /// Returns true if it did any work, in which case the caller should call it again. Skipping
     /// maintenance only makes each sync slightly slower.
     ///
-    /// If the disk is too full for a spare file, the error is returned but the WAL stays usable,
-    /// because no segment in use was touched and the current one is already allocated.
+    /// If the disk is too full for a spare file, the error is returned but the WAL stays usable: no
+    /// segment in use was touched, and the current segment's space is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
         if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_maintenance)? {

@@ -21,10 +21,11 @@ pub const FORMAT: u32 = 1;
 pub(super) const HEADER_FIXED_BYTES: usize = 88;
 /// Size of one group's row in the header's table.
 const GROUP_ROW_BYTES: usize = 56;
-/// Maximum size of a segment, because the index stores offsets in 32 bits.
+/// Maximum size of a segment in bytes. An `EntryLocation` has only 32 bits for an offset within a
+/// segment.
 pub(super) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
-/// Limit on sequence numbers. No WAL reaches 2^48 segments of 16 MiB, so a higher number means
-/// corruption, and incrementing a lower one cannot overflow.
+/// Upper limit for a segment's sequence number, so that incrementing the number cannot overflow. No
+/// real WAL gets near it, so a higher number means corruption.
 const SEQUENCE_MAX: u64 = 1 << 48;
 const BATCH_NUMBER_MAX: u64 = 1 << 60;
 
@@ -61,7 +62,8 @@ pub(super) struct Header {
     pub length: u64,
     /// The oldest segment that was still needed when this one was created.
     pub oldest: u64,
-    /// Offset of the seal batch that ends the previous segment, or 0 if this is the first segment.
+    /// The offset, in the previous segment, of the final batch (the seal) that marks that segment
+    /// as finished. 0 if this is the WAL's first segment.
     pub previous_end: u64,
     /// The number of the first batch in this segment.
     pub first_batch: u64,
@@ -138,8 +140,8 @@ impl Header {
                 format!("{rows} groups"),
             ));
         }
-        // `rows` comes from the file, but the check above keeps this allocation within the file's
-        // length.
+        // The group count `rows` comes from the file and may be corrupt. The check above keeps this
+        // allocation no larger than the file.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
         file.read_exact_at(&mut bytes[HEADER_FIXED_BYTES..], HEADER_FIXED_BYTES as u64)?;
         let crc = header_checksum(&bytes);
@@ -251,7 +253,8 @@ pub(super) struct Segment {
     pub length: u64,
     /// Offset of the first batch.
     pub start: u64,
-    /// Offset of the end of the last batch, where the next batch or the seal is written.
+    /// Offset of the end of the segment's last batch, which is where the next batch will be
+    /// written.
     pub end: u64,
 }
 

@@ -1,5 +1,6 @@
-//! Handling of a nearly full disk. Each segment is fully allocated before use, so only a rotation
-//! needs more space. If there is none, the batch is not written and the WAL stays usable.
+//! Handling of a nearly full disk. Each segment's disk space is allocated before the segment is
+//! used, so a write needs more space only when it must start a new segment. If that space is not
+//! available, the batch is not written and the WAL stays usable.
 
 use super::batch::SEAL_BATCH_BYTES;
 use super::writer::segment_length;
@@ -17,7 +18,8 @@ pub struct WalSpace {
 }
 
 impl Default for WalSpace {
-    /// Returns unlimited space, so that no write is refused before the first measurement.
+    /// Returns unlimited space. Callers use this until they have measured the space with
+    /// `Wal::space`, so that they refuse no write before that.
     fn default() -> WalSpace {
         WalSpace { free_bytes: u64::MAX, writable_bytes: u64::MAX }
     }
@@ -42,8 +44,8 @@ impl Wal {
             if records.is_empty() || wal.write_if_space(records)? {
                 return Ok(true);
             }
-            // A maintenance batch may mark an old segment as unneeded, which frees space for a
-            // second attempt.
+            // The disk is too full for the batch. Maintenance may release an old segment whose
+            // space can be reused, so run it and try once more.
             Ok(wal.write_maintenance()? && wal.write_if_space(records)?)
         })
     }

@@ -1,8 +1,8 @@
-//! Measures the torn tail after the last valid batch of the newest segment, so that startup can
-//! report what it discards.
+//! Measures the torn tail of the WAL, so that startup can report how much data it discards.
 //!
-//! That batch can be followed by zeros, by stale records of a recycled segment, or by the remains
-//! of a batch that was torn by a crash or damaged later. Only such remains count as a tail.
+//! The last valid batch of the newest segment can be followed by zeros, by stale records from the
+//! file's previous use as another segment, or by the remains of a batch that was torn by a crash or
+//! damaged later. Only the last of these counts as a torn tail.
 
 use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, batch_seed, head_at};
 use super::record::{Kind, RawRecord};
@@ -10,12 +10,12 @@ use quorate_raft::types::variants::Numbered as _;
 use std::fmt;
 use std::path::PathBuf;
 
-/// Data after the last valid batch is a torn batch if it contains no batch head and is longer than
-/// this many bytes.
+/// Maximum length in bytes of data that is assumed to be stale when it follows the last valid batch
+/// and contains no batch head. Longer data without a head counts as a torn batch.
 ///
-/// Shorter data without a head may instead be left over from a recycled segment's earlier uses.
-/// Each use ended with a 72-byte seal batch, so such leftovers consist only of the ends of a few
-/// seal batches.
+/// A recycled segment file holds stale data from its earlier uses. Each use ended with a 72-byte
+/// seal batch, which has a head. Stale data without any head therefore consists only of the ends of
+/// a few seal batches, and is short.
 const HEADLESS_STALE_BYTES_MAX: usize = 512;
 
 /// Bytes at the end of the WAL that belong to no valid batch. Opening the WAL discards them.
@@ -48,9 +48,9 @@ pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     if !has_heads && written.len() > HEADLESS_STALE_BYTES_MAX {
         return written.len().next_multiple_of(ALIGN).min(rest.len());
     }
-    // The torn batch's head may be lost, so search for its commit record. That record's checksum is
-    // seeded with the batch's position, so it cannot be confused with one left over from an earlier
-    // use of the file.
+    // The head at the start of the torn batch may be lost, so search for the commit record at its
+    // end. That record's checksum is seeded with the batch's position, so a stale commit record
+    // from an earlier use of the file does not match.
     let seed = batch_seed(segment_seed, end);
     let is_commit = |at: &usize| {
         rest.get(at + 8) == Some(&Kind::Commit.number())

@@ -70,8 +70,8 @@ pub(super) fn create(
     })
 }
 
-/// Returns the length for a new segment: the configured size, or more if its header, a first batch
-/// of `need` bytes and a seal require it.
+/// Returns the length in bytes for a new segment. It is the configured size, unless more is needed
+/// to hold the header, a first batch of `need` bytes, and the seal batch that ends every segment.
 pub(super) fn segment_length(options: WalOptions, groups: usize, need: u64) -> u64 {
     let least = Header::bytes_for(groups) + need + SEAL_BATCH_BYTES;
     options.segment_bytes.max(least)
@@ -139,8 +139,9 @@ impl Wal {
         Ok(())
     }
 
-    /// Writes `records` in one batch, together with any due maintenance: a record that releases old
-    /// segments, and one chunk of entries copied forward from the oldest segment.
+    /// Writes `records` in one batch. If maintenance is due, the batch also gets a record that
+    /// marks old segments as no longer needed, and some entries that are copied out of the oldest
+    /// segment.
     pub(super) fn write_with_maintenance(
         &mut self,
         records: &[Record],
@@ -159,8 +160,9 @@ impl Wal {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
-            // There is no space for the entries copied from the oldest segment, so they were left
-            // out of the batch. The copy job counts them as done, so it must start over.
+            // The batch did not fit together with the entries to be copied from the oldest segment,
+            // so retry without them. `self.copying` already counts those entries as copied, so
+            // discard it and let copying start over later.
             self.copying = None;
             if records.is_empty() {
                 return Ok(false);
@@ -210,7 +212,8 @@ impl Wal {
         Ok(())
     }
 
-    /// Seals the current segment and starts the next one, with space for a batch of `need` bytes.
+    /// Ends the current segment with its final batch (the seal), and starts a new segment that has
+    /// space for a batch of `need` bytes.
     fn rotate(&mut self, need: u64) -> Result<(), StorageError> {
         self.try_sync()?;
         self.recycle_released()?;
@@ -354,6 +357,7 @@ fn expect_valid(group: GroupId, change: Result<(), &'static str>) {
     }
 }
 
-// The largest batch and a segment header for a million groups must fit in one segment.
+// A segment must be able to hold the largest batch plus its header. 64 MiB is enough for a header
+// with a million groups.
 const _: () = assert!(BATCH_BYTES_MAX + (64 << 20) < SEGMENT_BYTES_MAX);
 const _: () = assert!((ENTRY_DATA_BYTES_MAX as u64) < BATCH_BYTES_MAX);

@@ -191,8 +191,8 @@ fn damage_is_seen_and_never_served() {
                 }
                 Err(error) => panic!("{error}"),
             }
-            // `verify` must report damage if and only if the page is in use, even if reading the
-            // trees never touches that page.
+            // `verify` must report the damage if and only if the damaged page is in use. That
+            // includes pages that reading the trees never touches.
             if let Ok(store) = try_open(&hurt, Shape::TINY)
                 && page >= 2
             {
@@ -325,8 +325,8 @@ fn stays_whole(seed: u64) {
     }
 }
 
-/// A sync fails and the store is reopened with the page cache intact. The state that it opens at
-/// must also survive a power failure.
+/// After a failed sync, the store is reopened while the OS page cache still holds the unsynced
+/// writes. Whatever state the store then shows must survive a power failure.
 #[test]
 fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
     let mut markers_seen = 0;
@@ -336,7 +336,8 @@ fn what_a_failed_sync_left_in_the_cache_is_not_built_on() {
             drop(create(&disk, Shape::TINY));
             let mut states = vec![Model::new()];
             if of_open {
-                // Kill the process at some operation, and fail the sync of the next start.
+                // Kill the process during a disk operation. Then reopen the store, and make the
+                // sync in `open` fail.
                 disk.set_crash_after(nth * 3);
                 let _ = rounds(&disk, &mut states);
                 disk.clear_crash_after();

@@ -9,7 +9,8 @@ enum Op {
     Put(u8, usize, bool),
     Remove(usize),
     Live(usize, bool),
-    /// A reader holds a slice of a value during the following operations.
+    /// Takes a slice of a value and keeps it, as a reader would, while later operations edit the
+    /// node.
     Hold(usize),
 }
 

@@ -110,7 +110,7 @@ fn run(ops: Vec<Op>, shape: Shape) {
                     found.push(key.to_vec());
                 }
                 assert_eq!(found, expected);
-                // Then go back over the same entries.
+                // Reverse the cursor's direction, and expect the same entries in reverse order.
                 expected.reverse();
                 let mut back = Vec::new();
                 for _ in 0..expected.len() {
@@ -164,7 +164,8 @@ fn run(ops: Vec<Op>, shape: Shape) {
                 model = durable.clone();
             }
         }
-        // Unwritten nodes count toward the pages in use like written ones.
+        // `in_use_bytes` must count all of the tree's nodes, including those that no checkpoint has
+        // written yet.
         let in_use = store.sizes().in_use_bytes as i64 / PAGE_BYTES as i64;
         assert_eq!(in_use - other, pages(&store, &tree));
         assert_eq!(tree.len(), model.len() as u64);

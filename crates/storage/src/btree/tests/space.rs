@@ -379,8 +379,8 @@ fn a_checkpoint_writes_only_what_changed() {
     };
     assert_eq!(written(&mut tree), PAGE_BYTES as u64, "nothing but a meta");
     tree.put(&number(77), vec![2; 100].into(), true).unwrap();
-    // Expect the leaf (two pages), the inner nodes, the catalogue, the free-space map, its index
-    // and the meta page.
+    // The checkpoint should write only the changed leaf (two pages), its ancestors, the catalogue,
+    // one chunk of the free-space map, the map's index and the meta page.
     let bytes = written(&mut tree);
     assert!(bytes <= 9 * PAGE_BYTES as u64, "{bytes}");
     // Removing a missing key changes nothing.
@@ -419,7 +419,7 @@ fn leaves_that_were_thinned_out_are_filled_again() {
     }
     checkpoint(&store, &mut [&mut tree]);
     let full = store.sizes().in_use_bytes;
-    // Like a compaction, remove some entries from every leaf, one range at a time.
+    // Imitate an MVCC compaction: remove some entries from every leaf, one key range at a time.
     let gone: Vec<u64> = (0..KEYS).filter(|n| n % 4 == 1).collect();
     for stretch in gone.chunks(100) {
         stretch.iter().for_each(|n| assert!(tree.remove(&number(*n)).unwrap().is_some()));

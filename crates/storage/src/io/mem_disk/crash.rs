@@ -1,9 +1,10 @@
 //! Computes the contents of a `MemDisk` after a power failure.
 //!
 //! Each sector ends up with one of the versions it has had since the last sync, or torn between two
-//! consecutive versions. A sector never holds a later write without the earlier ones, because the
-//! page cache did not either. Sectors are independent of each other, of the file's length, and of
-//! the directories. Of the changes to a file's length, a prefix survives, as with a journal.
+//! consecutive versions. It never holds a later write without the earlier writes to that sector,
+//! because the page cache never held such a version. Sectors are independent of each other, of the
+//! file's length, and of the directories. Changes to a file's length survive in order up to some
+//! point, as on a journaling file system.
 
 use super::image::Image;
 use super::{DirChange, DirOp, Inode, Pending, State};
@@ -52,8 +53,9 @@ impl CrashMode {
 pub struct CrashPlan {
     /// Which changes survive.
     pub mode: CrashMode,
-    /// Whether the first lost write to a sector may be torn. A torn write leaves a prefix or suffix
-    /// of the new bytes, or garbage in their place, but never affects other bytes.
+    /// Whether writes may be torn. For each sector, only the oldest write that does not survive can
+    /// be torn. A torn write leaves a prefix or suffix of its bytes, or garbage in their place, and
+    /// never affects other bytes.
     pub torn: bool,
 }
 
@@ -80,17 +82,19 @@ impl Lost {
 /// Decides which changes survive one crash, and counts the lost ones.
 struct Survival<'a> {
     plan: CrashPlan,
-    /// The point in the order of writes that separates kept from lost changes, for the crash modes
-    /// `Prefix`, `Reverse` and `LastOnly`. It is a change's sequence number and a count of sectors
-    /// into that change, so it can lie inside a write.
+    /// The point in time that separates the changes that survive from those that are lost. Only the
+    /// crash modes `Prefix`, `Reverse` and `LastOnly` use it. The pair is a change's sequence
+    /// number and a sector offset within that change, so the point can lie in the middle of a
+    /// write.
     cut: (u64, u64),
     prng: &'a mut Prng,
     lost: Lost,
 }
 
 impl Survival<'_> {
-    /// Returns how many of the unsynced writes to one sector survive, counted from the oldest. Each
-    /// item of `versions` is a write's sequence number and the sector's position within that write.
+    /// Returns the number `n` such that the oldest `n` unsynced writes to one sector survive.
+    /// `versions` lists those writes, each as its sequence number and the position of this sector
+    /// among the sectors that it wrote.
     fn versions(&mut self, versions: &[(u64, u64)]) -> usize {
         let all = versions.len();
         match self.plan.mode {
@@ -100,7 +104,8 @@ impl Survival<'_> {
             CrashMode::Reverse | CrashMode::LastOnly => {
                 if versions.last().is_some_and(|v| *v >= self.cut) { all } else { 0 }
             }
-            // Keeping all versions or none is more likely than keeping only some.
+            // Usually keep all of the sector's unsynced writes or none. One time in four, keep a
+            // random number of them.
             CrashMode::Random => match self.prng.below(4) {
                 0 => self.prng.below(all as u64 + 1) as usize,
                 1 => 0,
@@ -143,9 +148,9 @@ pub fn crash(state: &mut State, plan: CrashPlan) {
     state.names = state.durable_names.clone();
 }
 
-/// Chooses the point that separates kept from lost changes, for the crash modes `Prefix`, `Reverse`
-/// and `LastOnly`. For `LastOnly` it precedes the last change, and otherwise it lies at a random
-/// pending change.
+/// Chooses the point in time that separates the changes that survive from those that are lost, for
+/// the crash modes `Prefix`, `Reverse` and `LastOnly`. For `LastOnly`, the point is just before the
+/// last unsynced change. For the other two, it is at a random unsynced change.
 fn choose_cut(state: &State, mode: CrashMode, prng: &mut Prng) -> (u64, u64) {
     let mut seqs: Vec<(u64, u64)> = Vec::new();
     for inode in state.inodes.values() {
@@ -193,8 +198,9 @@ fn sectors(offset: u64, data: &[u8]) -> impl Iterator<Item = (u64, u64, &[u8])> 
 fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     let pending = std::mem::take(&mut inode.pending);
     if pending.is_empty() {
-        // Even without pending changes, reads may return data that a failed sync never wrote. The
-        // crash loses that data too.
+        // Reset the file although it has no pending changes. A failed sync drops changes from the
+        // pending list without writing them, yet reads still show them. The crash must lose those
+        // too.
         inode.live = inode.durable.clone();
         return;
     }
@@ -212,8 +218,8 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
     }
     let lengths_kept = survival.lengths(&length_seqs);
     survival.lost.lengths += (length_seqs.len() - lengths_kept) as u64;
-    // For each sector: how many more of its unsynced writes to apply, and whether the write after
-    // those is torn.
+    // Maps each sector to the number of its unsynced writes that survive and are still to be
+    // applied, and to whether the first write that does not survive is torn.
     let mut fate: BTreeMap<u64, (usize, bool)> = BTreeMap::new();
     for (sector, versions) in &versions {
         let kept = survival.versions(versions);
@@ -233,8 +239,9 @@ fn crash_file(inode: &mut Inode, survival: &mut Survival<'_>) {
             Pending::Length { len, .. } => {
                 lengths_seen += 1;
                 if lengths_seen <= lengths_kept {
-                    // The final length is set below. Apply only truncations here, because they zero
-                    // the bytes beyond the new length.
+                    // Apply a length change to `image` now only if it is a truncation, because that
+                    // must erase the bytes beyond the new length. The file's final length is set
+                    // after the loop.
                     if len < length {
                         image.set_len(len);
                     }
@@ -304,7 +311,8 @@ pub fn apply_name(names: &mut BTreeMap<PathBuf, u64>, change: &DirChange) {
             names.remove(path);
         }
         DirChange::Rename { from, to, inode } => {
-            // If an earlier change was lost, `from` may name another file, which must stay.
+            // Remove the old name only if it still refers to the renamed file. If the crash lost an
+            // earlier directory change, it may refer to another file.
             if names.get(from) == Some(inode) {
                 names.remove(from);
             }

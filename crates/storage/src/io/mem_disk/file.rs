@@ -160,7 +160,8 @@ impl File for MemFile {
             other => other,
         };
         if let Some(kind) = fault {
-            // Some leading sectors may have been written before the error, if the disk has space.
+            // Simulate a partial write: a random number of leading sectors is written before the
+            // error, unless the disk has no space for the write.
             let sectors = data.len() / SECTOR_BYTES;
             let written = state.prng.below(sectors as u64 + 1) as usize * SECTOR_BYTES;
             let fits = state.has_space(growth);

@@ -5,8 +5,8 @@
 
 use std::sync::Arc;
 
-/// The unit of sharing. It is also the unit of a real kernel's writeback, which matters when
-/// `MemDisk` simulates a failed sync.
+/// Size of the pages that copies of a file share. It equals the size in which a real kernel writes
+/// back dirty data, so that `MemDisk` can simulate a failed sync page by page.
 pub const PAGE_BYTES: usize = 4096;
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 

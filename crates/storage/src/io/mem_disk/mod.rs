@@ -200,8 +200,8 @@ struct State {
     dir_ops: Vec<DirOp>,
     dirs: BTreeSet<PathBuf>,
     locks: BTreeSet<PathBuf>,
-    /// The sequence number of the latest change. It orders the changes of all files, so that a
-    /// crash can keep those before or after some point.
+    /// The sequence number of the latest change to any file or directory. These numbers put all
+    /// changes in one order, so that a crash can keep only those before, or after, a chosen point.
     next_seq: u64,
     /// Counts crashes and process kills. Handles from an earlier generation are invalid.
     generation: u64,
@@ -209,8 +209,9 @@ struct State {
     ops: Ops,
     /// Mutating operations left until the power fails. `Some(0)` means that the power is off.
     power_left: Option<u64>,
-    /// The power failure scheduled by `set_crash_at`: the labels (see `watch`) of two consecutive
-    /// operations, and how many more times that pair must occur before the power fails.
+    /// The power failure scheduled by `set_crash_at`, as `(first, second, count)`. The power fails
+    /// on the `count`th time from now that an operation labelled `second` directly follows one
+    /// labelled `first`. `watch` assigns the labels.
     power_at: Option<(Option<u8>, u8, u64)>,
     capacity: Option<u64>,
     /// What the last power failure lost.
@@ -407,7 +408,8 @@ impl MemDisk {
     /// become invalid.
     pub fn crash(&self) {
         let mut state = self.state();
-        // Favour the most random modes, because they find the most bugs.
+        // Pick `Random`, `Prefix` and `Reverse` more often than the other crash modes, because they
+        // find the most bugs.
         let mode = match state.prng.below(12) {
             0..4 => CrashMode::Random,
             4..6 => CrashMode::Prefix,
@@ -417,8 +419,8 @@ impl MemDisk {
         state.crash(CrashPlan { mode, torn: true });
     }
 
-    /// Replaces the seed of future random choices, so that removing one crash from a run does not
-    /// change the later crashes.
+    /// Reseeds the disk's random choices. If this is done before each simulated crash, removing one
+    /// crash from a test does not change the outcome of the later ones.
     pub fn reseed(&self, seed: u64) {
         self.state().prng = Prng::stream(seed, "mem disk");
     }
@@ -483,9 +485,10 @@ impl MemDisk {
         self.state().power_left = Some(nth);
     }
 
-    /// Makes the power fail during the `nth` operation labelled `second` that directly follows one
-    /// labelled `first` (`watch` assigns the labels). If `first` is `None`, an operation labelled
-    /// `second` counts only if it is the first since `watched` was last called.
+    /// Schedules a power failure by the labels that `watch` assigns to operations. The power fails
+    /// during an operation labelled `second` that directly follows one labelled `first`, the `nth`
+    /// time that this happens. If `first` is `None`, the operation must instead be the first one
+    /// since the last call of `watched`.
     pub fn set_crash_at(&self, first: Option<u8>, second: u8, nth: u64) {
         assert!(nth > 0, "the first operation to fail is number 1");
         self.state().power_at = Some((first, second, nth));
@@ -566,7 +569,8 @@ impl MemDisk {
     /// Returns whether a crash may lose anything: file contents, a length or a name.
     pub fn has_unsynced_changes(&self) -> bool {
         let state = self.state();
-        // Ignore the unsynced creation of a lock file, since losing it does no harm.
+        // A directory change counts unless it is the creation of a lock file, which does no harm if
+        // it is lost.
         let means = |op: &DirOp| match &op.change {
             DirChange::Link { path, .. } => !state.locks.contains(path),
             _ => true,

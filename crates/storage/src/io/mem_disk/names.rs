@@ -127,8 +127,9 @@ impl Disk for MemDisk {
         if !self.list(dir)?.is_empty() {
             return Err(StorageError::io("rmdir", dir, io::ErrorKind::DirectoryNotEmpty.into()));
         }
-        // Removing a directory is durable immediately, so sync it first. Otherwise a crash could
-        // bring back a deleted file inside it.
+        // `MemDisk` makes the removal of a directory durable immediately, so first make the
+        // removals of its files durable too. Otherwise a crash could bring back a file whose
+        // directory is gone.
         self.sync_dir(dir)?;
         self.state().dirs.remove(&normal(dir));
         Ok(())
@@ -145,8 +146,8 @@ impl Disk for MemDisk {
         if let Some(kind) = state.fault(FaultOp::SyncDir, &name) {
             return Err(StorageError::io("sync directory", dir, kind.error()));
         }
-        // If the power fails during the sync, the changes stay pending and the crash decides which
-        // survive.
+        // Return here if the power fails during this sync. The directory's changes then stay
+        // unsynced, and the crash decides which of them survive.
         permit.answer("sync directory", dir)?;
         for op in std::mem::take(&mut state.dir_ops) {
             if op.is_in(&name) {

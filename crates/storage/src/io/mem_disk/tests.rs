@@ -71,8 +71,8 @@ fn apply(file: &dyn File, op: &Op) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(150))]
 
-    /// Reads see what was written. `CrashMode::All` keeps every write, `CrashMode::None` only the
-    /// synced ones, and no mode loses synced data.
+    /// A file reads back what was written to it. After a crash, `CrashMode::All` keeps every write
+    /// and `CrashMode::None` keeps only the synced ones. No crash mode loses synced data.
     #[test]
     fn a_file_is_a_vector(ops in vec(op(), 0..25), seed in any::<u64>()) {
         let disk = MemDisk::new(seed);

@@ -7,7 +7,8 @@ use crate::io::mem_disk::{CrashMode, CrashPlan, Fault, FaultKind, FaultOp};
 use crate::types::StorageError;
 use quorate_raft::types::prng::Prng;
 
-/// The two WAL states that recovery may find after a crash: without or with the unsynced batch.
+/// The model of one test run. It holds the two states that recovery may find after a crash: without
+/// the last, unsynced batch and with it.
 struct Run {
     /// The state after the last synced batch.
     synced: Model,
@@ -41,8 +42,8 @@ fn work(wal: &mut Wal, run: &mut Run, prng: &mut Prng, mix: Mix, steps: u64) -> 
     true
 }
 
-/// Opens the WAL after a crash, checks that it holds `run.synced` or `run.written`, and sets both
-/// to the state that it holds.
+/// Opens the WAL after a crash, and checks that its contents match one of the two models,
+/// `run.synced` or `run.written`. Then sets both models to the one that matched.
 fn recover(disk: &MemDisk, options: WalOptions, run: &mut Run, what: &str) -> Wal {
     let (wal, logs) =
         Wal::open(Arc::new(disk.clone()), dir(), options).unwrap_or_else(|e| panic!("{what}: {e}"));
@@ -75,8 +76,8 @@ fn crash_at(seed: u64, crash_after: u64, options: WalOptions, mix: Mix) -> bool 
     // A second crash, which may hit recovery itself.
     disk.set_crash_after(prng.between(1, 12));
     if let Ok((mut wal, _)) = Wal::open(Arc::new(disk.clone()), dir(), options) {
-        // Recovery finished before the second crash. Take the recovered state as the new model, and
-        // keep writing until the crash.
+        // The WAL opened before the second power failure. Take the recovered state as the new
+        // model, and keep writing until the power fails.
         let found = Run { synced: found(&wal, &run), written: Model::default() };
         run = Run { written: found.synced.clone(), synced: found.synced };
         work(&mut wal, &mut run, &mut prng, mix, 20);
@@ -126,8 +127,8 @@ fn a_crash_at_any_operation_with_large_batches_and_without_spares() {
     }
 }
 
-/// Runs a workload and kills the process in disk operation number `op`, keeping the page cache.
-/// Returns `None` if the workload ends first.
+/// Runs a random workload, and kills the process during disk operation number `op`. Unsynced writes
+/// stay in the simulated page cache. Returns `None` if the workload ends before that operation.
 fn killed_in(op: u64, seed: u64, options: WalOptions, mix: Mix) -> Option<(MemDisk, Run, Prng)> {
     let disk = MemDisk::new(op);
     let mut prng = Prng::stream(seed, "wal kill");
@@ -199,8 +200,8 @@ fn a_torn_batch_is_dropped_and_its_remains_never_replay() {
         let mix = Mix { groups: 2, data_bytes_max: 900, trims: 0 };
         for _ in 0..4 {
             work(&mut wal, &mut run, &mut prng, mix, 2);
-            // Crash before the sync. If this batch is lost, the next one has the same batch number
-            // and usually another size.
+            // Write a batch and crash before it is synced. If the batch is lost, the next batch
+            // overwrites its remains, with the same batch number and usually a different size.
             let batch = random_batch(&mut prng, mix, &run.synced);
             run.written.apply(&batch);
             wal.write(&batch).unwrap();
@@ -218,8 +219,8 @@ fn old_bytes_of_a_recycled_segment_never_replay() {
     let mut model = Model::default();
     let mut recycled = 0;
     for round in 0..60 {
-        // All batches have the same size, so a stale batch in a recycled segment starts exactly
-        // where recovery looks for the next new batch.
+        // Give all batches the same size. In a recycled segment, a stale batch from the file's
+        // previous use then starts exactly where recovery looks for the next batch.
         let index = round + 1;
         let mut records = vec![append(1, vec![entry(1, index, vec![round as u8; 200])])];
         if round > 0 {
@@ -304,8 +305,9 @@ fn what_a_failed_sync_left_in_the_cache_is_not_relied_on() {
     assert_eq!(after, logs, "what was found once is found again");
 }
 
-/// A process is killed, the next start fails with a disk error, and a third start recovers what
-/// both left in the page cache. That state must survive a power failure.
+/// The process is killed, and its restart fails with a disk error. A second restart then recovers
+/// the WAL, including what the first two processes left in the page cache. That state must survive
+/// a power failure.
 #[test]
 fn what_a_start_finds_behind_a_failed_start_survives_a_power_failure() {
     let options = WalOptions { segment_bytes: 900, spare_segments: 1 };

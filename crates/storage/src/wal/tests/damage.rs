@@ -6,8 +6,8 @@ use super::*;
 use crate::types::StorageError;
 use std::path::PathBuf;
 
-/// Returns a disk with a WAL of several live segments, and the models before and after its last
-/// batch.
+/// Returns a disk whose WAL spans several segments, and models of the WAL's contents before and
+/// after its last batch.
 fn several_segments() -> (MemDisk, Model, Model) {
     let disk = MemDisk::new(1);
     let mut wal = create(&disk, tiny());
@@ -99,7 +99,8 @@ fn damage_before_a_later_batch_is_refused_where_it_is() {
         assert_eq!(path, segment(1));
         assert!((ends[batch]..ends[batch + 1]).contains(&offset), "{offset} of {ends:?}");
     }
-    // A later batch that is itself torn still proves that the one before it was durable.
+    // Damage the last two batches. The last batch was begun only after the one before it was
+    // durable, so the earlier damage must be reported as corruption and not as a torn tail.
     let copy = disk.fork();
     copy.flip_bit(segment(1), (ends[1] + 300) * 8);
     copy.flip_bit(segment(1), (ends[2] + 300) * 8);
@@ -135,13 +136,13 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
     let copy = disk.fork();
     copy.flip_bit(segment(1), (seal + 30) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // Damage the next segment's first batch too, but not its head. The head still proves that the
-    // seal was durable, so the damaged seal is reported.
+    // Also damage the first batch of segment 2, but leave its head intact. That head proves that
+    // the final batch (the seal) of segment 1 was durable, so the damaged seal is still reported.
     let start = Wal::open(Arc::new(disk.fork()), dir(), tiny()).unwrap().0.segments[1].start;
     copy.flip_bit(segment(2), (start + 60) * 8);
     assert_eq!(corrupt(&copy).0, segment(1));
-    // With the head of that first batch damaged too, the WAL looks as if a crash had interrupted
-    // the rotation, so it opens.
+    // Now damage the head of segment 2's first batch too. The WAL then looks as if a crash had
+    // interrupted the switch to segment 2, so it opens.
     copy.flip_bit(segment(2), start * 8);
     let (wal, logs) = Wal::open(Arc::new(copy.clone()), dir(), tiny()).unwrap();
     assert_eq!(logs[&group(1)].last.0 as usize, logs[&group(1)].tail.len());
@@ -152,8 +153,9 @@ fn a_lost_seal_is_damage_once_the_next_segment_is_in_use() {
 #[test]
 fn a_header_must_continue_the_segment_before() {
     let (disk, ..) = several_segments();
-    // Offsets of these header fields: previous end, first batch, and the first group's term, vote,
-    // commit, start, start term and last.
+    // Change each of these segment header fields in turn, given by byte offset: `previous_end`,
+    // `first_batch`, and the first group's term, vote, commit index, start index, start term and
+    // last index.
     for word in [64, 72, 96, 104, 112, 120, 128, 136] {
         let copy = disk.fork();
         let mut bytes = disk.contents(segment(2)).unwrap();

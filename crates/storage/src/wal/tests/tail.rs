@@ -7,8 +7,9 @@ fn torn_tail(disk: &MemDisk) -> Option<TornTail> {
     Wal::scan(Arc::new(disk.clone()), dir(), tiny()).unwrap().0.torn_tail()
 }
 
-/// A damaged last batch is reported as a torn tail, and stale records in a recycled segment are
-/// not. The test trims the log as it grows, so that most batches go into recycled segments.
+/// A damaged last batch must be reported as a torn tail, but stale records from a recycled
+/// segment's previous use must not. The test keeps trimming the Raft log, so that most batches go
+/// into recycled segments.
 #[test]
 fn a_damaged_last_batch_is_measured_and_stale_records_are_not() {
     let disk = MemDisk::new(1);
