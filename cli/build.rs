@@ -1,4 +1,5 @@
-//! Finds the compiler version and the commit that `quorate --version` prints.
+//! Build script. Compiles mimalloc, and finds the compiler version and the git commit for `quorate
+//! --version`.
 
 #![allow(clippy::disallowed_methods, reason = "a build script reads real files")]
 
@@ -22,8 +23,9 @@ const SOURCES: [&str; 11] = [
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    // Enable debug assertions in this crate directly. The profile's `debug-assertions` setting
-    // would also compile in the standard library's checks of its own unsafe code.
+    // In debug builds, enable debug assertions with a `cfg` flag instead of the profile's
+    // `debug-assertions` setting. That setting would also compile in the standard library's checks
+    // of its own unsafe code.
     if env::var("PROFILE")? == "debug" {
         println!("cargo:rustc-cfg=debug_assertions");
     }
@@ -40,8 +42,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         // Test builds (feature `inside`) omit the commit. Otherwise every `git commit` would
         // recompile the tests and the simulator.
         _ if env::var_os("CARGO_FEATURE_INSIDE").is_some() => Some("unknown (test build)".into()),
-        // Only a packaged crate has this file. Any enclosing git repository belongs to another
-        // project.
+        // `Cargo.toml.orig` exists only in a crate that `cargo package` produced. Do not ask git in
+        // that case, because any enclosing repository belongs to another project.
         _ if package.join("Cargo.toml.orig").exists() => packaged_commit(&package),
         _ => package.parent().and_then(checked_out_commit),
     };
@@ -67,8 +69,8 @@ fn checked_out_commit(root: &Path) -> Option<String> {
         return commit_without_git(&git_dir);
     };
     let branch = git(root, &["symbolic-ref", "HEAD"]);
-    // Watch the reflog too. A branch in `packed-refs` has no ref file to watch, but a commit on it
-    // still changes the reflog.
+    // Also watch the reflog (`logs/HEAD`), which changes with every commit. The branch's ref file
+    // is not enough: it does not exist while the branch is stored in `packed-refs`.
     for name in ["HEAD", "logs/HEAD"].into_iter().chain(branch.as_deref()) {
         watch(&root.join(git(root, &["rev-parse", "--git-path", name])?));
     }
@@ -112,9 +114,9 @@ fn abbreviate(hash: &str, is_dirty: bool) -> Option<String> {
 
 /// Compiles mimalloc, the allocator of the binaries.
 fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
-    // Compile mimalloc here in order to set MI_ENABLE_LARGE_PAGES. libmimalloc-sys has no feature
-    // for it, and CFLAGS in .cargo/config.toml would not apply to `cargo install`. That crate only
-    // supplies the sources, and is never linked.
+    // Compile mimalloc here in order to set MI_ENABLE_LARGE_PAGES. The libmimalloc-sys crate has no
+    // feature for that setting, and CFLAGS in .cargo/config.toml would not apply to `cargo
+    // install`. libmimalloc-sys only supplies the sources, and is never linked.
     let include = PathBuf::from(std::env::var("DEP_MIMALLOC_INCLUDE_DIR")?);
     cc::Build::new()
         .file(include.join("../src/static.c"))
@@ -125,11 +127,12 @@ fn compile_allocator() -> Result<(), Box<dyn std::error::Error>> {
         .define("NDEBUG", None)
         .define("MI_BUILD_RELEASE", None)
         .define("MI_DEBUG", "0")
-        // Disable transparent huge pages, because the first access to one waits for 2 MiB to be
-        // zeroed.
+        // Disable transparent huge pages. The first access to a huge page stalls while the kernel
+        // zeroes all 2 MiB of it.
         .define("MI_NO_THP", "1")
-        // Disable mimalloc's large pages. With them, one live block of 84 to 512 KiB can keep up to
-        // 4 MiB allocated, for each size class and thread.
+        // Disable mimalloc's large pages, which hold blocks of 84 to 512 KiB. A single live block
+        // can keep a whole 4 MiB page allocated, and each thread has its own pages for each size
+        // class.
         .define("MI_ENABLE_LARGE_PAGES", "0")
         .try_compile("quorate_mimalloc")?;
     Ok(())

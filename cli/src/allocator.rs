@@ -59,7 +59,8 @@ mod tests {
 
     #[test]
     fn large_pages_are_disabled() {
-        // If mimalloc were built with large pages, it would round this 257 KiB block up to 320 KiB.
+        // `mi_good_size` returns the size that mimalloc would really allocate. With large pages
+        // enabled, it would round 257 KiB up to 320 KiB.
         assert!(mi_good_size(257 << 10) < 320 << 10);
     }
 }

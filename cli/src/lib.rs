@@ -52,8 +52,8 @@ impl Tool {
     }
 }
 
-/// Returns the definitions of both tools, because each can generate the completion script for the
-/// whole binary.
+/// Returns the clap definitions of `ctl` and `utl`. Either tool needs both definitions when it
+/// generates the completion script for the whole `quorate` binary.
 fn tool_commands() -> common::man_pages::ToolCommands {
     common::man_pages::ToolCommands { ctl: ctl::command(), utl: utl::command() }
 }

@@ -57,8 +57,9 @@ fn json_of(call: &Call) -> String {
     String::from_utf8(text).expect("JSON is text")
 }
 
-/// Normalises the IDs and the term in a JSON response. Also removes spaces, which Go's encoder
-/// emits or omits depending on the build. Encoded bytes, numbers and names contain no spaces.
+/// Replaces the IDs and the Raft term in a JSON response with constants. Also removes all spaces,
+/// because Go's encoder emits or omits them depending on the build. That changes no value, because
+/// base64 strings, numbers and names contain no spaces.
 fn normalise_json(mut body: String, server: &Server) -> String {
     body.retain(|c| c != ' ');
     let body = body
@@ -75,8 +76,8 @@ pub fn revision(body: &str) -> Option<i64> {
     after.split('"').next()?.parse().ok()
 }
 
-/// Parses an error response. etcd 3.5 includes the error text twice and 3.6 once, so only the code,
-/// message and HTTP status are kept.
+/// Parses a gateway error response into its code, message and HTTP status. Other fields are
+/// ignored, because etcd 3.5 repeats the message in a second field and 3.6 does not.
 fn refusal(status: u16, body: &str) -> Answer {
     let json: Option<serde_json::Value> = serde_json::from_str(body).ok();
     let code = json.as_ref().and_then(|json| json["code"].as_i64());

@@ -1,6 +1,6 @@
-//! Generates sequences of operations. The sequences use only a few keys, leases and values, and
-//! revisions near the boundaries, so that nearly every operation interacts with an earlier
-//! operation.
+//! Generates sequences of operations. A sequence uses only a few keys, leases and values, and
+//! mostly revisions near the current or the compact revision. Nearly every operation therefore
+//! interacts with an earlier one.
 
 mod auth;
 mod cluster;
@@ -69,8 +69,8 @@ pub fn sequence(scenario: Scenario, ops: usize) -> Gen<Vec<Op>> {
     prop::collection::vec(op, ops / 2..=ops).boxed()
 }
 
-/// Converts a call to a JSON gateway call if the gateway supports it. Operations that need IDs or
-/// leader keys filled in at run time stay on gRPC.
+/// Converts a gRPC call to a JSON gateway call if the gateway supports it. Calls with placeholders
+/// that the runner must fill in (member IDs or election leader keys) stay on gRPC.
 fn by_json(op: Op) -> Op {
     match op {
         Op::Call(call) if gateway::has(&call) => Op::Json(call),

@@ -7,7 +7,7 @@ use tonic::Code;
 
 /// One intended difference.
 struct Known {
-    /// A substring of the RPC's path.
+    /// The difference applies to the RPCs whose gRPC path contains this string.
     rpc: &'static str,
     what: &'static str,
     why: &'static str,
@@ -165,14 +165,14 @@ const KNOWN: &[Known] = &[
     },
 ];
 
-/// An intended difference that is detected on watch streams instead of in a response. It is counted
-/// and reported like the entries of `KNOWN`.
+/// Describes the one intended difference that is not in `KNOWN`, because it shows in a watch stream
+/// rather than in a single response. It is counted and reported like the others.
 const ENDED_WATCH: &str = "Watch/Watch: a watch that a compaction has ended (etcd keeps its id, \
                            answers its cancellation, and tells the stream no progress until then; \
                            for ours it is over)";
 
-/// Returns whether `answer` is the given error, from gRPC or from the gateway, whose text is
-/// prefixed with the HTTP status.
+/// Returns whether `answer` is an error with this code and text. The text of an error from the JSON
+/// gateway may be prefixed with the HTTP status.
 fn is_refused(answer: &Answer, code: Code, text: &str) -> bool {
     matches!(answer, Answer::Refused(c, t) if *c == code
         && (t == text || t.starts_with("HTTP ") && t.ends_with(text)))
@@ -190,8 +190,8 @@ impl Differences {
         Differences { matched: vec![0; KNOWN.len()], ended_watches: 0 }
     }
 
-    /// Returns whether each pair of responses is equal or an intended difference, and counts the
-    /// differences.
+    /// Compares etcd's and Quorate's responses pairwise. Returns true if each pair is equal or
+    /// differs only in an intended way. Counts the intended differences that it finds.
     pub fn allows(&mut self, path: &str, etcd: &[Answer], ours: &[Answer]) -> bool {
         etcd.len() == ours.len()
             && etcd.iter().zip(ours).all(|(etcd, ours)| {
@@ -205,8 +205,8 @@ impl Differences {
             })
     }
 
-    /// Counts an `ENDED_WATCH` difference: the client canceled a watch that a compaction had
-    /// already ended, and etcd responded.
+    /// Counts one occurrence of the `ENDED_WATCH` difference: etcd answered a request to cancel a
+    /// watch that a compaction had already ended.
     pub fn ended_watch(&mut self) {
         self.ended_watches += 1;
     }

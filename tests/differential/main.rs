@@ -72,8 +72,8 @@ fn quorate_answers_as_etcd_does() {
         let count = long.unwrap_or(SHORT_SEQUENCES);
         let mut known = Differences::new();
         let mut pair = Pair::start(&etcd, first / PER_PAIR).await;
-        // `seen` counts the sequences run on this pair. `needs_restart` is set when the pair cannot be
-        // reset for another sequence.
+        // `seen` counts the sequences that have run on the current pair of servers. `needs_restart`
+        // is set when those servers cannot be reset for another sequence.
         let (mut seen, mut needs_restart) = (0, false);
         let (mut ops_run, mut differing, mut etcd_crashes) = (0, 0, 0);
         for seed in first..first + count {

@@ -10,8 +10,8 @@ use crate::call::{Answer, Reply};
 use crate::servers::Server;
 use quorate::api::proto::etcdserverpb as pb;
 
-/// A lease's remaining TTL is treated as equal to its granted TTL if fewer than this many seconds
-/// have elapsed.
+/// Tolerance for a lease's remaining TTL, in seconds. A remaining TTL within this tolerance of the
+/// granted TTL is treated as equal to it.
 const CLOCK_SECONDS: i64 = 30;
 
 pub fn header(header: &mut pb::ResponseHeader, server: &Server) {
@@ -40,7 +40,8 @@ fn chosen_id(id: &mut i64) {
     }
 }
 
-/// Replaces a lease's remaining TTL with the granted TTL, if it is less than `CLOCK_SECONDS` lower.
+/// Sets a lease's remaining TTL (`left`) to its granted TTL, if fewer than `CLOCK_SECONDS` of the
+/// TTL have elapsed.
 pub fn remaining(left: &mut i64, granted: i64) {
     if *left <= granted && *left > granted - CLOCK_SECONDS {
         *left = granted;
@@ -66,8 +67,8 @@ pub fn answer(answer: Answer, server: &Server) -> Answer {
             for lease in &mut leases.leases {
                 chosen_id(&mut lease.id);
             }
-            // etcd sorts leases by remaining TTL, which only the leader knows, so the order is not
-            // compared.
+            // Sort by ID, so that the order is not compared. etcd orders leases by remaining TTL,
+            // which only the leader knows.
             leases.leases.sort_by_key(|lease| lease.id);
         }
         Reply::LeaseTimeToLive(lease) => {

@@ -22,8 +22,9 @@ pub enum Op {
     Call(Call),
     /// A call sent through the JSON gateway.
     Json(Call),
-    /// Grants a lease and revokes it immediately. Used for a lease that would expire during the
-    /// sequence, or whose ID the server chooses.
+    /// Grants a lease and revokes it immediately. Used for leases that would make the two servers
+    /// diverge if they stayed: those that expire during the sequence, and those whose ID the server
+    /// chooses.
     ShortLease(pb::LeaseGrantRequest),
     /// Sends a keep-alive for each lease ID on one stream, and waits for each response before
     /// sending the next request.
@@ -395,9 +396,10 @@ fn readable(call: &Call) -> String {
     }
 }
 
-/// Sleeps past the next second boundary if it is less than 100 ms away. A new member's ID is
-/// derived from the current second, so both servers must see the same second to agree on whether
-/// the ID collides with an existing or removed member.
+/// If the wall clock is within 100 ms of the next whole second, sleeps until that second has begun.
+/// Both servers must add a member within the same second, because the new member's ID is derived
+/// from the time in seconds. Otherwise the ID could collide with an existing or removed member on
+/// only one server.
 async fn avoid_second_boundary() {
     const ENOUGH: Duration = Duration::from_millis(100);
     let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("a clock after 1970");
@@ -407,9 +409,9 @@ async fn avoid_second_boundary() {
     }
 }
 
-/// Sends a call to etcd, and retries a membership change once after a timeout. etcd's Raft drops a
-/// configuration change while the previous change is still pending, and the server then waits
-/// forever. The dropped change had no effect, so the retry is safe.
+/// Sends a call to etcd. If a membership change times out, retries it once. Such a timeout means
+/// that etcd's Raft dropped the change because the previous one was still pending. The dropped
+/// change had no effect, so the retry is safe.
 async fn send_to_etcd(etcd: &Server, call: &Call, metadata: MetadataMap) -> Answer {
     let answer = send(&etcd.channel, call, metadata.clone()).await;
     let is_lost = matches!(&answer, Answer::Refused(tonic::Code::Cancelled, text) if text == "Timeout expired");

@@ -88,7 +88,8 @@ impl Pair {
             && etcd.log_text().contains("range failed to find revision pair")
     }
 
-    /// Starts both servers. If `number` is odd, the requests to Quorate go to a named keyspace.
+    /// Starts etcd and Quorate. `number` is the serial number of this pair of servers. Odd-numbered
+    /// pairs send the requests for Quorate to a named keyspace.
     pub async fn start(etcd: &Path, number: u64) -> Pair {
         let flags = [CHEAP_PASSWORDS, &["--unsafe-no-fsync", "--log-level", "error"]].concat();
         let mut etcd_cluster = Cluster::prepare("differential-etcd", 1, &flags);

@@ -13,13 +13,13 @@ pub struct Shrinker<'a> {
     number: u64,
     pub etcd: &'a Path,
     attempts: usize,
-    /// Path of the RPC whose responses differ.
+    /// gRPC path of the call for which the servers responded differently in the original failure.
     path: Option<&'static str>,
 }
 
 impl<'a> Shrinker<'a> {
-    /// Creates a shrinker. `number` is the argument of `Pair::start` with which the sequence
-    /// failed. It determines whether Quorate is tested in a named keyspace.
+    /// Creates a shrinker. `number` is the `Pair::start` argument of the servers on which the
+    /// sequence failed. Reusing it keeps Quorate in the same kind of keyspace, default or named.
     pub fn new(etcd: &'a Path, number: u64) -> Shrinker<'a> {
         Shrinker { etcd, number, attempts: 0, path: None }
     }
@@ -73,7 +73,8 @@ impl<'a> Shrinker<'a> {
         }
         let pair = Pair::start(self.etcd, self.number).await;
         let found = Runner::new(&pair, &mut Differences::new()).run(ops).await?;
-        // A difference in another RPC is a different failure, so it does not count.
+        // Accept the attempt only if it fails in the same RPC as the original sequence. Otherwise
+        // it has found a different bug.
         let path = ops[found.at].path();
         (*self.path.get_or_insert(path) == path).then_some(found)
     }

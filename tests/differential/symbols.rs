@@ -10,7 +10,8 @@ use quorate::api::proto::etcdserverpb as pb;
 pub const NOW: i64 = 1 << 40;
 /// Placeholder in a generated request for the revision of the last compaction.
 pub const COMPACTED: i64 = 1 << 41;
-/// A revision closer than this to `NOW` or `COMPACTED` is relative to it, as in `NOW - 2`.
+/// A generated revision within this distance of the placeholder `NOW` or `COMPACTED` is treated as
+/// an offset from that placeholder, as in `NOW - 2`.
 const NEAR: i64 = 1 << 20;
 
 /// Placeholder in a generated request for the member ID of the server that receives the request.

@@ -5,10 +5,11 @@
 //! a revision that is split across messages, or a header revision that is older than the message's
 //! events.
 //!
-//! The lists can be compared only after both servers have sent everything. A progress response with
-//! the current revision proves this for all watchers of a stream. A server sends no progress
-//! response while a watcher waits for a future revision, and in that case the test sleeps instead:
-//! etcd syncs lagging watchers every 100 ms.
+//! The lists can be compared only after both servers have sent all events. Normally the test waits
+//! for a progress response with the current revision, which shows that every watcher on the stream
+//! has caught up. However, a server sends no progress response while a watcher waits for a future
+//! revision. In that case the test sleeps for longer than etcd's 100 ms interval for syncing
+//! lagging watchers.
 
 use crate::call::RawCodec;
 use crate::normalise;
@@ -30,7 +31,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval at which an unanswered progress request is repeated, as etcd's clients do.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(25);
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(600);
-/// How long to wait for lagging watchers. It exceeds one period of etcd's 100 ms sync loop.
+/// How long to wait for lagging watchers to catch up. It must exceed the 100 ms interval at which
+/// etcd syncs such watchers.
 const LAG_MAX: Duration = Duration::from_millis(230);
 const POLL: Duration = Duration::from_micros(200);
 
@@ -86,7 +88,7 @@ impl Stream {
 
     pub fn send_request(&self, request: RequestUnion) {
         let request = pb::WatchRequest { request_union: Some(request) };
-        // Ignore a send error, because `view` reports a stream that has ended.
+        // The send fails only if the stream has ended. Ignore that here, because `view` reports it.
         let _ = self.requests.send(request.encode_to_vec().into());
     }
 
@@ -94,8 +96,8 @@ impl Stream {
         lock(&self.arrived).messages.iter().filter(|message| what(message)).count()
     }
 
-    /// Waits until more than `before` received messages match `what`. Returns false on timeout or
-    /// if the stream ends.
+    /// Waits until the number of received messages that match the predicate `what` exceeds
+    /// `before`. Returns false on timeout or if the stream ends.
     async fn wait_for_more(
         &self,
         before: usize,
@@ -207,8 +209,8 @@ impl Stream {
                     notifications.last(),
                     Some(Notification::Canceled { compact_revision: 1.., .. })
                 ) {
-                    // A compaction has already ended this watch. Skip etcd's response to the later
-                    // cancel request, which Quorate intentionally omits (`known::ENDED_WATCH`).
+                    // This message answers a request to cancel a watch that a compaction had
+                    // already ended. Skip it, because only etcd sends it (`known::ENDED_WATCH`).
                     continue;
                 }
                 notifications.push(Notification::Canceled {
@@ -344,8 +346,8 @@ impl StreamPair {
         tokio::join!(self.etcd.settle(now, &self.open), self.ours.settle(now, &self.open));
     }
 
-    /// Waits for outstanding events, and returns the notifications from both servers once they are
-    /// equal or `RESPONSE_TIMEOUT` has passed.
+    /// Returns the notifications that etcd's and Quorate's streams have delivered, up to revision
+    /// `now`. Waits until the two are equal, or until `RESPONSE_TIMEOUT` has passed.
     pub async fn views(&self, etcd: &Server, ours: &Server, now: i64) -> Views {
         self.settle(now).await;
         let begun = Instant::now();

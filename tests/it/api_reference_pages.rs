@@ -39,7 +39,8 @@ const LABELS_WHEN_UNHEALTHY: &[(&str, &[&str])] = &[
     ("quorate_peer_initial_state_mismatch", &["Remote"]),
 ];
 
-/// Headings with their name prefixes. A metric is listed under the first heading that matches.
+/// The sections of the metrics page, as (heading, prefixes of metric names). A metric is listed in
+/// the first section that has a matching prefix.
 const SECTIONS: &[(&str, &[&str])] = &[
     ("Keyspaces", &["quorate_keyspace"]),
     ("Disk", &["quorate_disk_", "quorate_checkpoint_", "quorate_store_"]),

@@ -109,7 +109,8 @@ async fn run_bystander(
             let _ = sender.send(pb::LeaseKeepAliveRequest { id });
         }
     };
-    // etcd does not even send the response headers before the first request.
+    // Queue the first keepalives before opening the stream, because etcd sends the response headers
+    // only after the first request.
     renew(&ids);
     let requests = UnboundedReceiverStream::new(requests);
     let mut responses = leases.lease_keep_alive(requests).await.expect("a stream").into_inner();
@@ -202,7 +203,7 @@ async fn unread_ranges(address: String, scale: Scale) {
     .await;
 }
 
-/// Sends txns that have one put and as many full ranges as a txn may hold.
+/// Sends txns with the maximum number of operations: one put, and 127 reads of all keys.
 async fn txns(address: String, scale: Scale) {
     use pb::request_op::Request;
     let op = |request| pb::RequestOp { request: Some(request) };
@@ -236,7 +237,8 @@ async fn watchers(address: String, scale: Scale) {
     let mut stream = stream.expect("a stream").into_inner();
     let begun = Instant::now();
     let time = Duration::from_secs(scale.seconds);
-    // Read for the first half of the time, so that the watchers get created.
+    // Read responses during the first half of the attack, so that the server creates all the
+    // watchers. Then stop reading.
     let _ =
         tokio::time::timeout(time / 2, async { while let Ok(Some(_)) = stream.message().await {} })
             .await;

@@ -79,8 +79,8 @@ async fn call_empty(
     }
 }
 
-/// Calls each RPC whose permission depends on the request, mostly on a key that alice may not
-/// access. Returns the resulting status by RPC path.
+/// Calls each RPC for which the required permission depends on the request's content. Most calls
+/// use a key that the user alice may not access. Returns the status of each call, by RPC path.
 async fn by_request(channel: &Channel, token: Option<&str>) -> BTreeMap<&'static str, Status> {
     let mut refused = BTreeMap::new();
     let mut record = |path, result: Result<(), Status>| {
@@ -256,8 +256,8 @@ async fn every_rpc_checks_permissions() {
     for rpc in RPCS.iter().filter(|rpc| rpc.access == Access::ByRequest) {
         let (anonymous, user) = (&anonymous[rpc.path], &user[rpc.path]);
         assert_eq!(anonymous.message(), empty, "{}", rpc.path);
-        // Any user may renew a lease that has no keys, and may list the leases if none of them has
-        // keys.
+        // The lease RPCs succeed, because only leases with attached keys need a permission to be
+        // renewed or listed.
         if rpc.service() == "etcdserverpb.Lease" {
             assert_eq!(user.code(), Code::Ok, "{}: {user:?}", rpc.path);
         } else {
@@ -292,8 +292,9 @@ async fn a_refused_request_leaves_no_lease() {
         let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
         election.proclaim(with_token(request, token)).await.expect_err("not hers");
     }
-    // Alice may write this key, so Proclaim gets as far as granting a lease. It then fails because
-    // she has not won the election, and must revoke that lease.
+    // Alice may write this key, so Proclaim passes the permission check and grants a lease.
+    // Proclaim then fails because she has not won the election, and the server must revoke that
+    // lease.
     let leader = v3electionpb::LeaderKey { key: "a1".into(), rev: 77, ..Default::default() };
     let request = v3electionpb::ProclaimRequest { leader: Some(leader), value: "v".into() };
     let refused =

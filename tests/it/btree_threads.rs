@@ -28,9 +28,9 @@ fn handles_may_cross_threads() {
     crosses::<quorate_storage::btree::BulkLoader>();
 }
 
-/// Asserts that `view` shows the tree as it was after the writer's iteration number `round`. Each
-/// value begins with the number of the iteration that wrote it, so the highest number in the view
-/// must be `round`.
+/// Asserts that `view`, a read-only snapshot of the tree, shows the state after iteration `round`
+/// of the writer. Each value begins with the number of the iteration that wrote it, so the highest
+/// such number must be `round`.
 fn check(view: &View, round: u64) {
     let mut cursor = view.cursor();
     cursor.seek_first().expect("a healthy disk");
@@ -49,7 +49,8 @@ fn check(view: &View, round: u64) {
 #[test]
 fn readers_a_writer_and_a_checkpoint_at_once() {
     let disk = MemDisk::new(1);
-    // A cache that holds a fraction of the data, so that readers go to the file.
+    // The cache holds only a fraction of the data, so the readers must also read pages from the
+    // file.
     let options = StoreOptions { cache_bytes: 64 << 10 };
     let path = Path::new("/db");
     let store = Store::create(Arc::new(disk.clone()), path, StoreIdentity::default(), options)

@@ -99,8 +99,8 @@ fn idle_connections_use_tcp_keepalive() {
     let cluster = Cluster::start("keepalive", 1, &[]);
     for port in [cluster.members[0].client_port, cluster.members[0].peer_port] {
         let own = TcpStream::connect(("127.0.0.1", port)).expect("it listens");
-        // Find the connection in `/proc/net/tcp` by both of its ports, because a client of another
-        // server may just have used the same local port.
+        // Find the connection in `/proc/net/tcp` by both of its ports. The local port alone is
+        // ambiguous, because a recent connection to another server may have used it too.
         let ends = [port, own.local_addr().expect("connected").port()]
             .map(|port| format!("0100007F:{port:04X}"));
         let begun = Instant::now();
@@ -122,8 +122,9 @@ fn idle_connections_use_tcp_keepalive() {
     }
 }
 
-/// `--max-concurrent-streams` limits all in-flight JSON requests together, as if they shared one
-/// connection, which they do in etcd's gateway. Further requests wait.
+/// `--max-concurrent-streams` limits the total number of in-flight JSON requests, across all
+/// connections. Further requests wait. This matches etcd, whose gateway forwards all JSON requests
+/// over one gRPC connection.
 #[test]
 fn json_requests_wait_at_the_stream_limit() {
     let cluster = Cluster::start("streams", 1, &["--max-concurrent-streams=2"]);

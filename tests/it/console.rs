@@ -152,8 +152,8 @@ fn a_cluster_in_a_browser() {
     browser.shows(&["1 problem", &format!("{down} is unreachable"), &row]);
     cluster.members[2].start();
 
-    // The keys tab shows prefixes as folders and a key's history, and detects a concurrent change
-    // on save.
+    // The keys tab shows key prefixes as folders, and shows each key's history. When the user saves
+    // a key, the tab detects a concurrent change.
     let ctl = cluster.members[0].ctl();
     let run = |args: &[&str]| assert_eq!(ctl.run(args).code, 0, "{args:?}");
     for (key, value) in
@@ -255,7 +255,7 @@ fn unhealthy_keyspaces_are_named() {
     browser.screenshot("backups");
     browser.click("cluster");
 
-    // A member that has crashed and finds no quorum serves no RPC.
+    // Make the first member refuse all RPCs, by restarting it after a crash without a quorum.
     second.kill();
     first.kill();
     first.start();
@@ -330,7 +330,8 @@ fn the_selected_keyspace_applies_to_keys_watch_users_and_backups() {
         ok(member, &[keyspace, "user", "add", root]);
         ok(member, &[keyspace, "auth", "enable"]);
     }
-    // A tenant may not list keyspaces, so they type their keyspace's name instead.
+    // A user of a named keyspace may not list the keyspaces, so the console lets that user type the
+    // keyspace's name.
     browser.go(&format!("{console}#keys"));
     browser.fill("input[name=keyspace]", "typo");
     browser.shows(&["keyspace not found"]);

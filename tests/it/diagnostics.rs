@@ -31,9 +31,9 @@ fn top_and_diagnose_write_nothing_and_report_unreachable_members() {
     ok(first, &["put", "all", "are there"]);
     let before = index(first);
     assert!(ok(first, &["top", "--once", "--interval=10ms"]).contains("leader"));
-    // `top` must not append to the Raft log. If it listed alarms, it would append six entries, two
-    // per member. Up to five entries are tolerated, because members may still be publishing their
-    // names.
+    // `top` must not append to the Raft log. If it called the Alarm RPC, it would append six
+    // entries, two per member. Allow up to five, because starting members may still append entries
+    // to publish their names.
     assert!(index(first) < before + 6);
 
     cluster.members[2].kill();
@@ -59,11 +59,12 @@ fn written_bytes_are_counted_by_cause_and_verify_reads_the_wal() {
     };
     (0..10).for_each(|_| drop(ok(member, &["put", "key", &"v".repeat(100_000)])));
     // Add small keys, so that the compaction below has something to write. They share a B+tree
-    // page, which the compaction must rewrite instead of freeing.
+    // page. After the compaction removes the first version of `a`, that page is still in use and
+    // must be rewritten.
     for key in ["a", "b", "a"] {
         ok(member, &["put", key, "v"]);
     }
-    // A defragmentation returns only once everything is checkpointed.
+    // Use `defrag` to force a checkpoint: it returns only once all writes are in the store file.
     ok(member, &["defrag", "--command-timeout=60s"]);
     assert!((1_000_000..1_100_000).contains(&written("log")));
     assert!(written("requests") >= 1_000_000 && written("compaction") == 0);

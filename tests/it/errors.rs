@@ -1,5 +1,5 @@
-//! Provokes every error in the error table over gRPC, and checks its code and text. An error that
-//! cannot be provoked here is listed with a reason or with the test that covers it.
+//! Provokes every `ApiError` over gRPC, and checks its code and text. `NOT_PROVOKED` lists the
+//! errors that cannot be provoked here, each with a reason or with the test that covers it.
 
 use crate::harness::{Cluster, Member, channel, free_port};
 use quorate::api::errors::{ALL, row};
@@ -87,7 +87,8 @@ async fn every_error_is_provoked_or_exempted() {
     assert!(seen.iter().any(timed_out), "no request timed out: {seen:?}");
 }
 
-/// The Rust source below `dir`, with string literals that span lines joined.
+/// Returns the concatenated Rust source below `dir`. Line continuations (`\`) in string literals
+/// are removed, so that each literal is on one line.
 fn source_text(dir: &Path) -> String {
     let mut text = String::new();
     for entry in std::fs::read_dir(dir).expect("a directory") {
@@ -341,7 +342,7 @@ async fn three_members(seen: &mut SeenErrors) {
     record(seen, timed_out.await.expect("no panic"));
 }
 
-/// Adds and starts a learner, and provokes the error with which it refuses most RPCs.
+/// Adds and starts a learner, and provokes the "rpc not supported for learner" error.
 async fn learner(seen: &mut SeenErrors, cluster: &Cluster, leader: &str) {
     let mut members = ClusterClient::new(channel(leader));
     let ports = (free_port(), free_port());

@@ -1,6 +1,6 @@
-//! Migrates from etcd to Quorate and back under load. Writers pause for each switch, just as API
-//! servers are stopped for it, while watchers keep running. No write may be lost, no revision may
-//! be reused, and no watcher may miss an event.
+//! Migrates from etcd to Quorate and back under load. The writers pause for each switch, as
+//! Kubernetes API servers would, but the watchers keep running. No write may be lost, no revision
+//! may be reused, and no watcher may miss an event.
 
 use crate::harness::{
     Member, TempDir, channel, etcd_server, free_port, is_quorate, runtime, server_binary, tools,
@@ -30,7 +30,7 @@ struct Shared {
     is_done: AtomicBool,
     /// Number of puts in flight.
     busy: AtomicUsize,
-    /// Each writer's acknowledged sequence numbers, with their revisions.
+    /// The acknowledged puts of each writer, as (sequence number, revision).
     acked: Mutex<BTreeMap<usize, Vec<(u64, i64)>>>,
     /// The events that the watcher received, as revision, key and value.
     seen: Mutex<Vec<(i64, String, String)>>,
@@ -154,7 +154,8 @@ fn migrating_from_etcd_and_back_loses_nothing() {
         since.elapsed()
     };
 
-    // Migrate to Quorate. The first backup run copies most of the data before the writers pause.
+    // Migrate to Quorate with two backup runs. The first copies most of the data under load, so the
+    // writers have to pause only for the second.
     std::thread::sleep(LOAD);
     run(&utl, &backup);
     std::thread::sleep(LOAD);

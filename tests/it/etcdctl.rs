@@ -14,7 +14,8 @@ fn one_member() {
     every_command(&Cluster::start("one", 1, &[]));
 }
 
-/// Uses the etcdctl next to `QUORATE_ETCD`, because etcdctl 3.4 lacks `--count-only`.
+/// Tests `get --count-only`. etcdctl 3.4 lacks that flag, so the test uses the etcdctl in the same
+/// directory as `QUORATE_ETCD`.
 #[requires(etcd)]
 #[test]
 fn count_only() {

@@ -128,8 +128,8 @@ fn a_write_through_a_follower_outlives_the_leader() {
         let follower = &clients[(leader_index + 1) % 3];
         follower.put("f/before", "1").await.expect("a put with a leader");
         cluster.members[leader_index].kill();
-        // After this pause the follower has seen its connection close, but no leader is elected
-        // yet.
+        // Wait until the follower has noticed that its connection to the leader closed, but not
+        // long enough for a new election.
         tokio::time::sleep(Duration::from_millis(200)).await;
         let begun = Instant::now();
         follower.put("f/after", "2").await.expect("the next leader takes the write");
@@ -193,8 +193,8 @@ fn a_member_far_behind_catches_up_by_snapshot_while_writes_go_on() {
             clients[leader_index].txn(request).await.expect("a txn with a quorum");
         }
         // Write more entries than the leader keeps for slow followers, so that the stopped member
-        // needs a Raft snapshot. Write them in several rounds, because the Raft log is trimmed only
-        // up to the older of the last two checkpoints, and checkpoints are a second apart.
+        // needs a Raft snapshot. The Raft log is trimmed only up to the second-newest checkpoint,
+        // and checkpoints are a second apart. So spread the writes over several rounds.
         for round in 0..4 {
             let mut tasks = Vec::new();
             for writer in 0..32 {

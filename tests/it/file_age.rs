@@ -17,8 +17,8 @@ async fn a_copy_taken_during_steady_writes_restores_them() {
     let (member, client) = (&cluster.members[0], Client::new(&cluster.endpoints()));
     let checkpoint_bytes =
         || metric(member, "quorate_disk_written_bytes_total{cause=\"requests\"}");
-    // Keep writing until two checkpoints have finished after the 20th write. The first may have
-    // begun before that write, but the second must contain it.
+    // Keep writing until two checkpoints have finished after the 20th write. One is not enough,
+    // because it may have begun before that write. The second checkpoint must contain the write.
     let (began, mut written) = (Instant::now(), 0);
     let (mut checkpoints, mut before, mut greatest_age) = (0, checkpoint_bytes(), 0.0_f64);
     while checkpoints < 2 {

@@ -131,8 +131,8 @@ fn response_bodies_match_exactly() {
 #[test]
 fn every_route_is_served() {
     let (_cluster, web) = start("gateway-paths", &[]);
-    // Two election routes need a non-empty request to fail instead of blocking: both get an
-    // election name, and `campaign` also gets an unknown lease.
+    // Two election routes would block on an empty request, so send requests that fail at once. Both
+    // name an election, and the request for `campaign` also names an unknown lease.
     let body = |path: &str| match path {
         "election/campaign" => r#"{"name":"ZQ==","lease":"12345"}"#,
         "election/leader" => r#"{"name":"ZQ=="}"#,
@@ -196,7 +196,8 @@ fn every_route_is_served() {
             assert!(json["code"].is_i64() && json["message"] != "Not Found", "{path}: {json}");
         }
     }
-    // A snapshot is a stream of bytes; 501 is accepted from a server that does not implement it.
+    // The snapshot route streams bytes. Also accept status 501, from a server that does not
+    // implement the route.
     let (status, text) = web.post("/v3/maintenance/snapshot", "{}");
     assert!(status == 200 || status == 501 && text.starts_with("{\"error\":"), "{text}");
     let (status, text) = web.post("/v3/maintenance/downgrade", "{}");
@@ -284,7 +285,8 @@ fn leases_locks_and_elections() {
     let (_cluster, web) = start("gateway-leases", &[]);
     let grant = || web.ok("/v3/lease/grant", r#"{"TTL":60}"#)["ID"].clone();
     let lease = grant();
-    // Each request gets one line, and the response ends when the request body does.
+    // The keepalive stream answers each request in the body with one line of JSON, and ends after
+    // the last request.
     let body = format!("{{\"ID\":{lease}}}\n{{\"ID\":\"1\"}}\n");
     let mut stream = web.open("POST", "/v3/lease/keepalive", &body);
     let kept = result(&mut stream);

@@ -55,7 +55,8 @@ async fn refusals_are_counted() {
     }
 
     if !is_quorate() {
-        // etcd does not count requests that its gRPC library refused.
+        // Skip the metric checks on etcd, whose metrics omit the requests that its gRPC library
+        // refused.
         return;
     }
     let (_, metrics) = http_get(&address, "/metrics").expect("the server answers");
@@ -82,8 +83,8 @@ async fn a_deadline_within_an_answer_resets_it() {
     for n in 0..4 {
         client.put(&format!("k{n}"), &"v".repeat(1_000_000)).await.expect("a put");
     }
-    // Retry: on a busy machine the server may send everything before it checks the deadline, which
-    // is harmless.
+    // Try several times. On a busy machine, the server may send the whole response before it checks
+    // the deadline. That is not a bug, but it does not exercise the reset.
     for _ in 0..5 {
         let (reason, taken) = range_with_a_deadline(&address).await;
         if taken < 4_000_000 {

@@ -1,7 +1,7 @@
 //! Test harness that runs members as real processes on loopback, and `etcdctl` against them.
 //!
-//! `QUORATE_TEST_SERVER=/path/to/etcd` runs the same tests against another server, which is how the
-//! expected texts are checked against etcd itself.
+//! `QUORATE_TEST_SERVER=/path/to/etcd` runs the same tests against another server. Use it to
+//! confirm that the output and errors that the tests expect are really etcd's.
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
@@ -71,8 +71,9 @@ pub fn is_quorate() -> bool {
     std::env::var_os("QUORATE_TEST_SERVER").is_none()
 }
 
-/// Returns a port that was free a moment ago. It is below the kernel's ephemeral range, so that no
-/// outgoing connection takes it in the meantime. Each test process starts at its own offset.
+/// Returns a port that was free a moment ago. The port is below the kernel's ephemeral range, so
+/// that no outgoing connection takes it in the meantime. To avoid collisions between test
+/// processes, the search starts at a port derived from the process ID.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     let slice = 12_000 + (std::process::id() % 160) * 100;

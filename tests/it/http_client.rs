@@ -48,7 +48,8 @@ impl HttpClient {
         }
         head.push_str(&format!("Connection: close\r\nContent-Length: {}\r\n\r\n", body.len()));
         socket.write_all(head.as_bytes()).expect("sent");
-        // A server that refuses the request by its headers may not read the body.
+        // Ignore a write error: the server may reject the request after its headers, without
+        // reading the body.
         let _ = socket.write_all(body.as_bytes());
         let mut reader = BufReader::new(socket);
         let mut line = || {
@@ -99,8 +100,8 @@ pub struct Stream {
     headers: Vec<(String, String)>,
     reader: BufReader<TcpStream>,
     chunked: bool,
-    /// Remaining bytes of a body that is not chunked. Not every server closes the connection after
-    /// the body.
+    /// Number of bytes left to read if the body is not chunked. The client cannot simply read until
+    /// EOF, because not every server closes the connection after the body.
     length: u64,
     waiting: Vec<u8>,
 }

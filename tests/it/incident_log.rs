@@ -140,7 +140,8 @@ fn grow_and_shrink(
 ) {
     let port = free_port();
     let url = format!("http://127.0.0.1:{port}");
-    // Members count as healthy once they have been connected for a while.
+    // Retry, because the cluster refuses a new member until the existing ones have been connected
+    // for a while.
     let begun = Instant::now();
     while let Err(status) = runtime.block_on(client.add(&[&url], true)) {
         assert!(begun.elapsed() < WAIT_TIMEOUT, "{status:?}");

@@ -59,8 +59,8 @@ fn files_past_the_limits_are_refused_and_bad_values_are_escaped() {
         ("#".repeat(2 << 20), "limit of 1048576 bytes"),
         ("log-level: \"\\e[2J\\nx\"".to_string(), "--log-level=\\x1b[2J\\nx is invalid"),
     ] {
-        // Add an invalid election timeout, so that no member starts even if `text` is wrongly
-        // accepted.
+        // Also put an invalid election timeout in the file, so that the server still exits if it
+        // wrongly accepts `text`.
         std::fs::write(dir.path().join("config"), format!("election-timeout: 0\n{text}"))
             .expect("written");
         let mut command = Command::new("sh");
@@ -129,8 +129,8 @@ fn etcd_does_not_close_a_waiting_connection_for_its_pings() {
         .expect("it runs");
     let mut held = BufReader::new(holder.stdout.take().expect("piped"));
     held.read_line(&mut String::new()).expect("it has the lock");
-    // The tool must ping less often than `--keepalive-time=50ms` asks, because etcd closes a
-    // connection after three keepalive pings that come too early.
+    // The tool must raise `--keepalive-time=50ms` to its minimum ping interval. Otherwise etcd
+    // would close the connection after three pings that come too early.
     let waiter = ctl(&etcd, "--keepalive-time=50ms lock l -- echo mine");
     assert!(holder.wait().expect("it ends").success());
     assert_eq!(output(waiter), "mine\n");
@@ -240,7 +240,8 @@ fn locking_memory_does_not_fill_it() {
     let mut cluster = Cluster::prepare("mlock", 1, &["--memory-mlock"]);
     let member = &mut cluster.members[0];
     member.start();
-    // Without the privilege to lock memory, the start is refused.
+    // If this user may not lock memory, the member exits instead of serving. In that case, check
+    // only its error message.
     while wait_serving(&member.client(), std::time::Duration::ZERO).is_err() {
         if member.exits_within(std::time::Duration::from_millis(20)).is_some() {
             return assert!(member.log_text().contains("ulimit -l"), "{}", member.log_text());

@@ -10,8 +10,9 @@ use std::process::Command;
 
 /// Runs `binary` from a directory that holds nothing else, with an empty environment.
 fn run_alone(binary: &str, args: &[&str]) -> String {
-    // Hard-link the binary instead of copying it. Another test's child process could inherit the
-    // copy's open descriptor, and running the copy would then fail with "text file busy".
+    // Hard-link the binary instead of copying it. While a copy is being written, a process forked
+    // by another test could inherit its file descriptor. Running the copy would then fail with
+    // "text file busy".
     let name = format!("alone-{}-{:?}", std::process::id(), std::thread::current().id());
     let dir = TempDir(Path::new(env!("CARGO_TARGET_TMPDIR")).join(name));
     std::fs::create_dir_all(dir.path()).expect("the directory is created");

@@ -289,7 +289,8 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
         std::thread::sleep(Duration::from_millis(200));
     }
 
-    // As in etcd, roles do not count against the storage quota, so they have a separate limit.
+    // Users and roles have their own size limit, because the storage quota does not count them (as
+    // in etcd).
     let role = |n| ctl(member, &["--keyspace=other", "role", "add", &format!("{n}{value}")]);
     (0..12).map(role).find(|ran| ran.code != 0).expect("an end").fails("1 MiB for users and roles");
     ok(member, &["--keyspace=other", "role", "delete", &format!("0{value}")]);
@@ -379,7 +380,8 @@ fn a_certificate_is_a_user_of_the_keyspace_that_it_names() {
     };
     assert_eq!(get_as(2, "root@a", "a").code, 0);
     get_as(3, "root@a", "b").fails("user name is empty");
-    // The common name `root` identifies a user only in the default keyspace.
+    // A certificate with the plain common name `root`, rather than `root@a`, authenticates only in
+    // the default keyspace.
     get_as(4, "root", "a").fails("user name is empty");
 }
 
@@ -460,8 +462,8 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
     ok(member, &["keyspace", "limit", "a", "--watchers=1"]);
     member.kill();
     member.start();
-    // Wait for the election with a write, because a read during it could fail with "leader
-    // changed".
+    // Wait until the restarted member has elected itself. Use a put for this, because a read during
+    // the election could fail with "leader changed".
     ok(member, &["put", "started", ""]);
     assert_eq!(row(member, "a")[7], "keys=1 leases=1 watchers=1");
     for keyspace in ["--keyspace=a", "--keyspace=b", "--keyspace=b"] {

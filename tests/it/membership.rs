@@ -158,9 +158,10 @@ fn a_cluster_grows_and_its_members_are_replaced() {
     started(&ctl, 4);
     assert_ne!(id_of(&ctl, "m3"), lost, "an id was used twice");
 
-    // A member that has already joined restarts from its data directory, and ignores
-    // `--initial-cluster`. Only with `--initial-cluster-state=new` must that list name a member of
-    // the cluster, which rules out a data directory from another cluster.
+    // A member that has already joined takes its membership from its data directory, not from
+    // `--initial-cluster`. With `--initial-cluster-state=existing`, that flag may list anything.
+    // With `new`, it must list at least one member of the cluster; this check detects a data
+    // directory from another cluster.
     let first_member = format!("{},m4=http://127.0.0.1:9", cluster.members[0].initial());
     for (state, initial) in [("existing", "m4=http://127.0.0.1:9"), ("new", &*first_member)] {
         let member = &mut cluster.members[fourth];
@@ -222,8 +223,8 @@ fn learners_are_added_promoted_and_moved() {
     let url = format!("http://127.0.0.1:{}", free_port());
     let output = ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
     assert!(output.contains(&format!("Member {id:>16} updated in cluster ")), "{output}");
-    // Restart the member at its new URL. Until then it is unreachable, so this cluster of two
-    // voters has no quorum.
+    // Restart the updated member at its new peer URL. The cluster has only two voters, so it has no
+    // quorum until that member is reachable again.
     let member = &mut cluster.members[learner];
     member.kill();
     member.set_peer_url(&url);
@@ -243,8 +244,8 @@ fn leaders_move_and_are_removed() {
     let leader_ctl = all[first].ctl();
     started(&leader_ctl, 3);
     let target = id_of(&leader_ctl, &all[next].name);
-    // etcdctl sends MoveLeader to the leader among its endpoints. A direct RPC must be addressed to
-    // the leader by the caller.
+    // First call the MoveLeader RPC directly, which only the leader accepts. etcdctl hides this by
+    // picking the leader from its endpoints.
     let move_to = |from: &Member, id| {
         runtime().block_on(async { Client::new(&from.client()).move_leader(id).await })
     };
@@ -258,9 +259,9 @@ fn leaders_move_and_are_removed() {
     let target_id = u64::from_str_radix(&target, 16).expect("etcdctl prints ids in hex");
     assert_eq!(move_to(all[next], target_id).expect("to itself is fine").header, None);
 
-    // Remove the leader, retrying until the members have been connected for long enough. Quorate's
-    // leader gets the request itself. With etcd another member gets it, because a removed etcd
-    // leader may exit before it responds.
+    // Remove the leader, retrying until the members have been connected for long enough. On
+    // Quorate, send the request to the leader itself. On etcd, send it to another member, because a
+    // removed etcd leader may exit before it responds.
     let ctl = all[if is_quorate() { next } else { first }].ctl();
     retry_until_ok(&ctl, &["member", "remove", &target]);
     let status = cluster.members[next].wait_for_exit(WAIT_TIMEOUT);
@@ -413,7 +414,8 @@ fn a_misconfigured_member_cannot_join() {
         &format!("OWN,{running},{nobody}"),
         &["error validating peerURLs", "member count is unequal", "etcdctl member list"],
     );
-    // A client URL does not work as a peer URL.
+    // A member cannot join if `--initial-cluster` has a running member's client URL in place of its
+    // peer URL.
     let client = format!("m1=http://{}", cluster.members[0].client());
     refused("n5", &format!("OWN,{client}"), &["cannot fetch cluster info from peer urls"]);
     refused("n6", &running, &["--initial-cluster has no member named \"n6\""]);
@@ -502,8 +504,8 @@ fn a_data_directory_goes_with_its_member_and_with_no_other() {
     let id = id_of(&ctl, "m3");
     let url = format!("http://127.0.0.1:{}", free_port());
     ctl.ok(&["member", "update", &id, &format!("--peer-urls={url}")]);
-    // With the new peer URL, the bootstrap flags would yield a different member ID, so the member
-    // must take its ID from the data directory.
+    // Member IDs are derived from peer URLs at bootstrap, so the new URL would give a different ID.
+    // The restarted member must use the ID in its data directory instead.
     let moved = &mut cluster.members[2];
     moved.kill();
     moved.set_peer_url(&url);
@@ -620,8 +622,8 @@ fn initial_members_find_each_other_through_a_discovery_service() {
         let row = format!("started, {}, {}", member.name, member.peer_url());
         assert!(rows.contains(&row), "{rows} lacks {row}");
     }
-    // A fourth member is refused, because the cluster is full. Then check that an existing member
-    // can restart without the discovery service.
+    // Discovery refuses a fourth member, because the configured cluster size is reached. After
+    // that, an existing member must be able to restart without the discovery service.
     cluster.members[3].start();
     assert!(!end(&mut cluster.members[3]));
     let log = cluster.members[3].log_text();

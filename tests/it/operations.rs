@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Starts a member with the environment variables of Debian's systemd unit, plus the URL settings
-/// that are commented out in the unit's defaults file. The test plays systemd, and receives the
-/// member's notifications.
+/// Starts a member as Debian's systemd unit would: with the unit's environment variables, and with
+/// the URL variables that its defaults file shows as comments. The test acts as systemd, and
+/// receives the member's notifications.
 #[test]
 fn the_debian_unit_starts_and_notifies_systemd() {
     if !is_quorate() {
@@ -87,7 +87,8 @@ fn a_configuration_file_overrides_everything_else() {
     assert!(members.contains(", filed, "), "{members}");
 }
 
-/// The values from which kubeadm builds etcd's command line for a control plane node at `host`.
+/// A Kubernetes control plane node: the name, host and ports from which kubeadm builds etcd's
+/// command line.
 struct ControlPlane<'a> {
     name: &'a str,
     host: &'a str,
@@ -101,8 +102,8 @@ impl ControlPlane<'_> {
         format!("https://{}:{}", self.host, self.peer)
     }
 
-    /// Starts a member with kubeadm's command line. Its `client_port` is the metrics port, so that
-    /// the harness can probe it without TLS.
+    /// Starts a member with kubeadm's command line. The returned `Member` has its `client_port` set
+    /// to the metrics port, so that the harness can probe it without TLS.
     fn start(&self, dir: &Path, pki: &Pki, version: [&str; 2], cluster: &[String]) -> Member {
         let ControlPlane { name, host, client, metrics, .. } = *self;
         let (peer_url, authority) = (self.peer_url(), pki.authority.display());

@@ -25,8 +25,8 @@ pub fn run_page(page: &str, net: &str) {
     run_script(page, &(commands("recovery/README.md") + &commands(page)), net, &[]);
 }
 
-/// Runs `commands` in bash and asserts that they succeed. The directories in `more` are prepended
-/// to the `PATH`. The test needs `#[requires(etcdctl)]`.
+/// Runs `commands` in bash and asserts that they succeed. `more` lists extra directories to put
+/// first on the `PATH`. The calling test needs `#[requires(etcdctl)]`.
 pub fn run_script(page: &str, commands: &str, net: &str, more: &[&Path]) {
     if !is_quorate() {
         return;

@@ -108,8 +108,8 @@ fn impostor(cluster: ClusterId, node: NodeId, port: u16) -> LocalIdentity {
     }
 }
 
-/// Performs the dialer's side of the handshake. Returns the connection, and the member's verdict if
-/// it sent one.
+/// Connects to `member` and performs the peer handshake as `dialer`. Returns the connection, and
+/// the member's decision to accept or refuse it, if the member sent one.
 fn dial(
     member: &Member,
     to: NodeId,
@@ -181,7 +181,8 @@ fn no_peer_message_makes_the_term_jump() {
         "{verdict:?}"
     );
 
-    // A malicious peer that has a real member's credentials passes the handshake.
+    // Now act as a malicious peer that has read a real member's data directory. With that member's
+    // identity, the handshake succeeds.
     let disk: Arc<dyn Disk> = Arc::new(OsDisk);
     let (own, root) = whose(&disk, &cluster.members[2].data_dir, None)
         .expect("it reads")
@@ -214,8 +215,8 @@ fn no_peer_message_makes_the_term_jump() {
     put(&cluster.members[1], "after a restart");
 }
 
-/// Poses as a peer at `port`, and refuses every handshake. The refusal is one that would make the
-/// dialing member exit if it came from a real peer. Returns the number of connections.
+/// Poses as a peer at `port`, and refuses every handshake. If a real peer sent the same refusal,
+/// the dialing member would exit. Returns the number of connections received.
 fn refuse_all(port: u16, me: LocalIdentity, until: Instant) -> usize {
     let listener = TcpListener::bind(("127.0.0.1", port)).expect("the port is free");
     listener.set_nonblocking(true).expect("it can be polled");
@@ -375,8 +376,8 @@ fn a_wiped_member_ends_when_most_of_the_others_refuse_it() {
     std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("it goes");
     cluster.members[2].start();
     cluster.members[2].wait_for_log(&["a peer rejected this member"]);
-    // Only one peer has rejected the member with the empty data directory so far. The member serves
-    // nothing, but exits only when the second peer rejects it too.
+    // So far, only one of the two peers has rejected the member whose data directory was wiped.
+    // That member must serve no requests, but it exits only when the second peer rejects it too.
     assert!(wait_serving(&cluster.members[2].client(), Duration::from_millis(500)).is_err());
     cluster.members[1].start();
     let status = cluster.members[2].wait_for_exit(WAIT_TIMEOUT);

@@ -34,8 +34,8 @@ fn metric(member: &Member, name: &str) -> u64 {
     line.and_then(|value| value.parse().ok()).expect("a number")
 }
 
-/// Writes and reads without retries until `is_done` is set. Returns the revisions of the puts, and
-/// the longest time that a put and a get took together.
+/// Alternates puts and gets, without retries, until `is_done` is set. Returns the revisions of the
+/// puts, and the duration of the slowest put-and-get pair.
 async fn write(address: &str, newest: &AtomicI64, is_done: &AtomicBool) -> (Vec<i64>, Duration) {
     let mut kv = KvClient::new(channel(address));
     let (mut revisions, mut longest) = (Vec::new(), Duration::ZERO);
@@ -61,8 +61,8 @@ async fn write(address: &str, newest: &AtomicI64, is_done: &AtomicBool) -> (Vec<
     (revisions, longest)
 }
 
-/// Asserts that a watch sees every revision up to the put of the key `last`, and returns that
-/// revision. It resumes when its stream ends, as real clients do.
+/// Watches until the key `last` is put, and returns the revision of that put. Asserts that no
+/// revision is skipped. If the stream ends, the watch resumes, as in a real client.
 async fn watch(address: &str) -> i64 {
     let mut next = 2;
     loop {
@@ -161,20 +161,21 @@ fn a_member_serves_keyspaces_that_it_does_not_host() {
         ok(here, &["keyspace", "place", name, "--on", on]);
         ok(here, &["--keyspace", name, "put", "k", "v"]);
     }
-    // A member that forwards a request acts as a proxy, and strips the headers listed in
-    // `Connection`. A client must not be able to use that to remove the header with the keyspace's
-    // name.
+    // When a member forwards a request, it adds the keyspace's name in the `quorate-via-keyspace`
+    // header. Like any proxy, it also strips the headers that `Connection` lists. A client must not
+    // be able to remove the keyspace's name by listing that header.
     let host = "t.kv.test\r\nConnection: close, quorate-via-keyspace";
     let (status, json) = post_with_host(&here.client(), host, "/v3/kv/range", r#"{"key":"aw=="}"#);
     assert!(status == 200 && json.contains(r#""value":"dg==""#), "{json}");
     assert!(ok(here, &["keyspace", "list", "t"]).starts_with("t, serving, 1, 2, "));
-    // `t` is on the third member. Its clone is placed on the second member, which has the fewest
-    // replicas, so the data must be copied between members.
+    // Test a clone across members. The keyspace `t` is on the third member, and its clone is placed
+    // on the second member, which has the fewest replicas.
     ok(here, &["keyspace", "clone", "t", "copy", "--copies=1"]);
     assert_eq!(ok(here, &["--keyspace=copy", "get", "k"]), "k\nv\n");
 
-    // A member that forwards a request passes on the name in the client's certificate in a header.
-    // A client must not be able to authenticate by sending that header itself.
+    // When a member forwards a request, it puts the name from the client's certificate into the
+    // `quorate-via-certificate` header. A client must not be able to authenticate by sending that
+    // header itself.
     ok(here, &["--keyspace=t", "user", "add", "root:secret"]);
     ok(here, &["--keyspace=t", "auth", "enable"]);
     assert_eq!(ok(here, &["--keyspace=t", "--user=root:secret", "get", "k"]), "k\nv\n");

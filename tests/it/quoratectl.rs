@@ -129,7 +129,7 @@ fn run(program: &Path, endpoint: &str, line: &str) -> CommandOutput {
     command.env("ETCDCTL_API", "3").arg(format!("--endpoints={endpoint}")).args(words(args));
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().expect("it starts");
-    // A command that reads no input may have exited already.
+    // Ignore a write error, because a command that reads no input may have exited already.
     let _ = child.stdin.take().expect("piped").write_all(input.replace(';', "\n").as_bytes());
     let out = child.wait_with_output().expect("it ends");
     CommandOutput {
@@ -156,8 +156,8 @@ fn normalize(text: &str) -> Vec<String> {
         });
         if is_time { "TIME".to_string() } else { shown.collect() }
     };
-    // Drop etcdctl's client log, which quoratectl does not have, and a zero revision, which etcdctl
-    // omits since 3.6.
+    // Drop two kinds of line: etcdctl's JSON log lines, which quoratectl does not print, and a
+    // revision of 0, which etcdctl omits since 3.6.
     let lines = text.lines().filter(|line| !line.starts_with("{\"level\""));
     let lines = lines.filter(|line| *line != "\"Revision\" : 0");
     lines.flat_map(|line| line.split(drawn).filter(|part| !part.is_empty()).map(word)).collect()

@@ -1,5 +1,5 @@
-//! Tests that a member never answers from a state older than one it has already served, and that it
-//! says why when it refuses.
+//! Tests that a restarted member never serves data older than it served before the restart. If it
+//! must refuse a request to ensure this, its error says why.
 
 use crate::harness::{Cluster, Member, WAIT_TIMEOUT, free_port, http, http_get};
 use crate::http_client::{HttpClient, b64};
@@ -102,8 +102,8 @@ fn without_a_quorum_a_crashed_member_refuses_and_says_why() {
     let last = write(&cluster.members[0], "default");
     cluster.members.iter_mut().for_each(Member::kill);
     let member = &mut cluster.members[0];
-    // Start the member twice: after the crash, and then after a graceful stop. It must refuse reads
-    // both times, because without a quorum it cannot catch up after the crash.
+    // Start the member after the crash, then stop it gracefully and start it again. It must refuse
+    // reads both times, because it has had no quorum with which to catch up since the crash.
     for _ in 0..2 {
         if member.is_running() {
             assert!(member.terminate().0.success());
@@ -139,7 +139,8 @@ fn after_a_graceful_stop_serializable_reads_need_no_quorum() {
             web(member, keyspace).ok("/v3/kv/range", r#"{"key":"aw=="}"#);
         }
     }
-    // Stop all members at once, so that a leader has no peer to transfer leadership to.
+    // Stop all members at the same time, so that no leader can hand its leadership over while it
+    // shuts down.
     cluster.members.iter().for_each(Member::send_sigterm);
     cluster
         .members

@@ -151,7 +151,8 @@ async fn a_streamed_range_adds_up_to_the_plain_one() {
         };
         kv.put(put).await.expect("put");
     }
-    // A sort target other than the key sorts the result, even without a sort order.
+    // Sort target 4 is the value. Any target other than the key makes the server sort, even if the
+    // request has no sort order.
     for (limit, count_only, keys_only, sort_target) in [
         (0, false, false, 0),
         (7, false, false, 0),

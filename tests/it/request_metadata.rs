@@ -68,8 +68,9 @@ fn an_invalid_authority_is_ignored() {
             out.push(value.len() as u8);
             out.extend_from_slice(value.as_bytes());
         };
-        // 0x83 and 0x86 are `:method POST` and `:scheme http` in HPACK's static table. The headers
-        // that follow, except `te`, also take their names from that table.
+        // Encode the headers in HPACK by hand. 0x83 and 0x86 are the static table's entries for
+        // `:method POST` and `:scheme http`. The next three headers have literal values, and take
+        // their names (`:authority`, `:path`, `content-type`) from that table.
         let mut headers = vec![0x83, 0x86];
         literal(&mut headers, &[0x41], authority);
         literal(&mut headers, &[0x04], "/etcdserverpb.Maintenance/Status");

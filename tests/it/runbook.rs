@@ -160,7 +160,8 @@ impl Hosts {
         command.env("ETCDCTL_API", "3").args(["snapshot", "restore"]).arg(file);
         if matches!(tool, Tool::Linked("etcdctl")) {
             // Runbooks pass the connection flags to every command, but a restore must not connect.
-            // `--user` has no password, so an attempt to connect would ask for one.
+            // Give `--user` no password, so that any attempt to connect would show up as a password
+            // prompt.
             command.args([&format!("--endpoints={}", self.hosts[at].client), "--user=root"]);
             command.args(self.pki.as_ref().map_or(Vec::new(), Pki::client_flags));
         }
@@ -212,9 +213,9 @@ impl Tool {
     }
 }
 
-/// Returns a symlink to Quorate's binary under one of etcd's program names. The link is kept out of
-/// the `tools()` directory, because it would shadow the stock tools in tests that put that
-/// directory first on the `PATH`.
+/// Returns a symlink to Quorate's binary under one of etcd's program names. The link is not in the
+/// `tools()` directory. Some tests put that directory first on the `PATH`, where the link would
+/// hide etcd's own tools.
 pub fn linked(name: &str) -> PathBuf {
     let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("linked");
     std::fs::create_dir_all(&dir).expect("made");
@@ -294,8 +295,8 @@ fn follow_runbook(name: &str, with_certificates: bool) {
     hosts.stop();
     std::fs::copy(hosts.hosts[1].member.data_dir.join("member/snap/db"), &copy).expect("copied");
 
-    // Step 7: restore all three members, with new IDs each time. Writes made after the backup are
-    // gone.
+    // Step 7: restore all three members, once for each backup and tool in `sources`. Every restore
+    // must give new member IDs, and must discard the writes made after the backup.
     let mut ids = vec![members];
     let mut sources = vec![
         (&by_ours, Tool::Linked("etcdctl")),

@@ -33,9 +33,9 @@ fn stalled_range_streams_make_room_for_others_and_continue() {
             server.put(put(&format!("k{n:03}"), &value)).await.expect("a put");
         }
         let mut streams = Vec::new();
-        // The server limits the number of concurrent long reads (ranges too large to buffer). Open
-        // two streams more than that limit. Those two proceed only if the server stops counting
-        // stalled streams against it.
+        // The server limits the number of concurrent long reads (ranges too large to buffer), but
+        // stalled streams must not count towards that limit. To check this, open two more streams
+        // than the limit allows.
         let slots = if server.is_default { LONG_READS_MAX } else { LONG_READS_MAX / 4 };
         for _ in 0..slots + 2 {
             streams.push(stalled_stream(&server).await);

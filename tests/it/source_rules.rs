@@ -76,7 +76,8 @@ fn blank_out(text: &str) -> String {
             }
             j + 1
         } else if c == '\'' && (at(i + 2) == '\'' || at(i + 1) == '\\') {
-            // A character literal, not a lifetime.
+            // This quote starts a character literal rather than a lifetime, so skip to the closing
+            // quote.
             (i + 2..chars.len()).find(|&j| chars[j] == '\'').map_or(chars.len(), |j| j + 1)
         } else {
             out.push(c);
@@ -99,7 +100,8 @@ fn has_word(line: &str, word: &str) -> bool {
         let after = line[at + word.len()..].chars().next();
         let open = word.starts_with(|c: char| !part(c)) || !before.is_some_and(part);
         let close = word.ends_with(|c: char| !part(c)) || !after.is_some_and(part);
-        // `::` is a word boundary, so a path that ends in the word matches too.
+        // `::` counts as a word boundary, so the word `Instant` also matches in
+        // `std::time::Instant`.
         open && close
     })
 }
@@ -121,8 +123,9 @@ const ASYNC: Ban = Ban {
 };
 const PROTOBUF: Ban =
     Ban { words: &["tonic", "prost"], reason: "gRPC and protobuf types belong in `api`" };
-/// Bans on sources of nondeterminism. Unlike `clippy.toml`, which bans individual functions and
-/// types, they cover whole modules, and also apply where Clippy's lint is allowed.
+/// Bans on sources of nondeterminism. They supplement `clippy.toml`, which can ban only individual
+/// functions and types. These bans cover whole modules, such as `std::fs`, and `#[allow]` cannot
+/// turn them off.
 const NONDETERMINISM: [Ban; 8] = [
     Ban { words: &["Instant", "SystemTime", "tokio::time"], reason: "use io::Clock" },
     Ban { words: &["std::fs", "tokio::fs"], reason: "use io::Disk" },
@@ -158,12 +161,13 @@ const ASYNC_MODULES: [&str; 10] = [
     "src/startup/",
     "src/telemetry/",
 ];
-/// The modules that may use protobuf. The rows of snapshot files are protobuf messages.
+/// The modules that may use protobuf. The backup modules are included because the rows in snapshot
+/// files are protobuf messages.
 const PROTOBUF_MODULES: [&str; 3] = ["src/api/", "src/backup/", "src/continuous/"];
 /// Individual files that wrap the operating system or a library, each with the otherwise banned
 /// words that it may use.
 const EXCEPTIONS: &[(&str, &[&str])] = &[
-    // Starts the runtime and the thread on which an application's node runs.
+    // This file starts the Tokio runtime and the thread for a node that an application embeds.
     ("crates/engine/src/node/lifecycle.rs", &["std::thread", "tokio::runtime"]),
     ("crates/storage/src/io/os_disk.rs", &["std::fs"]),
     ("crates/storage/src/types/map.rs", &["hashbrown", "HashMap", "HashSet"]),
@@ -179,7 +183,7 @@ const EXCEPTIONS: &[(&str, &[&str])] = &[
             "std::thread",
         ],
     ),
-    // Reads the process's counters from /proc, which a simulated disk cannot provide.
+    // This file reads process statistics from /proc, which a simulated disk cannot provide.
     ("src/api/monitoring/metrics.rs", &["std::fs"]),
 ];
 
@@ -226,8 +230,9 @@ fn protobuf_stays_out_of_the_state_machine_and_the_member() {
     assert_none(&violations(&[PROTOBUF], &PROTOBUF_MODULES), "Only PROTOBUF_MODULES may use it:");
 }
 
-/// The compiler's dead-code lint treats every public function of a library as used, so this test
-/// checks those of the server and the program. The functions in crates/ are meant for other users.
+/// Checks that every public function in src/ and cli/src is used. The compiler's dead-code lint
+/// does not check the public functions of a library. The libraries in crates/ are exempt, because
+/// their functions are also meant for other projects.
 #[test]
 fn every_public_function_of_the_server_is_used() {
     let mut all = sources(&LIBRARIES);
@@ -270,8 +275,8 @@ fn every_public_function_of_the_server_is_used() {
 fn released_paths(compat: &str) -> Vec<String> {
     let (_, body) = compat.split_once("pub mod paths {").expect("the module `paths`");
     let mut paths = Vec::new();
-    // While the loop is inside a module `NAME_items`, `parent` is `NAME`. The crate's module `NAME`
-    // re-exports the contents of `NAME_items`.
+    // `compat.rs` adds paths under the crate's module `NAME` through a module `NAME_items`, whose
+    // contents `NAME` re-exports. While the loop reads such a module, `parent` is `NAME`.
     let mut parent = None;
     for line in body.lines().take_while(|line| *line != "}") {
         let Some((indent, rest)) = line.split_once("pub mod ") else { continue };
@@ -328,9 +333,9 @@ fn words_are_matched_whole_and_only_in_code() {
     assert!(!has_word("brand::new()", "rand::"));
 }
 
-/// The simulator's runtime, madsim, overrides system calls such as `clock_gettime`. The server must
-/// not contain these overrides, even when built with the `sim` feature. This holds as long as the
-/// library never refers to madsim, so that only the `sim` target links it.
+/// The simulator's runtime, madsim, overrides system calls such as `clock_gettime`. The server
+/// binary must not contain these overrides, even when built with the `sim` feature. As long as the
+/// library never refers to madsim, the linker includes madsim only in the `sim` target.
 #[requires(nm)]
 #[test]
 fn the_server_overrides_no_system_call() {

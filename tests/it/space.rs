@@ -102,7 +102,8 @@ async fn sizes_are_true_at_once_and_come_down_again() {
     let raw = filled as i64 * 200_000;
     assert!(in_use >= raw && in_use <= 25_165_824, "{in_use} in use for {raw}");
     assert!(size >= in_use, "{size} with {in_use} in use");
-    // Delete nine tenths of the keys. The alarm must clear without a defragmentation or a disarm.
+    // Delete nine tenths of the keys, and compact. The NOSPACE alarm must then clear by itself,
+    // without `defrag` or `alarm disarm`.
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
     ctl.ok(&["del", "fill/00010", "fill/99999"]);
     ctl.ok(&["compact", "--physical", &newest_revision(&ctl)]);
@@ -120,7 +121,8 @@ async fn sizes_are_true_at_once_and_come_down_again() {
 #[requires(etcdctl)]
 #[tokio::test]
 async fn a_defragmentation_stops_nobody_and_runs_alone() {
-    // The small cache forces all data to be written to the file.
+    // Use a cache that is much smaller than the data, so that the data must be written to the store
+    // file.
     let cluster = Cluster::start("defrag-load", 1, &["--cache-bytes=8388608"]);
     let client = Client::new(&cluster.endpoints());
     let value = "x".repeat(100_000);
@@ -146,7 +148,7 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
         let output = run.join().expect("no panic");
         let text = String::from_utf8_lossy(&output.stderr).into_owned();
         good += usize::from(output.status.success());
-        // A defragmentation may fail only because it overlapped with the other one.
+        // The only allowed failure is that the two concurrent defragmentations overlapped.
         assert!(output.status.success() || text.contains("already being defragmented"), "{text}");
     }
     assert!(good >= 1);

@@ -140,7 +140,8 @@ fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
 #[requires(etcdctl)]
 #[test]
 fn a_restore_and_a_start_without_data_dir_agree() {
-    // Without `--data-dir`, stock etcdctl restores into `NAME.etcd`, where the server must find it.
+    // Without `--data-dir`, etcd's own etcdctl restores into `NAME.etcd`. The server must find the
+    // restored data, whichever of these tools wrote it.
     for tool in [linked("etcdctl"), linked("etcdutl"), PathBuf::from("etcdctl")] {
         let mut cluster = Cluster::prepare("default-dir", 1, &[]);
         let [file] = snapshots(cluster.dir.path(), ["restored"]);

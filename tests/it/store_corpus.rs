@@ -43,7 +43,8 @@ fn put(tree: &mut Tree, n: u32, bytes: usize) {
         .expect("healthy");
 }
 
-/// Returns each seed input's name, whether it is an undamaged store, and its bytes.
+/// Returns the seed inputs of the fuzzing corpus, as (name, whether the input is an undamaged
+/// store, bytes).
 fn seeds() -> Vec<(&'static str, bool, Vec<u8>)> {
     let empty = file(0, |_, _, _| {});
     let leaf = file(1, |_, store, trees| {

@@ -55,8 +55,8 @@ fn keyspace_commands_print_tables_on_a_terminal_and_released_rows_in_a_pipe() {
     run(first, "keyspace limit shop --bytes-per-second=20MB");
     run(first, "--keyspace=shop put k v");
 
-    // Poll, because `shop` is hosted on another member, and its key count appears only after that
-    // member has reported it.
+    // Poll, because the keyspace `shop` is on member m3. The queried member knows its key count
+    // only after m3 has reported it.
     let list = eventually(|| on_terminal(first, "keyspace list"), |list| list[2][2] == "1");
     assert_eq!(list[0].join(","), "NAME,STATE,KEYS,REVISION,SIZE,QUOTA,REPLICAS,CLUSTER ID,LIMITS");
     assert_eq!([&list[1][5], &list[1][6], &list[1][8]], ["none", "all", "none"]);

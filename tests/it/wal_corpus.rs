@@ -69,7 +69,7 @@ fn log(batches: u64, trim: u64, data_bytes: usize) -> Files {
         let data = vec![index as u8; data_bytes];
         let mut entries = vec![entry(index, index, EntryKind::Command, data)];
         if index % 5 == 0 {
-            // Overwrite the previous entry.
+            // In every fifth batch, also overwrite the last entry of the previous batch.
             entries.insert(0, entry(index, index - 1, EntryKind::Empty, Vec::new()));
         }
         let mut records = vec![Record::Append { group: busy, entries }];
@@ -124,8 +124,8 @@ fn seed_inputs_match_their_names_and_are_committed() {
     }
 }
 
-/// Changes one byte at a time in every seed input of the fuzzing corpus, and recovers the result
-/// with its checksums recomputed. This is a weak fuzzer, but it is part of every test run.
+/// Changes one byte at a time in every seed input of the fuzzing corpus, recomputes the checksums,
+/// and runs WAL recovery on the result. This is a weak fuzzer, but it is part of every test run.
 #[test]
 fn mutated_seeds_are_opened_or_refused() {
     let mut logs = 0;

@@ -35,8 +35,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // ignored.
     let are_required = variable("QUORATE_REQUIRE_EXTERNAL").is_some();
     let tools = tools.map(|(name, is_found, reason)| (name, is_found || are_required, reason));
-    // No package can provide these capabilities, so QUORATE_REQUIRE_EXTERNAL does not apply to
-    // them.
+    // QUORATE_REQUIRE_EXTERNAL does not apply to the requirements below. They are properties of the
+    // machine, so installing a package cannot satisfy them.
     let machine = [
         ("mount", can_mount(&out), "needs the privilege to mount a tmpfs"),
         ("namespaces", has_namespaces(), "needs unshare, ip and user namespaces"),
@@ -81,7 +81,8 @@ fn is_etcd_35(program: OsString) -> bool {
 /// Returns whether this user can mount a tmpfs. The trial mount uses a private mount namespace,
 /// which ends with the command.
 fn can_mount(dir: &Path) -> bool {
-    // The result depends on the user, so rerun this script when `USER` changes.
+    // Reading `USER` through `variable` makes Cargo rerun this script when the user changes.
+    // Another user may have different privileges.
     variable("USER");
     let mut mount = Command::new("unshare");
     mount.args(["--mount", "mount", "-t", "tmpfs", "quorate-test"]).arg(dir);

@@ -22,7 +22,8 @@ pub fn requires(names: TokenStream, test: TokenStream) -> TokenStream {
 }
 
 fn missing(names: TokenStream, test: &TokenStream) -> Result<Vec<&'static str>, String> {
-    // Once `#[test]` has been expanded, `#[ignore]` has no effect.
+    // `#[test]` must still be among the item's attributes. If it has already been expanded, the
+    // `#[ignore]` that this macro adds has no effect.
     if !test.clone().into_iter().any(|token| is_test_attribute(&token)) {
         return Err("#[requires] must stand above #[test]".to_string());
     }

@@ -40,7 +40,8 @@ pub fn nanos(text: &str) -> Option<u64> {
     Some(total)
 }
 
-/// Like `nanos`, but a negative duration is valid and gives 0: etcd treats both as "off".
+/// Like `nanos`, but returns 0 for a negative duration. etcd takes both a negative duration and 0
+/// to mean "off".
 pub fn nanos_or_zero(text: &str) -> Option<u64> {
     match text.strip_prefix('-') {
         Some(rest) => nanos(rest).filter(|_| !rest.starts_with('+')).map(|_| 0),

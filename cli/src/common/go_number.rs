@@ -1,7 +1,8 @@
 //! Parses integers in the syntax of Go's flags and of etcd's YAML configuration.
 
-/// Reads an integer with an optional sign, a base prefix (`0x`, `0o`, `0b`, or `0` for octal) and
-/// underscores between digits. Digits that are not octal after a leading zero (`09`) are decimal.
+/// Parses an integer with an optional sign, a base prefix (`0x`, `0o`, `0b`, or `0` for octal) and
+/// underscores between digits. A number with a leading zero is read as decimal if it contains an 8
+/// or a 9, such as `09`.
 pub fn integer(text: &str) -> Option<i128> {
     let unsigned = text.strip_prefix(['+', '-']).unwrap_or(text);
     let (radix, digits) = match unsigned.as_bytes() {
@@ -20,8 +21,9 @@ pub fn integer(text: &str) -> Option<i128> {
     Some(if text.starts_with('-') { -value } else { value })
 }
 
-/// Reads a plain YAML 1.1 scalar as a whole number. Underscores may be anywhere after the first
-/// character, and a float counts if it has no fraction: Helm writes 8 GiB as `8.589934592e+09`.
+/// Parses an unquoted YAML 1.1 scalar as an integer. Underscores may appear anywhere after the
+/// first character. A float with no fractional part is accepted too, because Helm writes 8 GiB as
+/// `8.589934592e+09`.
 pub fn yaml_integer(text: &str) -> Option<i128> {
     if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
         return None;
@@ -29,7 +31,8 @@ pub fn yaml_integer(text: &str) -> Option<i128> {
     let text = text.replace('_', "");
     integer(&text).or_else(|| {
         let value: f64 = text.parse().ok()?;
-        // Go through the shortest decimal form, as etcd does, so that 1e18 is exact.
+        // Print the float with the fewest digits that identify it, and parse that text as an
+        // integer, as etcd does. A value such as 1e18 then converts exactly.
         value.to_string().parse().ok()
     })
 }

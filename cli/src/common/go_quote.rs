@@ -20,8 +20,8 @@ pub fn quote(bytes: &[u8]) -> String {
                 '\0'..='\x7f' => {
                     write!(out, "\\x{:02x}", c as u32).expect("writing to memory cannot fail")
                 }
-                // If Rust's `escape_debug` leaves a character unescaped, Go treats it as printable
-                // too.
+                // Use Rust's `escape_debug` to detect printable characters: Go also leaves
+                // unescaped the characters that it does not escape.
                 _ if c.escape_debug().len() == 1 && !c.is_whitespace() => out.push(c),
                 _ if c as u32 > 0xffff => {
                     write!(out, "\\U{:08x}", c as u32).expect("writing to memory cannot fail");
@@ -37,8 +37,8 @@ pub fn quote(bytes: &[u8]) -> String {
     out + "\""
 }
 
-/// Escapes the characters that a terminal would interpret, except those in `keep`: control
-/// characters and Unicode bidirectional controls.
+/// Escapes control characters and Unicode bidirectional controls, because a terminal would
+/// interpret them. The characters in `keep` are not escaped.
 pub fn escape_controls(text: &str, keep: &[char]) -> String {
     let mut out = String::with_capacity(text.len());
     for c in text.chars() {

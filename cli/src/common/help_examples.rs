@@ -2,8 +2,8 @@
 
 use clap::Command;
 
-/// The examples of `ctl`, one per line. Each is shown in the help of its command and of that
-/// command's parent.
+/// Example command lines for `quorate ctl`, one per line. An example of a subcommand is shown both
+/// in that subcommand's help and in its parent command's help.
 pub const CTL: &str = "\
 get config/ --prefix --keys-only
 get greeting --rev=7

@@ -15,8 +15,8 @@ pub struct Completion {
     no_descriptions: bool,
 }
 
-/// Describes the server's flags as a clap command, for man pages and completions only. The `flags`
-/// module does the actual parsing.
+/// Builds a clap command from the server's flag table. It is used only to generate man pages and
+/// completions; the server parses its flags with the `flags` module, not with clap.
 fn server() -> Command {
     let arg = |heading: &'static str, flag: &Flag| {
         let arg = Arg::new(flag.name).long(flag.name).help(flag.help).help_heading(heading);
@@ -42,7 +42,8 @@ fn server() -> Command {
     Command::new("quorate").about(about).long_about(more).args(groups)
 }
 
-/// The clap definitions of the two tools, which the `quorate` binary also has as subcommands.
+/// The clap definitions of `quoratectl` and `quorateutl`. The `quorate` binary offers the same
+/// definitions as its `ctl` and `utl` subcommands.
 pub struct ToolCommands {
     pub ctl: Command,
     pub utl: Command,
@@ -55,8 +56,8 @@ impl ToolCommands {
     }
 }
 
-/// Returns the completion script for the name under which the program was invoked. `tool` is the
-/// tool that is running.
+/// Returns the shell completion script for the name under which the program was invoked. For
+/// `quorate`, the script covers the whole binary. For any other name, it covers only `tool`.
 pub fn completion_as_called(tool: Command, tools: ToolCommands, shell: Shell) -> String {
     let called = std::env::args_os().next().unwrap_or_default();
     match Path::new(&called).file_name().and_then(|name| name.to_str()) {

@@ -8,9 +8,9 @@ use clap::{Arg, Command};
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt as _;
 
-/// Commands that etcd's tools and earlier Quorate releases do not have. An abbreviation matches one
-/// of these only if it matches no other command, so that they make no existing abbreviation
-/// ambiguous.
+/// Commands that etcd's tools and earlier Quorate releases do not have. When an abbreviation is
+/// resolved, all other commands take priority over these. Adding a command here therefore never
+/// makes an existing abbreviation ambiguous.
 const NEWER_COMMANDS: [&str; 8] =
     ["diagnose", "du", "history", "manual", "placement", "top", "upgrade", "verify"];
 
@@ -176,7 +176,8 @@ impl<'a> CommandPath<'a> {
         })
     }
 
-    /// Expands one argument, such as `-iwjson`, into the long names and values of its flags.
+    /// Parses one flag argument into (long name, value) pairs. The argument may combine several
+    /// short flags, as `-iwjson` does.
     fn flags(
         &self,
         arg: &OsStr,

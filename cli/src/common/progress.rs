@@ -25,8 +25,8 @@ pub struct Progress {
 enum Unit {
     Steps,
     Bytes,
-    /// Progress is the number of bytes that this process has read since the operation started. The
-    /// field is the number that it had read before then.
+    /// Progress is measured in bytes that this process has read since the operation started. The
+    /// field holds the value of `read_bytes()` at the start.
     Reading(u64),
 }
 
@@ -75,7 +75,8 @@ impl Progress {
                     due = took + REPORT_INTERVAL;
                     shown.set_draw_target(ProgressDrawTarget::stderr());
                     match (shown.is_hidden(), tracing::dispatcher::has_been_set()) {
-                        // In the server, use the logger, so that all lines have the same format.
+                        // If a logger is installed, as in the server, log the progress line so that
+                        // it has the same format as all other output.
                         (true, true) => tracing::info!("{line}"),
                         (true, false) => eprintln!("{line}"),
                         (false, _) => {}

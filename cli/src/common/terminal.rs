@@ -5,12 +5,14 @@ use super::go_quote::escape_controls;
 use std::io::{IsTerminal as _, Write as _};
 use std::sync::LazyLock;
 
-/// Replaces the standard `eprint!` in this crate, so that every message is escaped.
+/// Replaces the standard `eprint!` in this crate, so that control characters in every message are
+/// escaped.
 macro_rules! eprint {
     ($($text:tt)*) => { $crate::common::terminal::write_error(&format!($($text)*)) };
 }
 
-/// Replaces the standard `eprintln!` in this crate, so that every message is escaped.
+/// Replaces the standard `eprintln!` in this crate, so that control characters in every message are
+/// escaped.
 macro_rules! eprintln {
     ($($text:tt)*) => { $crate::common::terminal::write_error(&(format!($($text)*) + "\n")) };
 }

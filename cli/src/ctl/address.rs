@@ -7,7 +7,8 @@ use tonic::codegen::http::uri::Authority;
 pub enum Scheme {
     Plain,
     Tls,
-    /// The endpoint is `host:port` or `unix:`, so the TLS flags decide whether to use TLS.
+    /// The endpoint does not say whether to use TLS (`host:port` or `unix:path`), so the TLS flags
+    /// decide.
     Unstated,
 }
 

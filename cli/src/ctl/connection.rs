@@ -39,8 +39,8 @@ use tonic::transport::{Channel, Endpoint};
 /// Maximum size of an HTTP response. `/metrics` is large when there are many keyspaces.
 const PAGE_BYTES_MAX: u64 = 64 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 256 << 20;
-/// Minimum interval between pings, as in gRPC's Go client. etcd closes an idle connection that is
-/// pinged more often than every 5 s.
+/// Minimum interval between keepalive pings, as in gRPC's Go client. The minimum matters because
+/// etcd closes an idle connection that is pinged more often than every 5 s.
 const KEEPALIVE_TIME_MIN: Duration = Duration::from_secs(10);
 /// The timeout that gRPC's Go client uses for a `--keepalive-timeout` of 0.
 const KEEPALIVE_TIMEOUT_UNSET: Duration = Duration::from_secs(20);
@@ -216,12 +216,12 @@ impl Service<Request<Body>> for ClientChannel {
     }
 }
 
-/// Minimum size of a Range response whose download shows a progress indicator. The indicator needs
-/// its own thread.
+/// Minimum size of a Range response for which download progress is shown. Smaller responses show
+/// none, because each progress indicator starts a thread.
 const LARGE_RANGE_BYTES: u64 = 1 << 20;
 
-/// The body of a Range response, which shows the download's progress. The total size comes from the
-/// 5-byte gRPC message header.
+/// Wraps the body of a Range response to show a progress indicator while it downloads. The total
+/// size is read from the 5-byte gRPC message header.
 struct RangeBody {
     body: Body,
     /// `None` until the first frame arrives, and `Some(None)` if the response is too small to show
@@ -265,7 +265,7 @@ impl Connection {
         Ok(found.iter().map(ToString::to_string).collect())
     }
 
-    /// Prompts for the password if `--user` is set without a password or a JWT.
+    /// Prompts for the password if `--user` is set but neither a password nor a JWT was given.
     pub fn ask_password(&mut self, prompt: &str, input: Input) -> Result<(), Failure> {
         let Some(Secret(user)) = &self.user else { return Ok(()) };
         if user.contains(':') {
@@ -388,9 +388,9 @@ impl Connection {
         let name =
             self.keyspace.as_ref().filter(|name| !["", DEFAULT_KEYSPACE].contains(&&name[..]));
         let Some(name) = name else { return Ok(()) };
-        // Probe with the List RPC. A server without keyspaces answers `Unimplemented`. Quorate
-        // rejects the RPC at once too, because it is sent inside a named keyspace, but with a
-        // different code.
+        // Probe with the `Keyspaces.List` RPC. A server without keyspaces answers `Unimplemented`.
+        // Quorate answers at once with a different error code, because it does not allow this RPC
+        // inside a named keyspace.
         let mut client = KeyspacesClient::new(client_channel.clone());
         let list_call = client.list(KeyspaceListRequest { name: name.clone() });
         match tokio::time::timeout(self.wait_limit(), list_call).await {
@@ -399,8 +399,8 @@ impl Connection {
                  the flag and unset QUORATE_KEYSPACE"
             )
             .into()),
-            // Report a transport error as it is, because it does not show whether the server is
-            // Quorate.
+            // After a transport error it is still unknown whether the server supports keyspaces, so
+            // return that error unchanged.
             Ok(Err(status)) if std::error::Error::source(&status).is_some() => Err(status.into()),
             Ok(_) => Ok(()),
             Err(_) => Err("context deadline exceeded".to_string().into()),
@@ -424,8 +424,8 @@ impl Connection {
         };
         let tls_context = is_tls.then(|| self.tls_context(port)).transpose()?;
         // Allow a fallback from TLS to plaintext only if the user does not expect the server to be
-        // verified. That is the case on a Unix socket, and if --insecure-skip-tls-verify is the
-        // only TLS flag. With only that flag, etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
+        // verified. There are two such cases: a Unix socket, and --insecure-skip-tls-verify as the
+        // only TLS flag. In the second case etcdctl 3.5 uses plaintext and 3.6 uses TLS, so both
         // must work.
         let may_be_plain = scheme == Scheme::Unstated
             && (matches!(place, SocketAddress::Unix(_)) || !asks_for_tls);
@@ -452,8 +452,8 @@ impl Connection {
             trusted_ca_file: self.cacert.clone(),
             client_cert_file: self.cert_file.clone(),
             client_key_file: self.key_file.clone(),
-            // `auto` turns off verification of the server's certificate. Members use the same
-            // setting with self-signed certificates.
+            // The `auto` option is meant for members with self-signed certificates (--auto-tls). It
+            // is used here because it turns off verification of the server's certificate.
             auto: self.insecure_skip_tls_verify,
             ..TlsOptions::default()
         };
@@ -462,8 +462,8 @@ impl Connection {
 
     /// Fetches an HTTP page, such as `/metrics`, from a member and returns its body.
     pub async fn http_get(&self, endpoint: &str, path: &str) -> Result<String, Failure> {
-        // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. The TLS settings for peer
-        // ports do not offer it through ALPN.
+        // This request uses HTTP/1.0, so TLS must not negotiate HTTP/2. Dial with `Port::Peers`,
+        // because its TLS settings do not offer HTTP/2 through ALPN.
         let (_, mut connect) = self.dialer(endpoint, Port::Peers)?;
         let host = match &self.discovery_srv {
             Some(domain) => domain.clone(),

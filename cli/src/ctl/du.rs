@@ -9,7 +9,7 @@ use clap::Args;
 use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Maximum length of a prefix in the table. Longer prefixes are truncated.
+/// Maximum number of bytes of a key prefix that the output shows. Longer prefixes are truncated.
 const SHOWN_BYTES: usize = 80;
 
 #[derive(Args)]
@@ -90,8 +90,8 @@ impl Du {
     /// or the whole key if it has no more segments.
     fn name<'a>(&self, key: &'a [u8]) -> &'a [u8] {
         let delimiter = self.delimiter.to_string().into_bytes();
-        // Skip the first byte after the prefix, so that a leading delimiter does not produce an
-        // empty segment.
+        // Search for delimiters from the second byte after the prefix. A delimiter in the first
+        // byte, as in `/a/b` with an empty prefix, would produce an empty segment.
         let ends =
             (self.prefix.0.len() + 1..key.len()).filter(|at| key[*at..].starts_with(&delimiter));
         let end = ends.map(|at| at + delimiter.len()).nth(self.depth.max(1) - 1);
@@ -99,7 +99,8 @@ impl Du {
     }
 }
 
-/// Formats a prefix for display. It is escaped, so that a key cannot control the user's terminal.
+/// Formats a key prefix for display. Control characters are escaped, because the user's terminal
+/// would interpret them.
 fn shown(name: &[u8], is_hex: bool) -> String {
     if is_hex {
         return name.iter().map(|byte| format!("\\x{byte:02x}")).collect();

@@ -34,7 +34,7 @@ impl History {
         }
         let (mut watches, mut has_history) = (Watches::new(ctl), false);
         let is_json = ctl.format == Format::Json;
-        // JSON is printed as one object at the end.
+        // For JSON output, collect the events here, and print them as one object at the end.
         let (mut events, mut compact_revision) = (Vec::new(), 0);
         let mut needs_header = !is_json && crate::common::terminal::stdout_is_terminal();
         let mut report = |kind: &str, kv: &KeyValue| -> CommandResult {
@@ -56,8 +56,8 @@ impl History {
             ..Default::default()
         };
         watches.add(from(1));
-        // Open the watch stream here. If `watches.next()` opened it in the loop below, each tick of
-        // the timer would cancel the connection attempt.
+        // Open the watch stream before the loop. `watches.next()` could open it too, but the loop
+        // drops that future on every timer tick, which would cancel the connection attempt.
         watches.open().await?;
         // Progress requests detect the end of the history: the server answers one only after it has
         // sent all past events.
@@ -82,8 +82,9 @@ impl History {
                     .call_kv(then, async |kv, request| kv.range(request).await)
                     .await?
                     .into_inner();
-                // Report the value that the key had at the compaction. It was written earlier, so
-                // the watch delivers no event for it.
+                // Report the value that the key had at the compact revision, if it was written
+                // before that revision. The new watch starts at the compact revision, so it would
+                // miss that write.
                 then.kvs
                     .iter()
                     .filter(|kv| kv.mod_revision < revision)

@@ -1,9 +1,9 @@
 //! Decodes values for `get --as`: JSON, text, and the objects that a kube-apiserver stores as
 //! protobuf.
 //!
-//! `kubernetes/schema.json.gz` describes the fields of Kubernetes' types. tests/kubernetes/schema
-//! generates it, and the test vectors, from Kubernetes itself. Fields that are newer than the
-//! schema are omitted from the output.
+//! `kubernetes/schema.json.gz` describes the fields of Kubernetes' types. The program in
+//! tests/kubernetes/schema generates that schema and the test vectors from Kubernetes itself.
+//! Fields that are newer than the schema are omitted from the output.
 
 use super::{CommandResult, Failure};
 use base64::Engine as _;
@@ -77,14 +77,14 @@ impl Form {
             }
         }
         let text = match (self, std::str::from_utf8(&kv.value)) {
-            // Parsing has rounded a large integer, so print the original JSON text instead. JSON is
-            // also valid YAML.
+            // The JSON parser has rounded a very large integer, so print the original text instead
+            // of `value`. This also works for YAML output, because JSON is valid YAML.
             (Form::Json | Form::Yaml, Ok(json)) if is_rounded(&value) => json.trim().to_string(),
             (Form::Json, _) => format!("{value:#}"),
             _ => yaml_text(&value),
         };
-        // JSON does not escape DEL and the C1 controls, but terminals interpret them. They occur
-        // only in quoted strings, where an escape is valid.
+        // Escape DEL and the C1 control characters, which JSON leaves unescaped but terminals
+        // interpret. They can occur only inside quoted strings, so a `\u` escape is always valid.
         let escaped = |c: char| match c {
             '\x7f'..='\u{9f}' => format!("\\u{:04x}", c as u32),
             c => c.to_string(),
@@ -163,8 +163,8 @@ fn wire_fields(mut wire: &[u8]) -> Option<Vec<(u32, WireValue<'_>)>> {
     Some(fields)
 }
 
-/// Returns the last occurrence of the bytes field `number`, or an empty slice if the field is
-/// absent.
+/// Returns the last value of the bytes field with this field `number` in the protobuf message
+/// `wire`. Returns an empty slice if the field is absent, and `None` if it is malformed.
 fn bytes_of(wire: &[u8], number: u32) -> Option<&[u8]> {
     let found = wire_fields(wire)?.into_iter().rfind(|(one, _)| *one == number);
     match found {
@@ -173,7 +173,8 @@ fn bytes_of(wire: &[u8], number: u32) -> Option<&[u8]> {
         None => Some(&[]),
     }
 }
-/// Returns the last occurrence of the integer field `number`, or 0 if the field is absent.
+/// Returns the last value of the integer field with this field `number` in the protobuf message
+/// `wire`. Returns 0 if the field is absent, and `None` if it is malformed.
 fn number_of(wire: &[u8], number: u32) -> Option<i64> {
     let found = wire_fields(wire)?.into_iter().rfind(|(one, _)| *one == number);
     match found {

@@ -354,9 +354,9 @@ impl Compaction {
 pub struct Pages {
     client: KvClient<ClientChannel>,
     next: Option<pb::RangeRequest>,
-    /// The revision that is being read, or 0 before the first page.
+    /// The revision at which all pages are read, or 0 until the first page has been fetched.
     pub revision: i64,
-    /// The progress indicator, which is dropped once the caller has processed the last page.
+    /// The progress indicator. Set to `None` once the caller has processed the last page.
     progress: Option<Progress>,
 }
 

@@ -42,8 +42,8 @@ pub struct Load<const WHAT: char> {
 
 const PERF_TIME: Duration = Duration::from_secs(60);
 
-/// For each `--load` size, the number of clients and the writes per second. `DATASCALE` has the
-/// total number of writes instead of a rate.
+/// The workloads of `check perf`, as (clients, writes per second) for each `--load` size.
+/// `DATASCALE` below lists those of `check datascale`, as (clients, total writes).
 const PERF: [(usize, u64); 4] = [(50, 150), (200, 1_000), (500, 8_000), (1_000, 15_000)];
 const DATASCALE: [(usize, u64); 4] =
     [(50, 10_000), (200, 100_000), (500, 1_000_000), (1_000, 3_000_000)];

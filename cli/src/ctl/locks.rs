@@ -65,8 +65,8 @@ impl Session {
         Ok(Session { member, lease: granted.id, ttl: granted.ttl, has_won })
     }
 
-    /// Returns the command's result after an interrupt: success if it held the lock or leadership,
-    /// and an error if it was still waiting.
+    /// Returns the result of an interrupted `lock` or `elect` command: success if the session held
+    /// the lock or leadership, and an error if it was still waiting.
     fn interrupted(&self) -> CommandResult {
         match self.has_won.get() {
             true => Ok(()),
@@ -95,7 +95,7 @@ impl Session {
     /// Revokes the lease, which releases the lock or leadership.
     async fn end(&self, ctl: &Ctl) {
         let request = pb::LeaseRevokeRequest { id: self.lease };
-        // Errors are ignored, because the lease expires by itself.
+        // Ignore errors: if the revocation fails, the lease still expires after its TTL.
         if let Ok(mut leases) = ctl.leases().await {
             let _ = leases.lease_revoke(request).await;
         }
@@ -124,15 +124,16 @@ impl Lock {
             ));
         };
         let interrupted = interrupted()?;
-        // Listen before requesting the lock, so that a SIGTERM that arrives together with the lock
-        // still reaches the command.
+        // Install the SIGTERM handler before requesting the lock. A SIGTERM that arrives just as
+        // the lock is acquired is then still forwarded to the child process.
         let sigterm = signal(SignalKind::terminate())?;
         let session = Session::begin(ctl, self.ttl).await?;
         let stop = async {
             interrupted.await;
             if session.has_won.get() && !exec.is_empty() {
-                // Keep the lock while the child process runs. A terminal sends SIGINT to the child
-                // too, and `run` forwards SIGTERM. The child decides whether to exit.
+                // Despite the signal, keep the lock until the child process exits. The child gets
+                // the signal too, and decides whether to exit: the terminal sends it SIGINT, and
+                // `run` forwards SIGTERM.
                 std::future::pending().await
             }
         };
@@ -197,8 +198,9 @@ async fn run(mut command: Command, mut sigterm: Signal) -> Result<ExitStatus, Fa
     let pid = Pid::from_child(&child);
     let (sender, mut exited) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
-        // Wait without reaping the child, so that its process ID cannot be reused while the loop
-        // below may still signal it. If this call fails, `child.wait()` reports the error.
+        // Wait for the child to exit, but do not reap it (NOWAIT). The loop below may still send it
+        // a signal, so its process ID must not be reused yet. If `waitid` fails, `child.wait()`
+        // reports the error later.
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         let _ = rustix::io::retry_on_intr(|| waitid(WaitId::Pid(pid), options));
         sender.send(())

@@ -254,8 +254,8 @@ pub(super) fn text(status: Status) -> String {
     }
 }
 
-/// Runs a command line, which starts with the program name, and returns the exit code and final
-/// output.
+/// Runs `quoratectl` with `args`, whose first element is the program name. Returns the exit code
+/// and any output that remains to be printed.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quoratectl");
     let cli: Cli = match parse_command_line(command(), args) {
@@ -387,8 +387,8 @@ fn finish(exit: Exit) -> CommandResult {
     if code == 0 { Ok(()) } else { Err(Failure::silent(code)) }
 }
 
-/// Runs a command to completion. Each command is a separate boxed future, because one future for
-/// all of them is slow to compile.
+/// Runs a command's future to completion on a new async runtime. The future is boxed, because a
+/// single future type that contains every command is slow to compile.
 fn wait_for(command: Pin<Box<dyn Future<Output = CommandResult> + '_>>) -> CommandResult {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     runtime.map_err(|error| format!("cannot start the async runtime: {error}"))?.block_on(command)

@@ -29,7 +29,8 @@ impl Format {
             "json" => Format::Json,
             "protobuf" => Format::Protobuf,
             "table" => Format::Table,
-            // Scripts get exactly etcdctl's error.
+            // If standard output is not a terminal, use etcdctl's exact error text, for the sake of
+            // scripts.
             _ if !crate::common::terminal::stdout_is_terminal() => {
                 return Err(Failure::new(UNSUPPORTED, "unsupported output format"));
             }
@@ -60,7 +61,7 @@ impl Format {
 pub struct Renderings<'a> {
     pub simple: &'a dyn Fn(&mut Printer),
     pub fields: Option<&'a dyn Fn(&mut Printer)>,
-    /// Custom JSON that replaces the JSON encoding of `message`.
+    /// The text to print for `-w json`. If `None`, `message` is encoded as JSON instead.
     pub json: Option<String>,
     pub message: Option<&'a dyn Printable>,
     pub table: Option<&'a Table<'a>>,
@@ -110,7 +111,8 @@ pub trait Printable {
 
     /// Returns the response header, which is the first field of every response.
     fn header(&self) -> Option<pb::ResponseHeader> {
-        // `CompactionResponse` has only a header, so decoding as that type skips all other fields.
+        // To extract the header from any response, decode the response as a `CompactionResponse`.
+        // That type has only a header, so all other fields are skipped.
         pb::CompactionResponse::decode(&self.protobuf()[..]).ok()?.header
     }
 }
@@ -246,7 +248,8 @@ impl Printer {
     }
 }
 
-/// Formatting of KV responses, which `txn` also uses.
+/// Methods that print KV responses. The `txn` command also uses them, for the responses inside a
+/// transaction.
 impl Printer {
     pub fn range(&mut self, reply: &pb::RangeResponse) {
         reply.kvs.iter().for_each(|kv| self.pair(kv));

@@ -6,7 +6,8 @@ use std::io::{self, IsTerminal as _, Write as _};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Input {
     Free,
-    /// The command needs standard input, so the password is read from the terminal if there is one.
+    /// The command reads other data from standard input, so the password is read from the terminal
+    /// (`/dev/tty`) if there is one.
     InUse,
 }
 

@@ -38,7 +38,7 @@ impl Snapshot {
     }
 }
 
-/// Saves a snapshot of the cluster, or of `keyspace`, as the file `named`. The download goes to a
+/// Saves a snapshot of the cluster, or of `keyspace`, to the path `named`. The download goes to a
 /// `.part` file, which is renamed once its checksum is verified.
 pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> CommandResult {
     let file = std::path::absolute(named)?;
@@ -53,9 +53,11 @@ pub(super) async fn save(ctl: &Ctl, keyspace: Option<&str>, named: &Path) -> Com
         let incomplete =
             why_incomplete(&saved, downloaded.left_out).map_err(|it| it.to_string())?;
         let name = || {
-            // Keep an existing complete snapshot as `.previous` if the new one is worse: it lacks
-            // keyspaces, or only the new one has a keyspace that was saved without a quorum. A
-            // scheduled job that always writes the same file must not lose its last good backup.
+            // A scheduled job that always writes the same file must not lose its last good backup.
+            // So if the existing file is a complete snapshot and the new one is worse, keep the
+            // existing file as `.previous`. The new snapshot is worse if it lacks keyspaces. It is
+            // also worse if it has a keyspace that was saved without a quorum, and the existing
+            // file has none.
             let is_complete = |old: &Source| old.missing().is_ok_and(|missing| missing.is_empty());
             let is_confirmed = |it: &Source| it.warnings().is_ok_and(|found| found.is_empty());
             let is_better = |old: Source| {
@@ -120,7 +122,8 @@ fn why_incomplete(saved: &Source, left_out: u64) -> Result<Option<String>, Resto
 struct Downloaded {
     /// The member's version, or empty if the member did not report it.
     version: String,
-    /// Number of keyspaces that the member reported as omitted from the snapshot.
+    /// Number of keyspaces that are missing from the snapshot, according to the member that sent
+    /// it.
     left_out: u64,
 }
 

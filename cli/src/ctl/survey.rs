@@ -23,7 +23,8 @@ pub struct Survey {
     /// The member list from the first member that responded, or empty if none did.
     pub members: Vec<pb::Member>,
     pub endpoints: Vec<EndpointReport>,
-    /// The selected named keyspace, if any. The alarms and sizes in the statuses then refer to it.
+    /// The named keyspace that the user selected, if any. If set, the alarms and sizes in each
+    /// endpoint's Status response are those of this keyspace.
     pub keyspace: Option<String>,
 }
 
@@ -134,8 +135,8 @@ impl Ctl {
         }
         let mut all: Vec<String> =
             members.iter().filter_map(|member| member.client_ur_ls.first().cloned()).collect();
-        // Also probe the configured endpoints, because a member behind a tunnel is not reachable at
-        // its advertised URL.
+        // Also probe the endpoints that the user gave. They may be the only way to reach a member,
+        // for example through a tunnel, when its advertised URL is unreachable.
         let is_advertised = |given: &String| {
             all.iter().any(|url| url.ends_with(&format!("//{given}")) || url == given)
         };

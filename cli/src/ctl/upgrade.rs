@@ -139,7 +139,7 @@ fn cluster_version(status: &UpgradeStatusResponse) -> String {
     format!("{} ({state})", status.cluster_version)
 }
 
-/// Formats a delay in its two largest units.
+/// Formats a number of seconds as `45s`, `2m 5s` or `3h 10m`.
 fn delay(seconds: u64) -> String {
     let minutes = seconds.div_ceil(60);
     match seconds {

@@ -75,7 +75,7 @@ impl Watch {
         let args = match &args[..] {
             [] => return Err(Failure::usage("bad number of arguments")),
             [_] | [_, _] => &args[..],
-            // More than two arguments: watch only the first, as etcdctl does.
+            // With more than two arguments, watch only the first one, as etcdctl does.
             _ => {
                 eprintln!(
                     "Warning: watch was given more than two arguments: it watches the first as a \
@@ -158,8 +158,8 @@ pub struct Watches<'a> {
     /// canceled.
     all: Vec<Option<pb::WatchCreateRequest>>,
     stream: Option<(UnboundedSender<pb::WatchRequest>, Streaming<pb::WatchResponse>)>,
-    /// Whether a stream has been opened before. If so, connection failures are retried instead of
-    /// returned.
+    /// Whether a watch stream has ever been opened. Until then a connection failure is returned as
+    /// an error; afterwards it is retried.
     has_connected: bool,
 }
 
@@ -182,7 +182,8 @@ impl Watches<'_> {
 
     fn send_request(&mut self, request: RequestUnion) {
         if let Some((requests, _)) = &self.stream {
-            // A failed send is harmless, because the next stream recreates all watches.
+            // The send fails only if the stream has broken. That is harmless, because all watches
+            // are recreated when the stream is reopened.
             let _ = requests.send(pb::WatchRequest { request_union: Some(request) });
         }
     }
@@ -248,9 +249,9 @@ impl Watches<'_> {
         let revisions =
             response.events.iter().filter_map(|event| Some(event.kv.as_ref()?.mod_revision));
         let next = revisions.max().unwrap_or(response.header.unwrap_or_default().revision) + 1;
-        // Do not advance the start revision on the response that confirms the watch's creation, if
-        // the watch starts at a given revision. That response carries the current revision, but
-        // arrives before the past events.
+        // If the watch has an explicit start revision, do not advance it on the `created` response.
+        // That response carries the current revision but arrives before the past events, so
+        // resuming from it would skip those events.
         if !response.created || create.start_revision == 0 {
             create.start_revision = create.start_revision.max(next);
         }

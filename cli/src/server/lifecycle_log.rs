@@ -7,8 +7,9 @@ use quorate::kv::types::etcd_version::ETCD_VERSION;
 use quorate_engine::types::version::QUORATE_VERSION;
 use std::time::Duration;
 
-/// Logs the version and the settings. `initialized` means that the data directory already holds a
-/// member, whose identity then overrides the bootstrap flags.
+/// Logs the version and the settings at startup. `initialized` is true if the data directory
+/// already belongs to a member, in which case the stored identity overrides the `--initial-*`
+/// flags.
 pub fn starting(config: &Config, initialized: bool) {
     let members: Vec<String> = config
         .initial_cluster

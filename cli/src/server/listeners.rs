@@ -21,7 +21,8 @@ pub struct Listeners {
 pub struct ClientPorts {
     pub open: Vec<OpenPort>,
     pub options: ServerOptions,
-    /// Connections to the peer ports that speak HTTP instead of the peer protocol.
+    /// Receives the connections on which a caller speaks HTTP to a peer port, instead of the peer
+    /// protocol.
     pub peer_http: mpsc::Receiver<AcceptedConnection>,
 }
 
@@ -30,8 +31,8 @@ impl Listeners {
         let socket = SocketOptions { reuse_port: config.reuse_port };
         let clients = endpoints(config);
         let urls: Vec<&Url> = clients.iter().map(|endpoint| &endpoint.url).collect();
-        // Do not warn about plaintext on the metrics URLs. It is normal there, because they are a
-        // separate port for health probes and scrapers.
+        // Check every kind of URL except the metrics URLs. Plaintext is normal on those, because
+        // they serve only health probes and scrapers.
         warn_if_plaintext(&config.client_tls, config.listen_client_urls.iter());
         let of_keyspaces = config.listen_keyspace_urls.iter().map(|(_, url)| url);
         warn_if_plaintext(&config.client_tls, of_keyspaces);
@@ -55,7 +56,8 @@ impl Listeners {
 
         let (http_channel, peer_http) = net::http_channel();
         let urls: Vec<&Url> = config.listen_peer_urls.iter().collect();
-        // Other members may have TLS URLs even if this member listens without TLS.
+        // This member needs TLS settings to dial a peer that has a TLS URL, even if its own peer
+        // URLs are plaintext.
         let mut known = config.initial_cluster.iter().flat_map(|member| &member.peer_urls);
         let dials = known.any(|url| url.scheme().is_secure());
         let secure = tls_config(config, &config.peer_tls, Port::Peers, &urls, dials)?;

@@ -34,7 +34,8 @@ pub struct Rotation {
 const MB: u64 = 1 << 20;
 
 impl Rotation {
-    /// Parses `--log-rotation-config-json`. Also returns the keys that have no effect.
+    /// Parses `--log-rotation-config-json`. Returns the settings, and the JSON keys that were
+    /// ignored.
     pub fn parse(text: &str) -> Result<(Rotation, Vec<String>), String> {
         let invalid = |why: String| format!("improperly formatted log rotation config: {why}");
         let value: serde_json::Value =

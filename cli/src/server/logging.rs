@@ -46,8 +46,8 @@ pub enum Output {
     File(PathBuf),
 }
 
-/// Parses one of etcd's level names. Quorate logs nothing above `error`, so the higher levels map
-/// to `error`.
+/// Parses one of etcd's log level names. `dpanic`, `panic` and `fatal` map to `error`, which is
+/// Quorate's most severe level.
 pub fn level(name: &str) -> Option<LevelFilter> {
     Some(match name.to_lowercase().as_str() {
         "debug" => LevelFilter::DEBUG,
@@ -58,8 +58,8 @@ pub fn level(name: &str) -> Option<LevelFilter> {
     })
 }
 
-/// Installs the process-wide logger; a second call has no effect. The error names the output that
-/// cannot be opened.
+/// Installs the process-wide logger; a second call has no effect. Fails if a log output cannot be
+/// opened, with an error that names that output.
 pub fn install(options: &LogOptions) -> Result<(), String> {
     let open = |output| Sink::open(output, options.rotation);
     let sinks: Vec<Sink> = options.outputs.iter().map(open).collect::<Result<_, _>>()?;
@@ -135,8 +135,8 @@ fn journal(path: &Path) -> io::Result<UnixDatagram> {
     Ok(socket)
 }
 
-/// Formats a log line in journald's native protocol of `FIELD=value` lines. This is safe because a
-/// log line contains no newline except the final one.
+/// Formats a log line in journald's native protocol of `FIELD=value` lines. The message needs no
+/// escaping, because a log line contains no newline except the final one.
 fn journal_entry(level: Level, line: &[u8]) -> Vec<u8> {
     let priority = match level {
         Level::ERROR => 3,
@@ -239,7 +239,7 @@ impl Visit for Fields {
         }
     }
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
-        // `tracing` passes both the message and `%` fields to this method.
+        // `tracing` calls this method for an event's message, and for fields logged as `%value`.
         self.record_str(field, &format!("{value:?}"));
     }
     fn record_bool(&mut self, field: &Field, value: bool) {

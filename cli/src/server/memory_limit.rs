@@ -1,12 +1,14 @@
 //! Sizes the member's caches and buffers from the memory limit of its cgroup.
 //!
-//! A container may have many cores and little memory. Without this, the buffers of one client thread
-//! per core could together exceed the limit, and the kernel would kill the member under load.
+//! A container may have many cores and little memory. By default, each core gets a thread that
+//! serves clients, and each such thread has its own buffers. At their default sizes, those buffers
+//! could exceed the memory limit, and the kernel would kill the member under load.
 
 use quorate::kv::types::limits;
 use std::path::Path;
 
-/// Memory to allow for each client thread. The memory limit divided by this caps the thread count.
+/// Memory budget of one thread that serves clients. The number of such threads is capped at the
+/// cgroup's memory limit divided by this value.
 const BYTES_PER_THREAD: usize = 64 << 20;
 /// Minimum size of a buffer, chosen so that several requests of the default maximum size fit.
 const BUFFER_BYTES_MIN: usize = 8 << 20;
@@ -24,8 +26,8 @@ impl Memory {
         Memory { limit_bytes: cgroup_limit(&cgroups, Path::new("/sys/fs/cgroup")) }
     }
 
-    /// Returns the memory limit divided by `parts`, clamped between `BUFFER_BYTES_MIN` and
-    /// `default`.
+    /// Returns a buffer size in bytes: the memory limit divided by `parts`, but at least
+    /// `BUFFER_BYTES_MIN` and at most `default`. Returns `default` if there is no memory limit.
     fn part(self, parts: usize, default: usize) -> usize {
         self.limit_bytes.map_or(default, |limit| (limit / parts).clamp(BUFFER_BYTES_MIN, default))
     }
@@ -52,8 +54,9 @@ impl Memory {
 /// Returns the lowest memory limit of the process's cgroup and its ancestors, under cgroup v1 or
 /// v2.
 ///
-/// `cgroups` is the content of /proc/self/cgroup. In a container, the path given there may not
-/// exist under `mount`; the root of `mount` is then the container's own cgroup.
+/// `cgroups` is the content of /proc/self/cgroup, and `mount` is where the cgroup file system is
+/// mounted. In a container, the cgroup path in `cgroups` may not exist under `mount`, because
+/// `mount` itself is the container's cgroup.
 fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
     let mut limits = Vec::new();
     for line in cgroups.lines() {
@@ -71,7 +74,8 @@ fn cgroup_limit(cgroups: &str, mount: &Path) -> Option<usize> {
             limits.extend(text.trim().parse::<u64>());
         }
     }
-    // For "no limit", v2 writes `max` and v1 a number near 2^63.
+    // Drop the values that mean "no limit". cgroup v1 uses a number near 2^63 for that. cgroup v2
+    // uses `max`, which has already failed to parse.
     limits.into_iter().filter(|limit| *limit < 1 << 62).min()?.try_into().ok()
 }
 

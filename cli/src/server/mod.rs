@@ -50,14 +50,16 @@ use tokio::sync::Semaphore;
 const READY_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Delay before a removed member exits, as in etcd.
 const REMOVED_WAIT: Duration = Duration::from_secs(1);
-/// Interval between checkpoints of a long lease's remaining TTL. etcd also uses 5 minutes.
+/// How often the remaining TTL of a long-lived lease is checkpointed. The interval is 5 minutes, as
+/// in etcd.
 const LEASE_CHECKPOINT_MS: u64 = 300_000;
 
 /// The error that stopped the server. The text says what the operator should do.
 #[derive(Debug)]
 pub struct Failure {
     pub text: String,
-    /// Whether a restart would not help, or would make the problem worse.
+    /// True if the server should not be restarted, because a restart would not help or would make
+    /// the problem worse.
     pub is_final: bool,
 }
 
@@ -99,8 +101,8 @@ pub fn serve(config: &Config) -> Result<(), Failure> {
 }
 
 async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
-    // Inspect the data directory before opening the listeners, which may write certificates into
-    // it.
+    // Inspect the data directory first, because opening the listeners may write self-signed
+    // certificates into it.
     let plan = startup::plan(&io.disk, &config.location());
     let data_dir = plan.as_ref().map_or(&config.data_dir, |plan| &plan.data_dir).clone();
     let config = &Config { data_dir, fallback_data_dir: None, ..config.clone() };
@@ -122,7 +124,8 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let started = startup::start(&io, startup_options(config)).await;
     drop(progress);
     let running = started.map_err(|error| error.to_string())?;
-    // Install the handlers only now, so that a signal during startup simply kills the process.
+    // Install the signal handlers only after startup, so that a signal during startup simply kills
+    // the process.
     let stop = stop_signal()?;
     let mut terminate = signal(tokio::signal::unix::SignalKind::terminate())?;
     let outcome = serve_clients(config, options, listeners.clients, &running, &io, stop).await;
@@ -132,8 +135,9 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
     let text = match ended {
         ExitReason::Asked => return Ok(()),
         ExitReason::Removed => {
-            // An operator who has just removed this member may be about to send SIGTERM. Wait
-            // briefly for that signal, and treat it as a clean exit.
+            // This member has been removed, and the operator may be about to stop it with SIGTERM.
+            // Wait briefly for that signal. If it arrives, exit successfully instead of with an
+            // error.
             biased_select! {
                 _ = terminate.recv() => return Ok(()),
                 () = io.clock.sleep_until(io.clock.now() + REMOVED_WAIT) => {},
@@ -154,8 +158,8 @@ async fn run(config: &Config, mut io: Io) -> Result<(), Failure> {
                  data directory and --initial-cluster-state existing"
             )
         }
-        // A restart is unsafe: after a failed write, the kernel may serve data that never reached
-        // the disk.
+        // A storage error is final too. After a failed write, a restarted member could read data
+        // from the page cache that never reached the disk.
         ExitReason::Storage(error) => format!("stopped: {error}"),
     };
     Err(Failure { text, is_final: true })
@@ -224,7 +228,8 @@ async fn serve_clients(
     }
     systemd::stopping();
     lifecycle_log::closing(config);
-    // Transfer leadership while in-flight requests can still be answered.
+    // Stop the member before the client server. The member transfers leadership as it stops, and
+    // in-flight requests can still be answered in the meantime.
     running.stop();
     server.stop().await;
     Ok(())
@@ -242,8 +247,8 @@ async fn defragment_at_start(handle: NodeHandle, threshold_bytes: u64) {
         tracing::info!(free_bytes, threshold_bytes, "Skipping defragmentation");
         return;
     }
-    // Ignore the result. The defragmentation logs its own outcome, and is abandoned only if the
-    // member is stopping.
+    // Ignore the result: the defragmentation logs its own success or failure. It is abandoned only
+    // if the member is stopping.
     let _ = handle.defragment().await;
 }
 
@@ -265,8 +270,9 @@ fn signal(kind: tokio::signal::unix::SignalKind) -> Result<tokio::signal::unix::
         .map_err(|error| format!("cannot install a signal handler: {error}"))
 }
 
-/// Waits for the leader to compare this member's state hash with the other members' hashes, and
-/// fails if that raised a CORRUPT alarm. The wait for a leader is limited to the request timeout.
+/// Runs the initial corruption check. Waits until the member is ready, for at most the request
+/// timeout. Then gives the leader one election timeout to compare the members' state hashes. Fails
+/// if this member then has a CORRUPT alarm.
 async fn check_for_corruption(config: &Config, node: &NodeHandle, io: &Io) -> Result<(), String> {
     let id = node.member_id();
     tracing::info!("local-member-id" = %id, "starting initial corruption check");
@@ -350,7 +356,8 @@ pub fn startup_options(config: &Config) -> Options {
     core.pre_vote = config.pre_vote;
     core.request_bytes_max = config.request_bytes_max;
     let memory = Memory::of_this_process();
-    // The queue of waiting writes must have space for a request of the maximum size.
+    // However low the memory limit is, the queue of waiting writes must be able to hold a request
+    // of the maximum size.
     core.waiting_bytes_max =
         memory.waiting_write_bytes().max(config.request_bytes_max.saturating_mul(2));
 

@@ -15,8 +15,9 @@ pub fn names(address: IpAddr) -> BoxFuture<Vec<String>> {
     Box::pin(async move { lookup(address).await.unwrap_or_default() })
 }
 
-/// Queries the name servers directly. hickory's `Resolver` would cache records that change when
-/// pods restart, and would answer "localhost" for all of 127.0.0.0/8.
+/// Returns the PTR names of `address`, by querying the name servers directly. hickory's `Resolver`
+/// is unsuitable: it caches records, which change when pods restart, and it answers "localhost" for
+/// all of 127.0.0.0/8.
 async fn lookup(address: IpAddr) -> Option<Vec<String>> {
     let (config, options) = system_conf::read_system_conf().ok()?;
     let context = Arc::new(PoolContext::new(options, TlsConfig::new().ok()?));

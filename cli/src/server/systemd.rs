@@ -17,8 +17,9 @@ pub fn stopping() {
     notify_or_warn(NotifyState::Stopping);
 }
 
-/// Pings the watchdog twice per watchdog period, as long as the core's loop makes progress. A
-/// member that hangs, for example on an unresponsive disk, stops pinging. Never returns.
+/// Pings systemd's watchdog twice per `WatchdogSec=` period, as long as the member's main loop
+/// keeps iterating. A member that hangs, for example on an unresponsive disk, stops pinging. Never
+/// returns.
 pub async fn run_watchdog(handle: &NodeHandle, io: &Io) {
     let Some(limit) = sd_notify::watchdog_enabled() else { return std::future::pending().await };
     let mut last_iterations = None;

@@ -1,5 +1,5 @@
-//! The `backup` commands: the flags, credentials, signal handling and output around
-//! `quorate::continuous`.
+//! The `backup` commands. `quorate::continuous` implements continuous backups, and this module adds
+//! the flags, credentials, signal handling and output.
 
 use super::backup_location::{LocationFlags, Purpose};
 use crate::common::format::human_bytes;
@@ -109,7 +109,8 @@ impl StateFlags {
         }
     }
 
-    /// Rejects the flags that need a continuous backup. Called when the source is a snapshot file.
+    /// Fails if a flag that applies only to continuous backups is set. Called when the user
+    /// restores a snapshot file.
     pub fn refuse_for_file(&self) -> Result<(), String> {
         if self.to_revision.is_some() || self.to_time.is_some() || self.history.is_some() {
             let why = "--to-revision, --to-time and --history need a continuous backup: a \
@@ -120,7 +121,8 @@ impl StateFlags {
     }
 }
 
-/// Parses a duration. A bare number is multiplied by `SECONDS`.
+/// Parses a duration. `SECONDS` is the unit of a bare number, in seconds: for example, 3600 if a
+/// bare number means hours.
 fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     let bare =
         text.parse::<u64>().ok().map(|count| Duration::from_secs(count.saturating_mul(SECONDS)));
@@ -133,7 +135,8 @@ fn duration<const SECONDS: u64>(text: &str) -> Result<Duration, String> {
     })
 }
 
-/// Parses an RFC 3339 time. A time without fractional seconds covers that whole second.
+/// Parses an RFC 3339 time into a restore target. A time without fractional seconds selects the
+/// whole second, from .000 to .999.
 fn time(text: &str) -> Result<Target, String> {
     let time = chrono::DateTime::parse_from_rfc3339(text);
     let time = time.map_err(|error| {
@@ -295,7 +298,8 @@ impl BackupRun {
 
 struct Cluster {
     connection: Connection,
-    /// Whether to wait for a member that is starting. Otherwise the next endpoint is tried at once.
+    /// Whether to keep retrying an endpoint, in case its member is still starting. If false, the
+    /// next endpoint is tried at once.
     waits: bool,
 }
 
@@ -312,8 +316,8 @@ impl Connector for Cluster {
         Box::pin(async move {
             let mut connection = self.connection.clone();
             connection.keyspace = keyspace.map(str::to_string).or(connection.keyspace);
-            // Requests on a streaming channel have no timeout, and that includes the Authenticate
-            // request. So put a time limit on the whole connection attempt.
+            // Limit the time of the whole connection attempt. `stream_channel` sets no request
+            // timeout, so its Authenticate request could otherwise wait forever.
             let limit = connection.command_timeout * 2 + connection.dial_timeout;
             if !self.waits && !connection.dial_timeout.is_zero() {
                 connection.command_timeout = Duration::ZERO;

@@ -52,8 +52,8 @@ impl WalFlags {
     }
 }
 
-/// Describes a restored backup file. `skipped` is the `--bump-revision` amount, which is subtracted
-/// to show the backup's own revisions.
+/// Describes a backup file that has been restored. `skipped` is the value of `--bump-revision`. It
+/// is subtracted from the restored revisions, so that the text shows the revisions in the backup.
 pub fn describe_restored(file: &Path, report: &RestoreReport, skipped: i64) -> String {
     let mut keyspaces = report.keyspaces.clone();
     keyspaces.iter_mut().for_each(|keyspace| keyspace.revision -= skipped);

@@ -21,13 +21,13 @@ use tokio_stream::StreamExt as _;
 
 /// Size of one part of a multipart upload. S3 accepts up to 10,000 parts of at least 5 MiB each.
 const PART_BYTES: usize = 8 << 20;
-/// Timeout of an upload request as a multiple of `--store-timeout`. It is longer because an upload
-/// shows no progress until it ends.
+/// An upload request times out after this many times `--store-timeout`. Uploads get more time than
+/// other requests, because their progress cannot be observed until they end.
 const UPLOAD_TIMEOUTS: u32 = 10;
-/// Number of consecutive requests that deliver no data before a download fails.
+/// A download fails after this many consecutive requests have delivered no data.
 const DOWNLOAD_ATTEMPTS: u32 = 3;
-/// Age after which a partial file in a backup directory is assumed to be left over from a killed
-/// process.
+/// A partially written file in a backup directory is deleted once it is this old. It is assumed to
+/// be left over from a killed process.
 const PART_AGE: Duration = Duration::from_secs(3600);
 const SCRATCH_PREFIX: &str = ".quorate-scratch-";
 
@@ -42,7 +42,8 @@ pub struct LocationFlags {
     scratch_dir: Option<PathBuf>,
 }
 
-/// An opened location. Its scratch directory is removed when it is dropped.
+/// An open backup location (a directory or a bucket). Dropping this value removes the scratch
+/// directory that holds its temporary files.
 pub struct OpenLocation {
     pub location: Location,
     store: Arc<Store>,
@@ -54,9 +55,10 @@ pub struct OpenLocation {
 pub enum Purpose<'a> {
     /// Writes a backup. The directory is created if it does not exist.
     Write,
-    /// Lists the backup, which needs no scratch directory.
+    /// Lists the contents of the backup. This needs no scratch directory.
     List,
-    /// Reads the backup. The path is the preferred parent of the scratch directory.
+    /// Reads the backup. The scratch directory for temporary files is created under the given path,
+    /// if possible.
     Read(Option<&'a Path>),
 }
 
@@ -102,7 +104,7 @@ impl LocationFlags {
 }
 
 impl OpenLocation {
-    /// Waits until interrupted uploads have been aborted.
+    /// Closes the location. Waits for the requests that abort unfinished multipart uploads.
     pub async fn close(self) {
         let aborts =
             std::mem::take(&mut *self.store.aborts.lock().unwrap_or_else(PoisonError::into_inner));
@@ -140,7 +142,8 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
                    install a release package or build with --features cloud";
         return Err(why.to_string());
     }
-    // rustls does not choose a provider by itself when several are compiled in.
+    // Install a default crypto provider, because rustls does not choose one when several are
+    // compiled in.
     let provider = quorate_engine::tls::suites::provider(&TlsOptions::default())?;
     let _ = rustls::crypto::CryptoProvider::clone(&provider).install_default();
     let variables = std::env::vars_os()
@@ -149,17 +152,18 @@ fn open_bucket(url: &str) -> Result<Opened, String> {
         .map_err(text)
 }
 
-/// Selects the cloud providers' environment variables as options for `object_store`. Other
-/// variables are dropped, because `object_store` would also take generic names such as `token` and
-/// `region` as options, although they may be set for another purpose.
+/// Returns the options for `object_store`, taken from the cloud providers' environment variables.
+/// All other variables are dropped. Otherwise `object_store` would treat unrelated variables with
+/// generic names, such as `token` or `region`, as its own options.
 fn options(variables: impl Iterator<Item = (String, String)>) -> Vec<(String, String)> {
     let is_provider_variable = |name: &str| {
-        // Azure's managed identities use `IDENTITY_ENDPOINT`, which has no prefix.
+        // `IDENTITY_ENDPOINT` is for Azure's managed identities, although it lacks the `AZURE_`
+        // prefix.
         ["AWS_", "GOOGLE_", "AZURE_"].iter().any(|it| name.starts_with(it))
             || name == "IDENTITY_ENDPOINT"
     };
-    // Effectively disable the HTTP client's timeout, because it would limit the time for a whole
-    // download. `Store` times out only when no data arrives.
+    // Effectively disable the HTTP client's timeout, which would limit the total time of a
+    // download. `Store` has its own timeout, which expires only when no data arrives.
     let defaults = [("timeout".to_string(), "30days".to_string())];
     defaults.into_iter().chain(variables.filter(|(name, _)| is_provider_variable(name))).collect()
 }
@@ -198,8 +202,8 @@ async fn with_timeout<T>(
     })
 }
 
-/// A multipart upload that is aborted on drop unless it has completed. A bucket charges for the
-/// parts of an unfinished upload, but does not list them.
+/// A multipart upload that is aborted on drop unless it has completed. Otherwise its uploaded parts
+/// would stay in the bucket, where they cost money but do not appear in listings.
 struct Upload<'a> {
     store: &'a Store,
     upload: Option<Box<dyn MultipartUpload>>,
@@ -229,8 +233,8 @@ async fn next_part(chunks: Chunks<'_>) -> Result<(PutPayload, bool), String> {
         let Some(chunk) = chunks.next() else { break };
         part.push(chunk?);
         bytes += part[part.len() - 1].len();
-        // Let other tasks run. Producing a chunk compresses it on this thread, which also serves
-        // the watch streams.
+        // Yield after each chunk, because `chunks.next()` compresses data on this thread, and the
+        // backup's watch streams run on the same thread.
         tokio::task::yield_now().await;
     }
     Ok((part.into_iter().collect(), bytes < PART_BYTES))
@@ -341,8 +345,8 @@ impl ObjectStore for Store {
     }
 }
 
-/// A private scratch directory. It is locked while in use, so that directories left by killed
-/// processes can be recognized and removed.
+/// A private directory for temporary files. Its process holds a file lock on it. An unlocked
+/// directory was therefore left by a killed process, and can be removed.
 struct Scratch {
     path: PathBuf,
     _lock: File,
@@ -365,7 +369,8 @@ impl Scratch {
 
     fn create_in(parent: &Path) -> std::io::Result<Scratch> {
         for entry in entries(parent) {
-            // Skip recent directories, whose owner may not have locked them yet.
+            // Remove abandoned scratch directories, which are those that can be locked. Skip recent
+            // ones, because the process that created them may not have locked them yet.
             if entry.file_name().to_string_lossy().starts_with(SCRATCH_PREFIX)
                 && entry.file_type().is_ok_and(|kind| kind.is_dir())
                 && age(&entry) > Duration::from_secs(10)
@@ -381,9 +386,9 @@ impl Scratch {
         let path = parent.join(format!("{SCRATCH_PREFIX}{:x}", u64::from_be_bytes(random)));
         DirBuilder::new().mode(0o700).create(&path)?;
         let lock = File::open(&path)?;
-        // The lock keeps other processes from removing this directory as abandoned. Failing to lock
-        // is harmless on a file system without locks, because a process removes only directories
-        // that it can lock.
+        // The lock keeps other processes from removing this directory as abandoned. Ignore a
+        // failure: on a file system without locks, other processes cannot lock the directory
+        // either, so they never remove it.
         let _ = lock.try_lock();
         Ok(Scratch { path, _lock: lock })
     }

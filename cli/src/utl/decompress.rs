@@ -19,7 +19,8 @@ const ZIP: [u8; 4] = *b"PK\x03\x04";
 /// An uncompressed backup file: the original, or a temporary unpacked copy that is deleted on drop.
 pub struct UnpackedFile {
     pub path: PathBuf,
-    /// The file that the user named, if `path` is its unpacked copy.
+    /// The compressed file of which `path` is an unpacked copy, or `None` if `path` is the original
+    /// file.
     packed: Option<PathBuf>,
 }
 
@@ -42,8 +43,8 @@ impl UnpackedFile {
         let failed = |error: &dyn Error| {
             format!("cannot unpack {} into {}: {error}", file.display(), path.display())
         };
-        // Remove a copy left by a killed process with the same PID. The new copy is private,
-        // because it holds the cluster's secrets.
+        // Remove any copy left by a killed process that had the same PID. Create the new copy
+        // readable only by its owner, because it holds the cluster's secrets.
         let _ = std::fs::remove_file(&path);
         let copy = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let mut copy = copy.map_err(|error| failed(&error))?;
@@ -53,8 +54,9 @@ impl UnpackedFile {
         Ok(readable)
     }
 
-    /// Returns where to read the store's WAL from. This is `requested`, except that a temporary
-    /// unpacked copy has no WAL next to it, so `WalSource::Beside` becomes `WalSource::Ignore`.
+    /// Returns where to read the WAL from if this file is a store file. The result is `requested`,
+    /// with one exception: a temporary unpacked copy has no WAL next to it, so `WalSource::Beside`
+    /// becomes `WalSource::Ignore`.
     pub fn wal(&self, requested: WalSource) -> WalSource {
         match (requested, &self.packed) {
             (WalSource::Beside, Some(_)) => WalSource::Ignore,
@@ -62,8 +64,8 @@ impl UnpackedFile {
         }
     }
 
-    /// Returns the text of `error`, with the temporary path replaced by the file name that the user
-    /// gave.
+    /// Returns the text of `error` for the user. Any mention of the temporary unpacked copy is
+    /// replaced by the name of the compressed file.
     pub fn explain(&self, error: impl ToString) -> String {
         let Some(packed) = &self.packed else { return error.to_string() };
         let name = format!("the content of {}", packed.display());
@@ -86,7 +88,8 @@ fn unpack(packed: File, is_zip: bool, copy: &mut File) -> Result<(), Box<dyn Err
         true => unzip(packed, copy)?,
         false => drop(io::copy(&mut MultiGzDecoder::new(packed), copy)?),
     }
-    // Keep the modification time, because the age of an etcd snapshot is derived from it.
+    // Give the copy the original's modification time, because the tools use that time to report the
+    // age of an etcd snapshot.
     Ok(copy.set_modified(modified)?)
 }
 

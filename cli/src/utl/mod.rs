@@ -147,8 +147,8 @@ enum Snapshot {
     },
 }
 
-/// Runs a command line, which starts with the program name, and returns the exit code and final
-/// output.
+/// Runs `quorateutl` with `args`, whose first element is the program name. Returns the exit code
+/// and any output that remains to be printed.
 pub fn run(args: Vec<OsString>) -> Exit {
     let version = super::tool_version(&args, "quorateutl");
     let cli: Cli = match parse_command_line(command(), args) {
@@ -180,8 +180,8 @@ fn migrate(disk: &Arc<dyn Disk>, data_dir: &Path, target: &str) -> Result<Exit, 
     Ok(Exit::print("storage version up-to-date\n"))
 }
 
-/// Refuses to run as root on another user's data directory, because that user's service could not
-/// read the files that root writes.
+/// Fails if `user` is root and the data directory belongs to another user. A server that runs as
+/// that other user could not read the files that root writes.
 fn check_owner(data_dir: &Path, user: u32) -> Result<(), String> {
     let owner = std::fs::metadata(data_dir.join("member")).map_or(user, |found| found.uid());
     match user == 0 && owner != 0 {
@@ -259,8 +259,8 @@ mod tests {
     fn root_does_not_write_into_a_directory_of_the_service() {
         let dir = std::env::temp_dir().join(format!("quorate-owner-{}", std::process::id()));
         std::fs::create_dir_all(dir.join("member")).expect("it can be made");
-        // If this fails, the test is not running as root, so the directory already has a non-root
-        // owner.
+        // Give the directory a non-root owner. `chown` fails if the test is not running as root,
+        // but then the owner is already not root.
         let _ = std::os::unix::fs::chown(dir.join("member"), Some(4711), None);
         assert!(check_owner(&dir, 0).is_err_and(|why| why.contains("runuser")));
         assert_eq!(check_owner(&dir, 4711), Ok(()));

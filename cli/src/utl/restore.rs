@@ -97,8 +97,8 @@ impl Restore {
             Ok(config) => config,
             Err(exit) => return Ok(exit),
         };
-        // Use `--initial-cluster` literally, as etcdutl does. The server's parser would adapt the
-        // flag's default value to `--name`.
+        // Use `--initial-cluster` exactly as given, as etcdutl does. `server_config` differs here:
+        // if the flag has its default value, it substitutes a member list that matches `--name`.
         config.initial_cluster =
             parse_cluster(&self.initial_cluster).map_err(|it| it.to_string())?;
         // Never overwrite an existing store, whichever member it belongs to.
@@ -175,8 +175,8 @@ impl Restore {
         wanted: &RestoreConfig,
     ) -> Result<RestoreReport, String> {
         self.state.refuse_for_file()?;
-        // Unpack next to the data directory, whose file system has space for a snapshot. The
-        // temporary directory may not.
+        // Unpack a compressed snapshot next to the data directory, whose file system must have
+        // space for the data anyway. The temporary directory may be too small.
         let data_dir = std::path::absolute(&wanted.data_dir).map_err(|error| error.to_string())?;
         let is_writable = |dir: &&Path| rustix::fs::access(*dir, Access::WRITE_OK).is_ok();
         let readable = UnpackedFile::of(&self.file, data_dir.parent().filter(is_writable))?;

@@ -132,8 +132,9 @@ fn open_members(
     data_dirs.iter().enumerate().map(open).collect()
 }
 
-/// Writes a snapshot with the newest replica of each keyspace among the data directories. If
-/// keyspaces are missing, the file is kept but the command fails.
+/// Writes a snapshot from the data directories of stopped members. Each keyspace is read from the
+/// directory that has its newest replica. If keyspaces are missing, the file is kept but the
+/// command fails.
 pub fn save(
     disk: &Arc<dyn Disk>,
     file: &Path,
@@ -206,8 +207,8 @@ pub fn hash(
         Source::Store(store) => {
             hashed(store.view(GroupId::ROOT).expect("every store has the default keyspace"))?
         }
-        // Load the snapshot into a temporary store, which sorts the keys. The hash must skip
-        // compacted versions, and finding those needs the keys in order.
+        // The hash must skip compacted versions, which can be identified only by reading the keys
+        // in order. So load the snapshot into a temporary store, which sorts the keys.
         Source::Snapshot(mut snapshot) => {
             let scratch = with_suffix(file, "hashing");
             let _ = disk.unlink(&scratch);

@@ -1,5 +1,5 @@
-//! Generates operations on users, roles and permissions, before and after auth is enabled, and
-//! sends the other kinds of request as each user.
+//! Generates operations on users, roles and permissions, before and after auth is enabled. Also
+//! generates KV, lease, watch and maintenance requests that run as each of the users.
 
 use super::{Gen, kv, lease, maintenance, or_default, range, watch};
 use crate::call::Call;
@@ -25,8 +25,8 @@ fn role() -> Gen<&'static str> {
         .boxed()
 }
 
-/// Generates an auth sequence. Most sequences enable auth near the start; the rest enable it only
-/// by a random operation.
+/// Generates a sequence for the auth scenario. 85% of the sequences enable auth near the start. In
+/// the others, auth stays disabled unless a randomly generated operation enables it.
 pub fn sequence(ops: usize) -> Gen<Vec<Op>> {
     let before = prop::collection::vec(manage(), 0..8);
     let after = prop::collection::vec(op(), ops / 2..=ops);
@@ -101,7 +101,7 @@ fn op() -> Gen<Op> {
     prop_oneof![8 => as_anybody, 3 => as_manager, 2 => login].boxed()
 }
 
-/// Rewrites the ranges for which etcd's permission check gives accidental results:
+/// Rewrites two kinds of key range in `op`, because etcd's permission check is unreliable for them:
 ///
 /// - a range whose end precedes its key, where the result depends on the shape of etcd's permission
 ///   tree;

@@ -88,9 +88,9 @@ pub fn read() -> Gen<pb::RangeRequest> {
         .boxed()
 }
 
-/// Generates a read-only request with an invalid sort order. etcd 3.5 accepts such a request and
-/// Quorate rejects it, so a write would make the stores diverge. The sort target stays valid,
-/// because an invalid target crashes etcd 3.5.
+/// Generates a request with an invalid sort order, which etcd 3.5 accepts and Quorate rejects. The
+/// request is read-only, because a write would be applied only by etcd. The sort target stays
+/// valid, because an invalid target crashes etcd 3.5.
 fn unknown_sort() -> Gen<Call> {
     let alone = (read(), select(vec![5, -1]))
         .prop_map(|(range, sort_order)| pb::RangeRequest { sort_order, ..range });

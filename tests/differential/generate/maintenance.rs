@@ -1,5 +1,5 @@
-//! Generates alarms with the requests that they block, hash and status requests, and calls that
-//! always fail.
+//! Generates maintenance operations: alarms and the requests that they block, hash and status
+//! requests, and calls that are expected to fail.
 
 use super::{Gen, key, kv, lease, revision};
 use crate::call::Call;
@@ -33,7 +33,8 @@ pub fn op() -> Gen<Op> {
     .boxed()
 }
 
-/// Generates any of the maintenance and membership calls, to test which users may call them.
+/// Generates a random maintenance or membership call. The auth scenario uses it to test which users
+/// may make these calls.
 pub fn any_call() -> Gen<Op> {
     prop_oneof![
         3 => inspect_alarms(),
@@ -60,9 +61,9 @@ pub fn hash() -> Gen<Op> {
 /// Generates an operation that activates an alarm, runs some requests, and deactivates the alarm.
 /// The alarm may belong to an unknown member.
 ///
-/// Only one alarm is active at a time, because etcd 3.5 forgets all alarms when one is deactivated.
-/// There are no nested txns, because 3.5 ignores their puts in its quota check and lets them write
-/// to a full store.
+/// The operation avoids two quirks of etcd 3.5. Only one alarm is active at a time, because etcd
+/// forgets all alarms when one is deactivated. There are no nested txns, because etcd's quota check
+/// ignores their puts, so they could write to a full store.
 fn alarmed() -> Gen<Op> {
     let during = prop_oneof![8 => kv::flat(), 2 => lease::op(), 2 => large(), 2 => inspect_alarms(), 1 => hash()];
     let member_id = select(vec![0, 7, u64::MAX]);
@@ -71,8 +72,9 @@ fn alarmed() -> Gen<Op> {
         .boxed()
 }
 
-/// Generates a request that lists alarms or deactivates an inactive alarm. It never activates an
-/// unknown alarm type or uses an unknown action, because both crash etcd 3.5.
+/// Generates an Alarm request that changes nothing: it lists the alarms, or deactivates an alarm
+/// that is not active. Unknown actions and the activation of unknown alarm types are never
+/// generated, because both crash etcd 3.5.
 fn inspect_alarms() -> Gen<Op> {
     let kind = prop_oneof![1 => Just(0), 4 => Just(1), 4 => Just(2), 1 => Just(9)];
     let get =

@@ -11,9 +11,9 @@ use quorate::api::proto::etcdserverpb as pb;
 use quorate::api::proto::v3electionpb as election;
 use quorate::api::proto::v3lockpb;
 
-/// Pairs of a lock or election name and the lease ID to acquire it with. No call blocks, because
-/// each name is always acquired with the same lease, and acquiring it again with that lease returns
-/// at once. Lease 77 usually does not exist.
+/// Pairs of (lock or election name, lease ID to acquire it with). Each name always has the same
+/// lease, so no call blocks: acquiring a name again with the lease that holds it returns at once.
+/// Lease 77 usually does not exist.
 const LOCKS_AND_LEASES: &[(&str, i64)] = &[("a", 1), ("a", 1), ("b", 2), ("", 3), ("c", 77)];
 
 pub fn op() -> Gen<Op> {
@@ -23,8 +23,8 @@ pub fn op() -> Gen<Op> {
             .prop_map(|key| Bytes::from_static(key.as_bytes()))
     };
     let value = || select(vec!["", "x", "y"]).prop_map(|v| Bytes::from_static(v.as_bytes()));
-    // At run time, a leader key with an empty name is replaced by the key of the last election
-    // winner.
+    // The default `LeaderKey`, whose name is empty, is a placeholder. The runner replaces it with
+    // the leader key of the last election winner.
     let leader = || {
         prop_oneof![
             6 => Just(Some(election::LeaderKey::default())),

@@ -47,8 +47,8 @@ fn create() -> Gen<pb::WatchCreateRequest> {
                     key,
                     range_end,
                     start_revision,
-                    // Periodic progress notifications are ten minutes apart, so none arrives during
-                    // a test sequence.
+                    // This option cannot make the two streams differ: periodic progress
+                    // notifications are ten minutes apart, so none arrives during a test sequence.
                     progress_notify: notify,
                     filters,
                     prev_kv,

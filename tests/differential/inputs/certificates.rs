@@ -107,9 +107,9 @@ fn key_files() {
         on_servers(&releases, |binary| {
             let mut server = Server::with_tls(binary, "");
             server.try_files(&files).or_else(|error| {
-                // If the server keeps running, it has accepted the CA file and has only refused the
-                // client. Check the process, because with TLS 1.3 `openssl s_client` does not
-                // always notice that it was refused.
+                // Tell a refused CA file from a refused client by whether the server process keeps
+                // running. The result of `openssl s_client` is not reliable for this, because with
+                // TLS 1.3 it does not always notice that it was refused.
                 let keeps_running = files.trusted.is_some()
                     && server.member.is_running()
                     && server.member.exits_within(Duration::from_secs(2)).is_none();

@@ -5,7 +5,7 @@ use super::Outcome;
 
 pub struct Difference {
     /// The category of inputs in which this difference occurs, such as "configuration" or
-    /// "certificates". It must equal the `area` that the test passes to `compare`.
+    /// "certificates". It must match the `area` argument of `compare`.
     area: &'static str,
     /// The difference applies to the inputs whose names contain one of these strings.
     forms: &'static [&'static str],

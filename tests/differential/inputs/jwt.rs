@@ -28,7 +28,8 @@ fn tokens() {
         .map(|(name, token, _)| (name.clone(), (name, token)))
         .collect();
     compare("JWT claims", forms, 3, |(name, token): &(String, String)| {
-        // Only etcd 3.5 rejects a token whose `iat` claim is in the future.
+        // For a token whose `iat` claim is in the future, do not compare with etcd 3.5. It is the
+        // only release that rejects such a token.
         let releases = releases.iter().filter(|it| it.minor > 5 || !name.contains("\"iat\":4"));
         on_servers(releases, |binary| {
             let mut server = Server::plain(binary);

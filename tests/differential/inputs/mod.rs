@@ -92,9 +92,9 @@ pub fn prng() -> Prng {
     Prng::new(crate::number("QUORATE_DIFFERENTIAL_SEED").unwrap_or(1))
 }
 
-/// Runs `try_form` on the test inputs in `forms`, and fails if etcd and Quorate differ, unless the
-/// module `intended` lists that difference for the category `area`. By default only a seeded random
-/// sample is tested, whose size is `sample_size`.
+/// Runs `try_form` on the test inputs in `forms`, and fails if etcd and Quorate differ. The
+/// differences that the module `intended` lists for the category `area` are allowed. By default,
+/// only a seeded random sample of `sample_size` inputs is tested.
 pub fn compare<F: Send>(
     area: &str,
     mut forms: Vec<(String, F)>,

@@ -11,14 +11,15 @@ type Encoding = fn(&str) -> Vec<u8>;
 pub struct Input {
     pub args: Vec<String>,
     pub env: Vec<(String, String)>,
-    /// Content and encoding of the file `config`. If set, the base settings come from this file
-    /// instead of from flags.
+    /// Content and encoding of the configuration file, if there is one. The settings that every
+    /// member needs (`BASE` in `settings`) then come from this file instead of from flags.
     pub file: Option<(String, Encoding)>,
-    /// Name of the base setting to omit.
+    /// Name of a setting to omit from the settings that every member normally gets (`BASE` in
+    /// `settings`).
     pub replaces: Option<&'static str>,
     /// Whether the member restarts on an existing data directory.
     pub has_data: bool,
-    /// Minor version of the oldest etcd 3.x release to compare with.
+    /// The oldest etcd release to compare with, as a minor version: 6 means etcd 3.6 and later.
     pub since: u32,
 }
 
@@ -57,8 +58,8 @@ const DURATIONS: &[&str] = &[
 const EDGES: &[&str] = &["0", "-1"];
 const TIME_EDGES: &[&str] = &["0", "-1s", "-1"];
 
-/// Entries of (setting name, oldest etcd 3.x minor version to compare with, values). Each value is
-/// tested as a flag, as an environment variable and in a file.
+/// The settings to test, as (name, `since`, values). `since` is the oldest etcd release to compare
+/// with: 6 means 3.6. Each value is tested as a flag, as an environment variable and in a file.
 const SETTINGS: &[(&str, u32, &[&str])] = &[
     ("max-txn-ops", 5, INTEGERS),
     (
@@ -142,8 +143,9 @@ const SETTINGS: &[(&str, u32, &[&str])] = &[
     ),
 ];
 
-/// Entries of (oldest etcd 3.x minor version to compare with, space-separated arguments). A word of
-/// the form `ETCD_X=y` sets an environment variable.
+/// The command lines to test, as (`since`, space-separated arguments). `since` is the oldest etcd
+/// release to compare with: 6 means 3.6. A word of the form `ETCD_X=y` sets an environment
+/// variable.
 const LINES: &[(u32, &str)] = &[
     (5, "--"),
     (5, "-- --name=a"),

@@ -37,8 +37,8 @@ fn the_server_reads_its_configuration_as_etcd_does() {
     compare("configuration", forms(), 30, |input| {
         // Member and cluster IDs are derived from URLs, so all servers must use the same ports.
         let ports = ["client", "peer", "spare"].map(|name| (name, free_port()));
-        // Compare `experimental-*` settings only with etcd before 3.7. That release has removed
-        // them, and ignores them in an environment variable or a file.
+        // Do not compare `experimental-*` settings with etcd 3.7 or later. etcd 3.7 has removed
+        // these settings, and ignores them in an environment variable or a file.
         let is_experimental = input.replaces.is_some_and(|key| key.starts_with("experimental-"));
         let minors = input.since..if is_experimental { 7 } else { u32::MAX };
         let releases = releases.iter().filter(|etcd| minors.contains(&etcd.minor));
@@ -84,7 +84,8 @@ fn start(
         };
         ports.iter().fold(text, address)
     };
-    // A string literal cannot hold invalid UTF-8, so the tables use the placeholder `{ff}`.
+    // Replace the placeholder `{ff}` with the byte 0xff. The test inputs need the placeholder
+    // because a string literal cannot hold invalid UTF-8.
     let raw = |text: &str| {
         let parts: Vec<_> = fill(text).split("{ff}").map(|it| it.as_bytes().to_vec()).collect();
         OsString::from_vec(parts.join(&0xff))

@@ -14,12 +14,12 @@ pub struct Line {
     pub words: Vec<String>,
     pub input: String,
     pub compares_output: bool,
-    /// Minor version of the oldest etcd 3.x release to compare with.
+    /// The oldest etcd release to compare with, as a minor version: 6 means etcd 3.6 and later.
     pub since: u32,
 }
 
 const CTL: &[&str] = &[
-    // Order and repetition.
+    // Flags in different positions, and repeated flags.
     "-w json get a/01 -w simple",
     "get a/01 -w json -w simple",
     "--consistency s get a/01",
@@ -46,7 +46,7 @@ const CTL: &[&str] = &[
     "get a/ --pre",
     "get a/ --PREFIX",
     "GET a/01",
-    // Abbreviations, and commands that only print help.
+    // Abbreviated command names, and commands that only print help.
     "g a/01",
     "mem l",
     "t < \nget a/01\n\n\n",
@@ -61,7 +61,7 @@ const CTL: &[&str] = &[
     "? member unknown",
     "3.7 ? options",
     "? completion bash --no-descriptions",
-    // Values.
+    // Different ways to write a flag's value.
     "get a/01 -wsimple",
     "get a/01 -w=simple",
     "get a/01 -w SIMPLE",
@@ -99,7 +99,7 @@ const CTL: &[&str] = &[
     "ETCDCTL_HEX= ETCDCTL_API=3 get a/01",
     "ETCDCTL_HEX=maybe get a/01",
     "ETCDCTL_HEX=true get a/01 --hex=false",
-    // Superfluous arguments.
+    // More positional arguments than the command takes.
     "member list extra",
     "? endpoint health --cluster true",
     "? lease list extra",
@@ -108,7 +108,7 @@ const CTL: &[&str] = &[
     "user list extra",
     "del a b c",
     "? defrag --data-dir ''",
-    // Endpoints.
+    // Different ways to write `--endpoints`.
     "get a/01 --endpoints {open}",
     "get a/01 --endpoints http://{open}/",
     "get a/01 --endpoints HTTP://{open}/v3?a#b",

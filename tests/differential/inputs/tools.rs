@@ -149,8 +149,8 @@ fn completions(tool: &Path, words: &[String], start: &str) -> Vec<String> {
     names.filter(|name| name.starts_with('-') != start.is_empty() && name != "help").collect()
 }
 
-/// Returns the subcommands and flags under the command `words` that etcd's tool has and Quorate's
-/// tool lacks.
+/// Returns the subcommands and flags that etcd's tool (`theirs`) has and Quorate's tool (`ours`)
+/// lacks. `words` names the command to inspect, such as `member add`.
 fn missing_commands_and_flags(theirs: &Path, ours: &Path, words: &[String]) -> Vec<String> {
     let output = Command::new(ours).args(words).arg("--help").output().expect("it runs");
     if !output.status.success() {
@@ -159,8 +159,9 @@ fn missing_commands_and_flags(theirs: &Path, ours: &Path, words: &[String]) -> V
     let help = CommandOutput::from(output).stdout;
     let is_known = |flag: &String| {
         help.contains(&format!("{flag} ")) || help.contains(&format!("{flag}[")) || {
-            // The flag may be hidden from the help, so try it. A known flag with an invalid value
-            // produces a different error.
+            // The flag may exist but be hidden from the help, so pass it to the tool. Only an
+            // unknown flag gives the error "unexpected argument"; an invalid value gives another
+            // error.
             let output =
                 Command::new(ours).args(words).args([&format!("{flag}=1"), "--help"]).output();
             !CommandOutput::from(output.expect("it runs")).stderr.contains("unexpected argument")

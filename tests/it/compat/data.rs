@@ -15,7 +15,7 @@ fn open_store(data_dir: &Path) -> Store {
     Store::open_to_read(Arc::new(OsDisk), &path, options).expect("the store opens")
 }
 
-/// Returns the index of the root group's last checkpointed entry.
+/// Returns the Raft log index up to which the store in `data_dir` has checkpointed the root group.
 fn checkpointed_index(data_dir: &Path) -> u64 {
     let store = open_store(data_dir);
     GroupMeta::decode(&store.group_metas()[&GroupId::ROOT], store.path())
@@ -45,7 +45,8 @@ fn opens_whole(commit: &str, format: u32) {
             // match those recorded from the old server.
             fixture.replay("workload.json", &member);
         } else {
-            // Restart from a checkpoint that this build wrote on top of the old pages.
+            // Restart, so that the member opens a checkpoint that this build added to the old
+            // release's store file.
             member.terminate();
             start(&mut member);
             fixture.replay("content.json", &member);
@@ -78,8 +79,9 @@ fn store_format_4_opens_whole() {
 fn restores_whole(source: &str) {
     let fixture = Fixture::unpack("9d62c21");
     let mut member = fixture.member("restored", &[]);
-    // Restore with the old server's peer URL, so that the cluster and member IDs match the recorded
-    // responses. Nothing connects to that URL.
+    // Restore with the peer URL of the server that made the recording. The cluster and member IDs
+    // are derived from that URL, and must match the recorded responses. Nothing connects to the
+    // URL.
     tool(&[
         "utl",
         "snapshot",

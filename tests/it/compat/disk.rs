@@ -1,5 +1,5 @@
-//! Tests that, while the cluster version is 1, this build writes only what the second release
-//! (commit 9d62c21) can read, so that a member can be rolled back to that release.
+//! Tests that a member can be rolled back to the second release (commit 9d62c21) while the cluster
+//! version is 1. At that version, this build must write only data that the second release can read.
 
 use super::codec::{Value, decode};
 use super::fixture::{FLAGS, Fixture, Gateway, start, tool};
@@ -43,15 +43,15 @@ fn read(data_dir: &Path) -> Directory {
     directory
 }
 
-/// Returns the store's B+tree entries (rows) that must be equal on every member, whenever and
-/// wherever it ran.
+/// Returns the store's B+tree entries (rows), except those that depend on when or where the member
+/// ran. The returned rows must be equal on every member.
 fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String> {
     let mut rows = BTreeMap::new();
     for ((group, kind, key), (value, live)) in &directory.rows {
         // Skip the rows that hold the applied index and a member's client URLs.
         if !matches!((*kind, &key[..]), (META, b"s") | (ROOT, [b'm', ..])) {
-            // A row in the overwrite buffer is newer than the row with the same key in the `BY_KEY`
-            // tree. It is visited later, so it replaces that row in the map.
+            // `BY_KEY_BUFFER` holds newer versions of rows in the `BY_KEY` tree, so merge the two.
+            // The loop visits the buffered rows later, so they replace the older ones in the map.
             let kind = if *kind == BY_KEY_BUFFER { BY_KEY } else { *kind };
             rows.insert((*group, kind, key.clone()), format!("{live} {}", value.escape_ascii()));
         }
@@ -59,9 +59,9 @@ fn replicated_rows(directory: &Directory) -> BTreeMap<(u64, u8, Vec<u8>), String
     rows
 }
 
-/// Replaying the Raft log of release 9d62c21 must give the same store contents and state hashes as
-/// that release computed. In a mixed cluster, members install each other's Raft snapshots, and
-/// raise the CORRUPT alarm if their hashes differ.
+/// Replaying a Raft log from release 9d62c21 must give the store contents and state hashes that the
+/// release itself computed. This matters in a cluster of mixed releases, whose members install each
+/// other's Raft snapshots and raise the CORRUPT alarm if their hashes differ.
 #[test]
 fn a_released_log_gives_the_released_rows_and_state_hashes() {
     let fixture = Fixture::unpack("9d62c21");
@@ -167,8 +167,9 @@ const FORMAT_SOURCES: [(&str, &str); 7] = [
     ("auth", "src/kv/auth"),
 ];
 
-/// `MODULE TYPE = VALUE` for each constant that looks like a tag, a flag, a tree kind, a magic number
-/// or a format number in the modules that write to the data directory.
+/// Searches the modules that write to the data directory for constants that look like part of the
+/// disk format: tags, flags, tree kinds, magic numbers and format numbers. Returns each one as
+/// `MODULE TYPE = VALUE`.
 fn format_constants() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for (module, directory) in FORMAT_SOURCES {

@@ -1,5 +1,6 @@
-//! The archives of tests/compat/data/: what an old server wrote, and the requests that it answered.
-//! tests/compat/record/data.py describes their content.
+//! Unpacks and replays the archives in tests/compat/data/. Each holds the files that an earlier
+//! release wrote, and requests with that release's responses. tests/compat/record/data.py describes
+//! their content.
 
 use crate::harness::{CommandOutput, Member, TempDir, WAIT_TIMEOUT, free_port, server_binary};
 use serde_json::{Value, json};
@@ -9,7 +10,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// The flags that the old servers ran with when they wrote the archives in tests/compat/data/.
+/// The server flags with which earlier releases wrote the archives in tests/compat/data/.
 pub const FLAGS: [&str; 2] = ["--bcrypt-cost=4", "--cache-bytes=1048576"];
 
 pub struct Fixture(TempDir);
@@ -41,7 +42,8 @@ impl Fixture {
         member
     }
 
-    /// Sends the recorded requests of `file`, and requires the recorded responses.
+    /// Sends the requests recorded in `file` to `member`, and asserts that the responses match the
+    /// recorded ones.
     pub fn replay(&self, file: &str, member: &Member) {
         let text = std::fs::read_to_string(self.path(file)).expect(file);
         let steps: Vec<Value> = serde_json::from_str(&text).expect("JSON");
@@ -73,16 +75,17 @@ fn is_expected(step: &Value, response: &Value) -> bool {
     let Some(expected) = step["response"].as_object() else {
         return response["code"] == step["code"];
     };
-    // `contains` ignores extra fields, so compare the field counts too. A field that the recorded
-    // response omits was empty, and must still be empty.
+    // `contains` allows extra fields in the response, so also compare the number of fields. JSON
+    // omits empty fields, so an extra field would mean that a formerly empty field now has a value.
     let is_exact = response.as_object().is_some_and(|it| it.len() == expected.len());
     response.get("code").is_none()
         && contains(response, &step["response"])
         && (is_exact || step["partial"] == true)
 }
 
-/// Returns whether `actual` matches `expected`. An object in `actual` may have extra fields, unless
-/// it is an etcd key-value pair (it has a `key` field).
+/// Returns whether the JSON value `actual` matches `expected`. An object in `actual` may have extra
+/// fields. The exception is an etcd key-value pair (an object with a `key` field), which must match
+/// exactly.
 fn contains(actual: &Value, expected: &Value) -> bool {
     match (actual, expected) {
         (Value::Object(_), Value::Object(fields)) if !fields.contains_key("key") => {

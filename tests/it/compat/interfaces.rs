@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// Returns the recorded interface lines that start with one of `kinds`, for the first release
-/// (commit 8451ed1) and the second (9d62c21). Omits the lines of the first that the second
-/// replaced.
+/// Returns the lines of tests/compat/interfaces/ that start with one of `kinds`. They describe the
+/// first release (commit 8451ed1) and the second (9d62c21). The lines in superseded.txt, which the
+/// second release replaced, are omitted.
 fn released(kinds: &[&str]) -> BTreeSet<String> {
     let superseded = lines("interfaces/superseded.txt");
     let first = lines("interfaces/8451ed1.txt").into_iter().filter(|it| !superseded.contains(it));
@@ -58,8 +58,8 @@ fn commands_keep_their_options_and_variables() {
     let tools =
         [("quoratectl", quorate_cli::ctl::command()), ("quorateutl", quorate_cli::utl::command())];
     let current = tools.into_iter().flat_map(|(name, mut command)| {
-        // `build` copies global options into the subcommands. A subcommand's option therefore still
-        // counts as present after it has been made global.
+        // `build` copies the global options into every subcommand. Without it, an option that has
+        // moved from a subcommand to the global options would seem to be missing.
         command.build();
         describe::command(name, &command)
     });
@@ -76,8 +76,8 @@ fn watch_still_reads_its_variables() {
     let endpoints = format!("--endpoints={}", cluster.endpoints());
     super::fixture::tool(&["ctl", &endpoints, "put", "inside", "value"]);
     let mut watch = Command::new(server_binary());
-    // The watch runs the program `false` for each event. Its failure on the first event ends the
-    // watch.
+    // Make the command exit after the first event: it runs the program `false` for each event, and
+    // stops when that program fails.
     watch
         .args(["ctl", &endpoints, "watch", "--rev=1", "--", "false"])
         .envs(named.into_iter().zip(["a", "z"]));

@@ -25,8 +25,9 @@ use crate::harness::repository;
 use quorate_engine::types::version::ClusterVersion;
 use std::path::{Path, PathBuf};
 
-/// The files in tests/compat/ that were recorded from released versions, each with the first half
-/// of its SHA-256. These files must never change: record anything new under a newer version.
+/// The files in tests/compat/ that were recorded from released versions, as (path, first 16 bytes
+/// of the SHA-256). These files must never change. Record anything new under a newer cluster
+/// version.
 const RELEASED: &[(&str, &str)] = &[
     ("data/8451ed1.tar.gz", "5d68e5abb9b3e3df8458f0e7f91c475a"),
     ("data/4a84f7c.tar.gz", "a7fc093dfe4ff3afb18390524dec321e"),

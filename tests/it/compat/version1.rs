@@ -21,9 +21,11 @@ pub type RowKey = (u64, u8, Vec<u8>);
 /// What a data directory holds.
 #[derive(Default)]
 pub struct Directory {
-    /// Every B+tree entry in the store: its value, and whether the tree counts it as live.
+    /// Every B+tree entry in the store, mapped to its value and its `live` flag (whether the tree
+    /// includes the entry in its count of live entries).
     pub rows: BTreeMap<RowKey, (Vec<u8>, bool)>,
-    /// The hashes of the replicated state that the store has saved, by Raft group and log index.
+    /// The state hashes that the store has saved for comparing replicas, by Raft group and log
+    /// index.
     pub hashes: BTreeMap<(u64, u64), u64>,
     /// Kind and data of the WAL's entries, by group and log index.
     pub entries: BTreeMap<(u64, u64), (u8, Bytes)>,
@@ -81,7 +83,8 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
             }
             wal if wal.starts_with("wal/") && wal.ends_with(".tmp") => Ok(()),
             "lock" => Ok(()),
-            // Release 9d62c21 ignores these files, which is safe because it needs nothing in them.
+            // These files are allowed: release 9d62c21 ignores them, and works correctly without
+            // them.
             "clean-shutdown" | "initial-state" | "wal-dir" | "snap/reserve" => Ok(()),
             _ => Err("a file that 9d62c21 neither reads nor keeps up to date".to_string()),
         };
@@ -90,7 +93,8 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
     Ok(directory)
 }
 
-/// Returns the bytes of the consecutive pages that an encoded page reference points to.
+/// Returns the part of the store file that `reference` points to. `reference` encodes a first page
+/// and a number of consecutive pages.
 fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
     let (page, pages) = (Cursor(reference).fixed(8)?, Cursor(reference.get(20..)?).fixed(4)?);
     file.get(page as usize * PAGE..)?.get(..pages as usize * PAGE)
@@ -98,8 +102,8 @@ fn extent<'a>(file: &'a [u8], reference: &[u8]) -> Option<&'a [u8]> {
 
 type Leaves<'a> = Vec<(&'a [u8], &'a [u8], bool)>;
 
-/// Returns the key, value and live flag of every leaf entry in the B+tree whose root is at
-/// `reference`.
+/// Returns every leaf entry of a B+tree as (key, value, `live` flag). `reference` is the encoded
+/// page reference of the tree's root.
 fn leaves<'a>(file: &'a [u8], reference: &[u8]) -> Option<Leaves<'a>> {
     let node = extent(file, reference)?;
     let mut header = Cursor(node);
@@ -139,7 +143,8 @@ fn group_meta(value: &mut Cursor) -> Option<()> {
     value.end()
 }
 
-/// Parses the record of one version of a key, up to the end of its value.
+/// Parses the stored record of one version of an etcd key, and advances the cursor `value` past the
+/// key's value.
 fn record(value: &mut Cursor, is_head: bool) -> Option<()> {
     let flags = value.byte_below(16)?;
     let [tombstone, value_apart, leased, key_apart] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
@@ -176,7 +181,8 @@ fn auth_row(key: &[u8], value: &mut Cursor) -> Option<()> {
 fn keyspace_row(value: &mut Cursor) -> Option<()> {
     let members = |value: &mut Cursor| value.list(Cursor::varint).map(drop);
     members(value)?;
-    // The keyspace's name, quota, phase and limits, and the backup it was restored from, if any.
+    // The next fields are the keyspace's name, quota, phase and limits, and then the backup that it
+    // was restored from, if any.
     value.bytes()?;
     value.varint()?;
     value.byte_below(4)?;
@@ -212,8 +218,8 @@ fn root_row(tag: u8, value: &mut Cursor) -> Option<()> {
         b'g' => keyspace_row(value)?,
         b's' => drop((value.bytes()?, value.flag()?, value.flag()?)),
         b'r' | b'n' => {}
-        // Skip the value: `v` holds a downgrade's target version as text, and `d` holds the context
-        // of a configuration change, whose encoding the `wire` tests cover.
+        // Do not parse these two values. `v` is a downgrade's target version, as plain text. `d` is
+        // the context of a configuration change, whose encoding the `wire` tests cover.
         b'v' | b'd' => value.0 = &[],
         _ => return None,
     }

@@ -9,9 +9,10 @@ use quorate_engine::transport::handshake::{Fingerprint, Refusal, Verdict};
 use quorate_engine::types::version::ClusterVersion;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The top-level types that are sent to peers or written to the Raft log, and that `codec::Value`
-/// can hold. The types nested in them are found from the source. `LeaseMessage` and `Limit` must be
-/// listed too, because the engine carries them as plain bytes and numbers.
+/// The top-level types that are sent to peers or written to the Raft log; `codec::Value` can hold
+/// each of them. The test finds their nested types by parsing the source. It would not find
+/// `LeaseMessage` and `Limit` that way, because the engine carries them as plain bytes and numbers,
+/// so they are listed here too.
 const ROOTS: [&str; 10] = [
     "Proposal",
     "ConfChange",
@@ -24,8 +25,9 @@ const ROOTS: [&str; 10] = [
     "LeaseMessage",
     "Limit",
 ];
-/// The source paths that declare the types in `ROOTS` and the types nested in them. If a name is
-/// declared twice, the later path wins, so the server's `Proposal` hides the engine's generic one.
+/// The source paths that declare the types in `ROOTS` and their nested types. If two paths declare
+/// the same name, the later path wins. For example, `Proposal` is the server's type, not the
+/// engine's generic one.
 const SOURCES: [&str; 8] = [
     "crates/raft/src/types",
     "crates/engine/src/types",
@@ -55,16 +57,18 @@ const RENAMED: [(&str, &str); 12] = [
 /// An enum that may gain variants without breaking older members. It is sent as a number, and a
 /// member decodes an unknown number as `Error::Unhealthy`.
 const OPEN_ENDED: &str = "Error";
-/// A variant that needs no recorded sample. It only wraps an encoded `LeaseMessage`, whose variants
-/// have their own samples.
+/// An enum variant that needs no sample encoding in tests/compat/wire/. It only wraps an encoded
+/// `LeaseMessage`, whose variants have their own samples.
 const ENVELOPE: &str = "NodeMessage::Extension";
-/// A variant that needs no recorded sample, because it is encoded as `Refusal::NotMet`. A test
-/// below checks that encoding.
+/// An enum variant that needs no sample encoding in tests/compat/wire/, because it is encoded as
+/// `Refusal::NotMet`. A test below checks that.
 const WITHOUT_ENCODING: &str = "Refusal::InitialStateMismatch";
 
-/// Returns the cluster version that must be in effect before a member may send `value`. A type
-/// without a `min_version()` method is always sent, so it needs that method before it can gain a
-/// variant.
+/// Returns the cluster version that must be in effect before a member may send `value`.
+///
+/// A type without a `min_version()` method is sent at every cluster version. Add that method before
+/// adding a variant to such a type, or older members could receive a variant that they cannot
+/// decode.
 pub fn min_version(value: &Value) -> ClusterVersion {
     match value {
         Value::Proposal(proposal) => proposal.command.min_version(),
@@ -85,8 +89,8 @@ fn unhex(text: &str) -> Bytes {
     (0..digits.len()).step_by(2).map(byte).collect()
 }
 
-/// Returns the lines of tests/compat/wire/vN.txt whose first word is `kind`. Each comes with its
-/// file's cluster version, and with the rest of the line split into `N` fields.
+/// Returns the lines of the files tests/compat/wire/vN.txt whose first word is `kind`. Each line is
+/// returned as (the file's cluster version, the rest of the line split into `N` fields).
 fn records<const N: usize>(kind: &str) -> Vec<(ClusterVersion, [String; N])> {
     let record = |(version, line): (ClusterVersion, String)| {
         let rest = line.strip_prefix(kind)?.strip_prefix(' ')?;
@@ -161,7 +165,8 @@ fn declared_variants() -> BTreeSet<String> {
             continue;
         };
         for line in body.lines() {
-            // rustfmt indents variants, and nothing else that starts with a capital, by four spaces.
+            // Recognize a variant by its formatting: after rustfmt, only variants start with
+            // exactly four spaces and a capital letter.
             let variant = line
                 .strip_prefix("    ")
                 .filter(|it| is_enum && it.starts_with(char::is_uppercase));

@@ -146,9 +146,9 @@ fn new_bases_and_compactions_under_writes_leave_no_hole() {
 }
 
 /// A script that backs up three clusters into one directory: an original, a rolled-back copy of it,
-/// and a newly created cluster. The backup must keep three separate histories. To make the clusters
-/// hard to tell apart, the later two reach the original's revision, and the copy repeats the
-/// original's last write.
+/// and a newly created cluster. The backup must keep three separate histories. The script makes the
+/// clusters hard to tell apart: the copy and the new cluster are written until they reach the
+/// original's revision, and the copy repeats the original's last write.
 const HISTORIES: &str = r#"
     histories() { test "$(ls kept | wc -l)" = $1; }
     up one; ctl put a 0; down; cp -a one image
@@ -289,9 +289,12 @@ fn one_keyspace_is_restored_into_a_running_cluster() {
     script("continuous-tenant", "127.3.69", commands);
 }
 
-/// Restores and extends a checked-in backup of format 1, which earlier releases wrote. Its snapshot
-/// holds `a`=1 in the default keyspace and `who`=first in the keyspace `team`. The changes `a`=2,
-/// `leased`=x and `who`=second follow at 10:10:05. At 10:10:07, `b` is set to 1 and `a` is deleted.
+/// Restores and extends a checked-in continuous backup in format 1, which earlier releases wrote.
+/// The backup contains:
+///
+/// - a snapshot with `a`=1 in the default keyspace and `who`=first in the keyspace `team`;
+/// - at 10:10:05, the puts `a`=2, `leased`=x and `who`=second;
+/// - at 10:10:07, the put `b`=1 and the deletion of `a`.
 #[requires(etcdctl)]
 #[test]
 fn format_1_is_restored_and_added_to() {
@@ -333,8 +336,8 @@ fn etcd_is_followed_without_writing_to_its_log() {
     script("continuous-etcd", "127.3.71", &format!("server={}\n{commands}", etcd.display()));
 }
 
-/// The backup must catch up on a backlog of changes that is larger than its own buffer, and larger
-/// than HTTP/2's default flow-control window on each watch.
+/// A continuous backup must catch up on a large backlog of changes. The backlog exceeds both the
+/// backup's buffer and, on each watch stream, HTTP/2's default flow-control window.
 #[requires(etcdctl)]
 #[test]
 fn a_large_backlog_in_several_keyspaces_is_caught_up() {

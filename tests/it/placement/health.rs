@@ -1,6 +1,6 @@
-//! Tests that `keyspace list`, `diagnose`, `/metrics` and the error of a refused `member remove`
-//! all name the keyspaces that have lost replicas or their quorum. This must work on any member and
-//! during any outage.
+//! Tests that keyspaces that have lost replicas or their quorum are reported by name. They must
+//! appear in `keyspace list`, in `diagnose`, in `/metrics`, and in the error of a refused `member
+//! remove`. This must work on any member and during any outage.
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT, http_get};
 use crate::keyspaces::{ctl, ok};
@@ -107,8 +107,8 @@ fn a_member_without_a_replica_names_what_is_lost() {
     lists(first, &[], &healthy);
     assert_eq!(labelled("single", "no-replicas"), None);
 
-    // `member remove` succeeds once the keyspaces that depend on the member have been deleted, as
-    // its error message advises.
+    // The refused `member remove` advised deleting the keyspaces that depend on the member. Check
+    // that the removal succeeds after following that advice.
     third.kill();
     ok_eventually(first, &["keyspace", "delete", "single"]);
     assert_eq!(labelled("single", "no-replicas"), None, "a deleted keyspace raises no alert");
@@ -150,8 +150,8 @@ fn keyspaces_are_named_while_the_default_keyspace_has_no_quorum() {
     lists(first, &["--command-timeout=1s"], &partial).fails("the list is partial");
     diagnoses(first, &[], &[&findings[..], &["is catching up"]].concat());
 
-    // Repeat the checks with auth enabled. They must still work, although authentication by
-    // password also needs a quorum.
+    // Repeat the checks with auth enabled. The commands must still report the unhealthy keyspaces,
+    // although they cannot authenticate with a password while there is no quorum.
     second.start();
     first.wait_until_serving();
     ok_eventually(first, &["user", "add", "root:secret"]);

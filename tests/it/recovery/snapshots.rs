@@ -26,7 +26,7 @@ fn utl(args: &[&str]) -> CommandOutput {
     ran
 }
 
-/// Creates a keyspace on these members, with the key `who` set to its name.
+/// Creates the keyspace `name` on the members listed in `on`, and sets its key `who` to `name`.
 fn place(at: &Member, name: &str, on: &str) {
     ok(at, &["keyspace", "create", name, "--copies=1", "--quota=50MB"]);
     ok(at, &["keyspace", "place", name, "--on", on]);
@@ -165,8 +165,8 @@ fn a_keyspace_that_cannot_be_reached_is_named_everywhere() {
     wait_for_value(first, &["--keyspace=alone"], "who", "alone");
     ctl(first, &["--keyspace=lost", "get", "who"]).fails("keyspace not found");
 
-    // The keyspace keeps its replication factor of 2, although one member can hold only one
-    // replica.
+    // The keyspace keeps its replication factor of 2. It has only one replica for now, because the
+    // restored cluster has only one member.
     assert_eq!(replicas(first, &[], "alone"), ("2".into(), 1));
     let ports = (crate::harness::free_port(), crate::harness::free_port());
     let initial = format!("{},m2=http://127.0.0.1:{}", first.initial(), ports.1);
@@ -203,8 +203,8 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     let line = ok(member, &["keyspace", "restore", "e", &export, "--quota=0", "--copies=0"]);
     assert!(!line.contains(", 200000,") && line.contains("keys=3"), "{line}");
     assert_eq!(replicas(member, &[], "e").0, "all");
-    // `all` is a snapshot of the whole cluster. Restoring it into a keyspace without `--from` is
-    // refused, because that would copy the default keyspace's keys and users.
+    // The file `all` is a snapshot of the whole cluster. `keyspace restore` refuses it without
+    // `--from`, because it would otherwise copy the default keyspace's keys and users into `a`.
     ok(member, &["keyspace", "delete", "a", "--now"]);
     ctl(member, &["keyspace", "restore", "a", &all]).fails("pass --from=a");
 }

@@ -60,8 +60,8 @@ fn headers_have_the_ids_revision_and_term() {
         }
         let remove = pb::MemberRemoveRequest { id };
         without(cluster.member_remove(remove).await.expect("removed").into_inner().header);
-        // MoveLeader and Defragment responses have no header. A transfer to the current leader is a
-        // no-op.
+        // MoveLeader and Defragment responses have no header. The only member is already the
+        // leader, so this MoveLeader succeeds without doing anything.
         let target_id = whole.member_id;
         let moved = maintenance.move_leader(pb::MoveLeaderRequest { target_id }).await;
         assert_eq!(moved.expect("no move").into_inner().header, None);

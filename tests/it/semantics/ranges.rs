@@ -80,8 +80,9 @@ fn expected(past: &History, request: &pb::RangeRequest) -> pb::RangeResponse {
         (request.min_create_revision, request.max_create_revision),
     ];
     if request.sort_order() == SortOrder::None && bounds == [(0, 0); 2] && limit > 0 {
-        // If a request has a limit but no sort order or revision filter, etcd reads only the first
-        // `limit + 1` pairs in key order, and sorts just those.
+        // Copy a quirk of etcd. If a request has a limit but no sort order and no revision filter,
+        // etcd reads only the first `limit + 1` pairs in key order. It then applies the sort target
+        // to just those pairs.
         kvs.truncate(limit + 1);
     }
     let within =
@@ -127,9 +128,9 @@ fn everything() -> Vec<pb::RangeRequest> {
                             max_mod_revision: max_mod,
                             min_create_revision: min_create,
                             max_create_revision: max_create,
-                            // Derive the boolean options from the request's index. 7 and 11 divide
-                            // none of the loop lengths above, so each flag is combined with every
-                            // value of every other option.
+                            // Derive the boolean options from the request's index. The periods 7
+                            // and 11 divide none of the lengths of the enclosing loops, so each
+                            // boolean occurs with every value of every other option.
                             serializable: flags % 2 == 0,
                             keys_only: flags % 7 < 3,
                             count_only: flags % 11 == 0,
@@ -188,8 +189,8 @@ fn which_revisions_can_be_read() {
         assert_eq!(&edge.kvs[0].value[..], b"2");
         let newest = server.range(at(-1)).await.expect("below zero means the newest");
         assert_eq!(&newest.kvs[0].value[..], b"3");
-        // A negative revision means the current revision only outside a txn. Inside a txn it is
-        // refused as compacted.
+        // Outside a txn, a negative revision means the current revision. Inside a txn, it fails
+        // with the "compacted" error.
         let inside = |revision| txn([Op::RequestRange(at(revision)), Op::RequestPut(put("j", ""))]);
         assert_eq!(text(server.txn(inside(-1)).await), COMPACTED);
         assert_eq!(text(server.txn(inside(2)).await), COMPACTED);
@@ -265,7 +266,8 @@ fn no_length_loses_a_key() {
     with_server("sem-lengths", &[], |server| async move {
         for from in (0..KEYS).step_by(100) {
             let puts = (from..from + 100).map(|n| {
-                // Sorting by value reverses the key order.
+                // The values descend as the keys ascend, so that sorting by value gives the reverse
+                // of the key order.
                 Op::RequestPut(put(&format!("n{n:04}"), &format!("{:04}", KEYS - n)))
             });
             server.txn(txn(puts)).await.expect("a txn");

@@ -67,7 +67,7 @@ fn compares_of_ranges() {
         assert!(holds(&server, over("c", compare("a", Equal, value()))).await, "each is v");
         assert!(!holds(&server, over("c", compare("a", Equal, Version(1)))).await, "b is at 2");
         assert!(holds(&server, over("\0", compare("a", Greater, Version(0)))).await);
-        // An empty range is compared like a single missing key.
+        // A compare over a range that contains no keys behaves like a compare on a missing key.
         assert!(holds(&server, over("z", compare("x", Equal, Version(0)))).await);
         assert!(!holds(&server, over("z", compare("x", Greater, Version(0)))).await);
         assert!(!holds(&server, over("z", compare("x", NotEqual, value()))).await);
@@ -90,7 +90,8 @@ fn nested_compares_are_decided_before_anything_is_done() {
         assert_eq!(&server.get("seen").await.expect("put").value[..], b"before");
         // A range sees the txn's earlier writes.
         assert_eq!(keys(&ranged(&answer, 2).kvs), ["k"]);
-        // Inner headers have only a revision, and a nested txn's own header is empty.
+        // The header of each operation's response has only the revision. The header of a nested
+        // txn's response is empty.
         assert_eq!((answer.responses.len(), revision_of(&answer.header)), (3, 2));
         let inner = nested(&answer, 1).header.unwrap_or_default();
         assert_eq!(inner, pb::ResponseHeader::default());
@@ -174,7 +175,8 @@ fn a_key_is_put_once_and_not_where_it_is_deleted() {
         }
         let allowed = [
             vec![delete("a", ""), delete("a", "c")],
-            // A delete with an open-ended range is not checked for overlap.
+            // The duplicate-key check ignores a delete with an open-ended range, even if the range
+            // covers a key that the txn puts.
             vec![put("b"), delete("a", "\0")],
             // The two branches of one txn may share a key.
             vec![either(vec![put("a")], vec![put("a")])],

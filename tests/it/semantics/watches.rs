@@ -51,7 +51,8 @@ impl WatchStream {
         loop {
             self.send_request(RequestUnion::ProgressRequest(pb::WatchProgressRequest {}));
             let limit = Duration::from_millis(500);
-            // etcd ignores a progress request while a watcher is catching up.
+            // Repeat the request after a timeout, because etcd ignores it while a watcher is
+            // catching up.
             if let Ok(answer) = tokio::time::timeout(limit, self.next()).await {
                 return answer;
             }
@@ -300,7 +301,7 @@ fn progress_by_request_is_of_the_whole_stream() {
 fn progress_by_interval_is_of_one_watch() {
     let flag = match crate::harness::is_quorate() {
         true => "--watch-progress-notify-interval=300ms",
-        // The flag's name in etcd 3.5.
+        // etcd 3.5 knows this flag only by its `experimental-` name.
         false => "--experimental-watch-progress-notify-interval=300ms",
     };
     with_server("sem-watch-interval", &[flag], |server| async move {
@@ -330,8 +331,8 @@ fn a_watch_from_now_starts_after_every_acknowledged_write() {
             let written = server.set("k", &round.to_string()).await;
             let made = stream.create(on("k", "", 0)).await;
             assert!(revision_of(&made.header) >= written, "made before {written}: {made:?}");
-            // The watch must not deliver the earlier put. If it did, the event would arrive before
-            // the cancel response.
+            // The watch must not deliver the put that preceded its creation. Check this by
+            // canceling the watch: any event would arrive before the cancel response.
             let gone = stream.cancel(made.watch_id).await;
             assert!(gone.canceled && gone.events.is_empty(), "{gone:?}");
         }

@@ -38,7 +38,8 @@ fn expected(refusal: &str) -> Result<&str, &str> {
     if refusal == OK { Ok(BOTH_VERSIONS) } else { Err(refusal) }
 }
 
-/// Test cases whose names contain one of these strings always run, even when only a sample does.
+/// By default only a sample of the test cases runs. A case whose name contains one of these strings
+/// is always in that sample.
 const REGRESSIONS: [&str; 11] = [
     "signed by a pinned leaf",
     "root with a past validity",
@@ -226,8 +227,8 @@ fn damaged_certificates_and_keys_cause_no_panic() {
     for spec in specs.filter(|it| it.key.kind == "P-256" && it.signing.hash == "sha256") {
         let der = spec.signed_by(&Spec::ca("root"));
         for _ in 0..20 {
-            // TLS uses the same DER parser as `Jwt::new`, which is the public way to reach that
-            // parser.
+            // Pass the damaged certificate to `Jwt::new`. It is the only public way to call the DER
+            // parser that TLS also uses.
             match Jwt::new("ES256", None, Some(&damage(&der)), 1) {
                 Ok(_) => accepted += 1,
                 Err(_) => refused += 1,

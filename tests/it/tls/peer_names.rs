@@ -14,7 +14,8 @@ use std::process::Command;
 /// Environment variable that holds the path of the test's hosts file. It is set only after the test
 /// has restarted itself in its own network and mount namespaces.
 const HOSTS_FILE_VARIABLE: &str = "QUORATE_TEST_HOSTS_FILE";
-/// A pod has one name for each headless Service that selects it.
+/// The reverse DNS names of the peer's address. There are two, as for a Kubernetes pod that two
+/// headless Services select.
 const NAMES: [&str; 2] = ["m1.clients.test", "m1.peers.test"];
 
 #[requires(openssl, namespaces)]

@@ -11,11 +11,11 @@ use std::collections::BTreeSet;
 const LAG_MAX: u64 = 5_000;
 /// The highest acceptable fsync p99, in seconds.
 const FSYNC_P99_MAX: f64 = 0.05;
-/// Prefix of the Status error of a member whose own disk is full. A full disk raises no alarm while
-/// the other members form a quorum.
+/// Prefix of the entry in `StatusResponse::errors` by which a member reports that its disk is full.
+/// The alarm list does not show this condition as long as the other members form a quorum.
 const DISK_FULL: &str = "quorate: NOSPACE on this member: ";
-/// Prefix of the metric series that names a peer with which the member refuses to connect, because
-/// the two were bootstrapped from different data.
+/// Prefix of a metric series whose `Remote` label is a peer's ID. The value is 1 if the member
+/// refuses that peer because the two were bootstrapped from different data.
 const MISMATCH: &str = "quorate_peer_initial_state_mismatch{Remote=\"";
 
 #[derive(Debug, PartialEq, Eq)]
@@ -42,12 +42,12 @@ impl Finding {
 }
 
 pub fn findings(survey: &Survey) -> Vec<Finding> {
-    // Members that this client cannot reach may still reach each other, so trust any reported
-    // leader.
+    // Assume that the cluster has a leader if any member reports one, even if this client cannot
+    // reach the leader. The members may still reach each other.
     let has_leader = statuses(survey).any(|(_, status)| status.leader != 0);
     let mut found = mismatches(survey);
-    // Skip the members that their peers reject because they were bootstrapped from different data.
-    // `reachability` would wrongly report them as disconnected.
+    // Skip each member that is rejected by its peers for having been bootstrapped from different
+    // data. `mismatches` has reported it, and `reachability` would wrongly call it disconnected.
     let others = survey.endpoints.iter().filter(|report| !is_refused(report));
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
@@ -60,15 +60,16 @@ fn statuses(survey: &Survey) -> impl Iterator<Item = (&EndpointReport, &StatusRe
     survey.endpoints.iter().filter_map(|report| Some((report, report.status.as_ref().ok()?)))
 }
 
-/// Returns the IDs of the peers whose initial state differs from this member's.
+/// Returns the IDs of the peers that were bootstrapped from different data than the member in
+/// `report`.
 fn mismatched_peers(report: &EndpointReport) -> impl Iterator<Item = u64> {
     report.metrics.lines().filter_map(|line| {
         u64::from_str_radix(line.strip_prefix(MISMATCH)?.strip_suffix("\"} 1")?, 16).ok()
     })
 }
 
-/// Returns whether the member's peers reject it. This is assumed if it has no leader, and was
-/// bootstrapped from different data than one of its peers.
+/// Returns whether the member in `report` appears to be rejected by its peers: it has no leader,
+/// and at least one peer was bootstrapped from different data.
 fn is_refused(report: &EndpointReport) -> bool {
     report.sum("etcd_server_has_leader") == 0.0 && mismatched_peers(report).next().is_some()
 }
@@ -95,8 +96,8 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
             peers.join(", ")
         ));
     }
-    // A rejected member cannot publish its client URLs, so this command often cannot reach it. Find
-    // such members in their peers' metrics instead.
+    // Also look for rejected members in their peers' metrics. A member that its peers reject cannot
+    // publish its client URLs, so this command often cannot query it directly.
     for id in led.into_iter().flat_map(mismatched_peers).collect::<BTreeSet<u64>>() {
         let own_series = format!("\netcd_server_id{{server_id=\"{id:x}\"}}");
         if !refused.iter().any(|report| report.metrics.contains(&own_series)) {
@@ -129,8 +130,9 @@ fn reachability(report: &EndpointReport, has_leader: bool) -> Option<Finding> {
     };
     let why = match &report.status {
         Ok(status) => {
-            // A failed read suggests that the member is disconnected, unless its disk is full. A
-            // member with a full disk stops replicating, so its reads time out too.
+            // A failed read suggests that the member is disconnected. The exception is a member
+            // with a full disk: it stops replicating, so its reads time out even though it is
+            // connected.
             let cannot_read =
                 !status.is_learner && report.read.is_none() && full_disk(report).is_none();
             return (has_leader && (status.leader == 0 || cannot_read)).then(cut_off);
@@ -187,8 +189,9 @@ fn membership(survey: &Survey, has_leader: bool) -> Vec<Finding> {
     let mut found = Vec::new();
     let voters = survey.members.iter().filter(|member| !member.is_learner).count();
     let down = voters.saturating_sub(statuses(survey).filter(|(_, it)| !it.is_learner).count());
-    // If members started from different data, do not report the missing leader: its remedies
-    // (restarting members, or recovering from a lost majority) would not help.
+    // Do not report the missing leader if members were bootstrapped from different data. The usual
+    // remedies (restarting members, or recovering from a lost majority) would not help in that
+    // case.
     let lacks_leader = !has_leader && !survey.endpoints.iter().any(is_refused);
     if lacks_leader && down * 2 >= voters && voters > 0 {
         found.push(Finding::new(

@@ -20,8 +20,8 @@ use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Time to wait before rechecking a keyspace without a leader. An election finishes within it at
-/// the default timeouts.
+/// Time to wait before rechecking a keyspace that has no leader. It is long enough for an election
+/// with the default timeouts.
 const ELECTION_WAIT: Duration = Duration::from_secs(2);
 
 #[derive(Args)]
@@ -134,8 +134,8 @@ async fn upgrade_status(ctl: &Ctl, survey: &Survey) -> Option<UpgradeStatusRespo
 /// would report every keyspace as lost.
 async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
     let rank = |report: &&EndpointReport| {
-        // Prefer a member that exports keyspace health metrics. One without them runs an older
-        // release, which also lacks the `Keyspaces.Status` RPC.
+        // Prefer a member that exports keyspace health metrics. Members of older releases have
+        // neither these metrics nor the `Keyspaces.Status` RPC.
         let reports_health = report.metrics.contains("\nquorate_keyspaces{");
         let has_leader = report.read.is_some() || report.sum("etcd_server_has_leader") > 0.0;
         let peers = report.sum("etcd_network_active_peers") as u64;
@@ -152,8 +152,8 @@ async fn unhealthy_keyspaces(ctl: &Ctl, survey: &Survey) -> Unhealthy {
             return Unhealthy::from_status(status.get_ref());
         }
     }
-    // The Status RPC fails without the root role, or if the member has not caught up. Fall back to
-    // the metrics, which need neither.
+    // The `Keyspaces.Status` RPC fails if the user lacks the root role, or if the member has not
+    // caught up. Fall back to `/metrics`, which works in both cases.
     if observer.metrics.is_empty() {
         return Unhealthy::default();
     }

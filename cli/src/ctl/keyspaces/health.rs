@@ -48,8 +48,8 @@ pub fn phase(keyspace: &pb::Keyspace) -> String {
     }
 }
 
-/// Prints the warnings that the columns of `keyspace list` cannot show: that the list of keyspaces
-/// may be out of date because no quorum confirmed it, and which keyspaces are unhealthy.
+/// Prints the warnings that accompany `keyspace list`. One says that the list may be out of date,
+/// if no quorum confirmed it. The others describe the unhealthy keyspaces.
 pub fn warn(status: &pb::KeyspaceStatusResponse) {
     if !status.linearizable {
         eprintln!(
@@ -64,8 +64,9 @@ pub fn warn(status: &pb::KeyspaceStatusResponse) {
 
 /// Prints a warning for each of `keyspaces` that has an active alarm.
 ///
-/// The alarms are read from the endpoints' `/metrics`, because the Alarm RPC would wake each
-/// keyspace and need its credentials. A keyspace without a replica on any endpoint is not checked.
+/// The alarms are read from the endpoints' `/metrics`. The Alarm RPC is not used, because it would
+/// wake each idle keyspace and need that keyspace's credentials. As a result, a keyspace is checked
+/// only if one of the endpoints hosts a replica of it.
 pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
     let mut names: BTreeSet<String> = BTreeSet::new();
     let collect = async {
@@ -74,7 +75,7 @@ pub async fn warn_of_alarms(ctl: &Ctl, keyspaces: &[pb::Keyspace]) {
             names.extend(page.lines().filter_map(alarmed_keyspace));
         }
     };
-    // The list is useful even if a member is too slow to report its alarms.
+    // Ignore a timeout: the keyspace list is still useful without the alarms of a slow member.
     let _ = tokio::time::timeout(ALARMS_TIMEOUT, collect).await;
     for keyspace in keyspaces {
         let name = &keyspace.name;

@@ -164,9 +164,9 @@ pub struct History {
 /// A revision count that is never reached, and so keeps all history.
 const ALL_REVISIONS: u64 = i64::MAX as u64;
 
-/// Parses `--history`. A number without a unit is rejected, except for 0. In
-/// `--auto-compaction-retention` such a number means hours, so giving it another meaning here could
-/// make a user lose history.
+/// Parses `--history`. A number other than 0 must have a unit. A bare number is ambiguous: a user
+/// who means hours, as in `--auto-compaction-retention`, could lose history if it were read as
+/// revisions.
 fn history(text: &str) -> Result<History, String> {
     let by_count = |revisions| History { ms: 0, revisions };
     let by_time = |nanos: u64| History { ms: nanos.div_ceil(1_000_000), revisions: 0 };
@@ -175,8 +175,8 @@ fn history(text: &str) -> Result<History, String> {
         None if text == "all" => Some(by_count(ALL_REVISIONS)),
         None => crate::common::go_duration::nanos(text).map(by_time),
     };
-    // Reject `0s` and `0revisions`, which look like "keep nothing". A value of 0 really means "use
-    // the server's `--auto-compaction-retention`", and that may keep everything.
+    // Reject `0s` and `0revisions`. They look like "keep no history", but a retention of 0 means
+    // "use the server's `--auto-compaction-retention`", which may keep all history.
     let parsed = parsed.filter(|it| text == "0" || it.ms > 0 || it.revisions > 0);
     parsed.ok_or_else(|| {
         "expected how much history to keep: a duration such as 1h, a count such as \
@@ -292,7 +292,8 @@ impl Keyspace {
                 }
                 let left = client.list(pb::KeyspaceListRequest { name: name.clone() }).await;
                 let is_gone = *now || left.is_err_and(|status| status.code() == Code::NotFound);
-                // Scripts get the same wording as in earlier releases.
+                // If standard output is not a terminal, keep the wording of earlier releases,
+                // because scripts may match on it.
                 let how = match (is_gone, crate::common::terminal::stdout_is_terminal()) {
                     (true, true) => "deleted permanently",
                     (false, true) => "deleted; to undo this, run `keyspace resume` within 24 hours",
@@ -327,8 +328,9 @@ fn awaits_deletion(name: &str) -> Failure {
     ))
 }
 
-/// Makes the error from creating or placing keyspace `name` with `replicas` replicas more specific.
-/// Some server errors list several possible causes; this names the actual cause if it can be found.
+/// Returns a more specific error for a failed attempt to create or place the keyspace `name`. Some
+/// server errors list several possible causes, so this function queries the cluster to find the
+/// actual cause.
 async fn explain(ctl: &Ctl, name: &str, replicas: u64, failure: Failure) -> Failure {
     let is = |error: ApiError| failure.text.contains(tonic::Status::from(error).message());
     let (is_taken, is_bad_count) = (is(ApiError::KeyspaceExists), is(ApiError::BadCopies));
@@ -353,11 +355,13 @@ fn is_outage(failure: &Failure) -> bool {
     failure.code == BAD_CONNECTION && !failure.text.contains("authentication failed")
 }
 
-/// Lists the unhealthy keyspaces from `/metrics` after the RPC has failed with `failure`. The list
-/// is partial, so the command still fails.
+/// Lists the unhealthy keyspaces from `/metrics`, after the RPC that lists all keyspaces has failed
+/// with `failure`. The list is partial, so the command still fails.
 ///
-/// `/metrics` is available in two cases in which RPCs are not. Password authentication needs a
-/// quorum, and a member that restarted after a crash serves no RPCs until it has caught up.
+/// `/metrics` works in two situations in which RPCs fail:
+///
+/// - there is no quorum, which password authentication needs;
+/// - the member has restarted after a crash and has not caught up yet.
 async fn list_from_metrics(ctl: &Ctl, name: Option<&str>, failure: Failure) -> CommandResult {
     let mut keyspaces = health::from_any_metrics(ctl).await?;
     keyspaces.retain(|keyspace| name.is_none_or(|name| name == keyspace.name));
@@ -403,8 +407,8 @@ async fn enable_auth_with_root(ctl: &Ctl, name: &str) -> CommandResult {
     auth::enable(&mut users).await?;
     say!("QUORATE_KEYSPACE={name}");
     match endpoints.is_empty() {
-        // The keyspace has no URLs of its own. Do not print the cluster's usual endpoints, because
-        // an etcd client would reach the default keyspace through them.
+        // The keyspace has no URLs of its own, so print no `ETCDCTL_ENDPOINTS`. With the cluster's
+        // usual endpoints, an etcd client would reach the default keyspace instead of this one.
         true => say!(
             "# This keyspace has no client URLs of its own (see the server flag \
              --keyspace-domain). To connect, set these variables and run quorate ctl with the \

@@ -11,7 +11,7 @@ use quorate::api::proto::quorate::keyspaces_client::KeyspacesClient;
 use std::time::{Duration, Instant};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to keep waiting while no replica is being moved.
+/// A command that waits for replicas to move fails if no replica has moved for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(Subcommand)]
@@ -94,8 +94,8 @@ impl PlacementCommand {
 }
 
 impl Cluster {
-    /// Refreshes the cached member list. If `member` is not 0, first sets that member's zone or
-    /// drain state.
+    /// Refreshes the cached member list. If `member` is a member ID rather than 0, the same request
+    /// first applies `zone` and `drained` to that member.
     async fn update_members(
         &mut self,
         member: u64,

@@ -221,8 +221,8 @@ impl NewKeyspace {
         settings: Settings,
     ) -> CommandResult {
         let mut chunks = snapshot.chunks(group, self.rev, self.bump_revision)?;
-        // These inputs determine the data to load. If a killed command is rerun with the same
-        // inputs, the server resumes its load.
+        // These inputs determine the data to load, so they identify this restore. If the command is
+        // killed and rerun with the same inputs, the server resumes the interrupted restore.
         let load_inputs =
             (snapshot.sum().stated()?, group, self.rev, self.bump_revision, QUORATE_VERSION);
         self.create(ctl, &format!("{load_inputs:?}"), &mut || chunks.next_chunk(), settings).await
@@ -258,8 +258,8 @@ impl NewKeyspace {
             Err(status) => return Err(explain(ctl, &self.name, copies, status.into()).await),
         };
         if created.phase() != pb::KeyspacePhase::Loading {
-            // An earlier run of this command has completed the restore. Report an error, because
-            // clients may have modified the keyspace since, so it may no longer match the backup.
+            // An earlier run of this command has already completed the restore. Report an error
+            // rather than success, because clients may have modified the keyspace since then.
             return Err(format!(
                 "keyspace {} was already restored from this source by an earlier command, so this \
                  command changed nothing",
@@ -303,9 +303,10 @@ async fn load(
         let until = Instant::now() + CHUNK_RETRY_TIMEOUT;
         keyspace = loop {
             let attempt = async {
-                // Apply the quota and limits just before the last chunk, which opens the keyspace
-                // to clients. Any earlier, they would hinder the load: the source keyspace may have
-                // been at its quota, and rate limits would slow the load down.
+                // Apply the quota and limits as late as possible: just before the last chunk, which
+                // opens the keyspace to clients. If they applied earlier, the quota could reject
+                // the data of a source keyspace that was full, and rate limits would slow the
+                // restore down.
                 if chunk.end.is_some() {
                     settings.apply(ctl, &request.name).await?;
                 }

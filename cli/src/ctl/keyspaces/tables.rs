@@ -1,8 +1,8 @@
 //! The output of the keyspace commands.
 //!
-//! Each command has two output formats. Scripts parse the format of earlier releases, whose columns
-//! and values must not change. A terminal gets a table with headers, readable sizes, and words in
-//! place of `-`.
+//! Each command has two output formats. If standard output is not a terminal, it uses the format of
+//! earlier releases. Scripts parse that format, so its columns and values must not change. On a
+//! terminal, it prints a table with headers, readable sizes, and words in place of `-`.
 
 use super::{ALL_REVISIONS, health};
 use crate::common::format::{human_limit, human_size};
@@ -28,7 +28,8 @@ pub fn keyspaces(ctl: &Ctl, reply: &dyn Printable, keyspaces: &[pb::Keyspace]) -
     print(ctl, reply, &(&names, keyspaces.iter().map(readable_row).collect()))
 }
 
-/// Returns the key count, revision and size, or `missing` for each if no replica has reported them.
+/// Returns the table cells for a keyspace's key count, revision and size. If no replica has
+/// reported these values, each cell holds the text `missing`.
 fn figures(keyspace: &pb::Keyspace, size: impl Fn(u64) -> String, missing: &str) -> [String; 3] {
     match keyspace.revision {
         0 => [missing; 3].map(String::from),
@@ -69,7 +70,7 @@ fn replicas(keyspace: &pb::Keyspace) -> String {
     nonzero(count, |count| count.to_string(), "all")
 }
 
-/// Formats the limits that are set as `flag=value` pairs.
+/// Formats a keyspace's limits as `flag=value` pairs, omitting the limits that are not set.
 fn limits(keyspace: &pb::Keyspace, size: fn(u64) -> String) -> String {
     let of = keyspace.limits.unwrap_or_default();
     let count = |limit: Option<u64>| limit.map(|count| count.to_string());

@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenOptions {
     Simple,
-    /// Selected by an empty value. Only client certificates then identify users.
+    /// No tokens are issued, because `--auth-token` is empty. Users can then authenticate only with
+    /// client certificates.
     Disabled,
     Jwt {
         method: String,

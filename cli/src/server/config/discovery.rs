@@ -9,7 +9,8 @@ use std::time::Duration;
 pub enum Discovery {
     /// SRV records of `_etcd-server[-ssl][-SERVICE]._tcp.DOMAIN`.
     Dns { domain: String, service: String },
-    /// Keys with the prefix `/_etcd/registry/TOKEN` in a running etcd.
+    /// A running etcd cluster, in which the members register under the key prefix
+    /// `/_etcd/registry/TOKEN`.
     Registry { connection: Box<Connection>, token: String },
 }
 

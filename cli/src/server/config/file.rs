@@ -22,7 +22,8 @@ const UNKNOWN_CHARS_MAX: usize = 80;
 
 type Settings = BTreeMap<String, Rc<Node>>;
 
-/// The nested maps of the file, each with its keys and the flags that they set.
+/// The nested maps of the configuration file, as (map name, entries). Each entry is (key in the
+/// map, flag that the key sets).
 const MAPS: &[(&str, &[(&str, &str)])] = &[
     (
         "client-transport-security",
@@ -52,8 +53,8 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
             ("trusted-ca-file", "peer-trusted-ca-file"),
         ],
     ),
-    // etcd has no documented keys for certificate revocation lists. These two work in etcd because
-    // they are the names of its Go struct fields.
+    // etcd documents no configuration keys for certificate revocation lists. It still accepts the
+    // two maps below, because they match the names of its Go struct fields.
     ("clienttlsinfo", &[("crlfile", "client-crl-file")]),
     ("peertlsinfo", &[("crlfile", "peer-crl-file")]),
     (
@@ -80,8 +81,8 @@ const MAPS: &[(&str, &[(&str, &str)])] = &[
     ),
 ];
 
-/// Reads the settings from the file. They replace all command-line flags, but the errors and
-/// warnings in `flags` are still reported.
+/// Reads the settings from the configuration file at `path`. They replace the command-line settings
+/// in `flags`; only the errors and warnings in `flags` are kept.
 pub fn read(path: &Path, flags: RawFlags) -> RawFlags {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path)
@@ -147,9 +148,9 @@ pub fn parse(bytes: impl AsRef<[u8]>) -> Result<RawFlags, String> {
     Ok(raw_flags)
 }
 
-/// Sets the flags for `settings`, which is all or part of one of the nested maps in `MAPS`.
-/// `within` is the dotted path of `settings` inside that map, with a trailing dot, or empty at the
-/// map's top level.
+/// Sets the flags that correspond to `settings`, a part of the nested map `map` (an entry of
+/// `MAPS`). `within` is the path from `map` down to `settings`, such as `a.b.`. It is empty if
+/// `settings` is the whole map.
 fn set_nested(
     raw_flags: &mut RawFlags,
     map: &(&str, &[(&str, &str)]),
@@ -190,7 +191,8 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
         Node::Null => return,
         Node::List(parts) => {
             let parts: Option<Vec<String>> = parts.iter().map(|part| string(part)).collect();
-            // A common name may contain a comma: "Example, Inc."
+            // Keep the common names as a list instead of joining them with commas, because a name
+            // may itself contain a comma: "Example, Inc."
             if let (Some(parts), "peer-cert-allowed-cn") = (&parts, flag.name) {
                 raw_flags.set_list(flag.name, parts.clone());
                 return;
@@ -209,8 +211,8 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
             let unit = if flag.value.is_duration() { "ns" } else { "" };
             Some(yaml_integer(text).map_or_else(|| text.clone(), |it| format!("{it}{unit}")))
         }
-        // Parse a quoted number as decimal, even with a leading zero. etcd rejects quoted numbers,
-        // so there is no need to match its octal syntax.
+        // Parse a quoted number as decimal, even with a leading zero. Only unquoted numbers must
+        // follow etcd's octal syntax, because etcd rejects quoted ones.
         Node::Text(text) if flag.value.is_integer() => {
             Some(text.parse::<i128>().map_or_else(|_| text.clone(), |it| it.to_string()))
         }
@@ -221,7 +223,8 @@ fn set(raw_flags: &mut RawFlags, flag: &str, path: &str, value: &Node, unknown: 
             raw_flags.problems.push(format!("{path} must be a string, a number or a list of them"));
         }
         ("self-signed-cert-validity", Some("0")) => {}
-        // An empty token is kept, because the cluster ID and member IDs are derived from it.
+        // An empty string leaves the flag at its default. The exception is `initial-cluster-token`,
+        // which stays empty because the cluster and member IDs are derived from it.
         (name, Some("")) if name != "initial-cluster-token" => {}
         (name, Some(text)) => drop(raw_flags.set(name, text.to_string())),
     }

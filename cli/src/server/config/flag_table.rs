@@ -47,8 +47,9 @@ pub enum Support {
     Implemented,
     /// Accepted but ignored, because the flag does not apply to Quorate or is not implemented.
     Ignored,
-    /// A non-default value is rejected, because ignoring it would give the operator a different
-    /// server than requested. The string says what to do instead.
+    /// Any non-default value is an error, because ignoring the flag would make the server behave
+    /// differently from what the operator asked for. The string tells the operator what to do
+    /// instead.
     Rejected(&'static str),
 }
 
@@ -103,7 +104,8 @@ pub const GROUPS: &[(&str, &[Flag])] = &[
 ];
 
 impl Support {
-    /// Returns the note that follows a flag's description in the help and in the reference.
+    /// Returns the remark, such as "no effect", that follows the description of a flag with this
+    /// level of support in `--help` and in the reference pages.
     pub fn note(self) -> Option<&'static str> {
         match self {
             Support::Implemented => None,

@@ -23,9 +23,11 @@ const SIMILARITY_MIN: f64 = 0.8;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RawFlags {
     values: BTreeMap<&'static str, String>,
-    /// Paths that are not valid UTF-8. `values` holds their lossy conversions.
+    /// The exact values of path flags that are not valid UTF-8, by flag name. The `values` field
+    /// holds lossy UTF-8 conversions of these paths.
     raw_paths: BTreeMap<&'static str, PathBuf>,
-    /// Lists from a file, whose elements may contain commas.
+    /// List values from the configuration file, by flag name. They are not stored as
+    /// comma-separated text, because their elements may contain commas.
     lists: BTreeMap<&'static str, Vec<String>>,
     /// Warnings to log once logging is set up.
     pub warnings: Vec<String>,
@@ -176,9 +178,11 @@ fn env_name(flag: &str) -> String {
     format!("ETCD_{}", flag.to_uppercase().replace('-', "_"))
 }
 
-/// Parses the arguments (without the program name) and the environment. Returns `Err` with the text
-/// to print for `--version`, `--help` and etcd's unimplemented subcommands. If `--config-file` is
-/// set, all other flags and variables are ignored.
+/// Parses the arguments (without the program name) and the environment. If `--config-file` is set,
+/// all other flags and variables are ignored.
+///
+/// Returns `Err` with the text to print if the server should not start: for `--version`, for
+/// `--help`, and for the etcd subcommands that Quorate does not implement.
 pub fn parse(
     args: impl IntoIterator<Item = OsString>,
     env: impl IntoIterator<Item = (OsString, OsString)>,
@@ -244,7 +248,8 @@ pub fn parse(
         };
         let value = match value {
             Some(value) => value,
-            // Go refuses `--switch false`, but earlier releases of Quorate accepted it.
+            // Accept a boolean flag's value as a separate argument (`--flag false`). Go's flag
+            // parser refuses this form, but earlier releases of Quorate accepted it.
             None if is_switch => args
                 .next_if(|next| next.to_str().and_then(parse_bool).is_some())
                 .unwrap_or_else(|| "true".into()),
@@ -294,7 +299,7 @@ fn add_env(
         .filter_map(|(k, v)| Some((k.into_string().ok()?, v)))
         .filter(|(k, _)| k.starts_with("ETCD_"))
         .collect();
-    // Apply the `ETCD_EXPERIMENTAL_*` variables first, so that the current names override them.
+    // Apply the `ETCD_EXPERIMENTAL_X` variables first, so that `ETCD_X` wins if both are set.
     set.sort_by_key(|(k, _)| (!k.starts_with("ETCD_EXPERIMENTAL_"), k.clone()));
     let mut unknown = Vec::new();
     for (variable, value) in set {
@@ -312,9 +317,9 @@ fn add_env(
         // An empty variable counts as unset, as in etcd.
         match find(name).filter(|flag| by_flag.contains(flag.name)) {
             _ if value.is_empty() => {}
-            // The same setting is on the command line, but only one of the two uses its
-            // `experimental-` name. etcd treats the two names as different flags, so warn instead
-            // of reporting a conflict.
+            // The command line sets the same flag under its other name (with or without
+            // `experimental-`). etcd treats the two names as different flags and starts, so this is
+            // only a warning.
             Some(flag) => {
                 raw_flags.warnings.push(format!("{variable} is ignored: --{} is set", flag.name))
             }

@@ -36,13 +36,13 @@ use std::path::PathBuf;
 /// etcd's maximum election timeout. With a longer timeout, a dead leader goes unnoticed for too
 /// long.
 const ELECTION_MS_MAX: u64 = 50_000;
-/// etcd warns about a higher `--max-request-bytes`, because a large request delays all requests
-/// behind it.
+/// A `--max-request-bytes` above this value causes a warning, as in etcd, because a large request
+/// delays all requests behind it.
 const REQUEST_BYTES_RECOMMENDED_MAX: usize = 10 << 20;
 /// etcd warns about a higher quota, because restart and catch-up times grow with the store.
 const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
-/// etcd's minimum interval between watch progress notifications. More frequent ones would only be
-/// noise.
+/// Minimum interval between watch progress notifications, as in etcd. More frequent notifications
+/// would not be useful.
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;
 /// The maximum length of a gRPC message. A higher `--max-request-bytes` has no further effect.
 const REQUEST_BYTES_MAX: usize = u32::MAX as usize;
@@ -63,7 +63,8 @@ pub struct Keepalive {
 pub struct Config {
     pub name: String,
     pub data_dir: PathBuf,
-    /// etcd's default directory, if `--data-dir` is not set.
+    /// `NAME.etcd`, which is etcd's default data directory. Startup considers it as an alternative
+    /// to `data_dir`. `None` if `--data-dir` is set.
     pub fallback_data_dir: Option<PathBuf>,
     /// The WAL directory, if it is not inside `data_dir`.
     pub wal_dir: Option<PathBuf>,
@@ -77,8 +78,8 @@ pub struct Config {
     /// The peer URLs to advertise, sorted.
     pub advertise_peer_urls: Vec<Url>,
     pub advertise_client_urls: Vec<Url>,
-    /// The initial members, sorted by name. Used only if the member has no data yet, in which case
-    /// the caller must validate them with `check_bootstrap`.
+    /// The initial members, sorted by name. The list is used only if this member has no data yet,
+    /// and must then be validated with `check_bootstrap`.
     pub initial_cluster: Vec<InitialMember>,
     /// How to discover the initial members. If set, `initial_cluster` lists only this member.
     pub discovery: Option<Discovery>,
@@ -126,7 +127,8 @@ pub struct Config {
     pub cors: Vec<String>,
     /// Host names accepted in the Host header of HTTP requests that do not use TLS; `*` allows all.
     pub host_whitelist: Vec<String>,
-    /// Clients that connect to the host `NAME.DOMAIN` under this domain use the keyspace `NAME`.
+    /// The `--keyspace-domain`. A client that connects to the host `NAME.DOMAIN` uses the keyspace
+    /// `NAME`.
     pub keyspace_domain: Option<String>,
     /// Client URLs that each serve a single keyspace, with that keyspace's name.
     pub listen_keyspace_urls: Vec<(String, Url)>,
@@ -139,8 +141,8 @@ pub struct Config {
     pub client_threads: usize,
 
     pub log: LogOptions,
-    /// A warning is logged if applying a request takes longer than this. `warning_request_ms` is
-    /// the corresponding threshold for a whole unary request.
+    /// A warning is logged if applying a request takes longer than this many milliseconds.
+    /// `warning_request_ms` is the same kind of threshold for the total time of a unary request.
     pub warning_apply_ms: u64,
     pub warning_request_ms: u64,
     pub metrics_extensive: bool,
@@ -211,8 +213,8 @@ impl Config {
             Some("") if discovery.is_some() => vec![this_member],
             Some(INITIAL_CLUSTER_DEFAULT) if name != "default" => vec![this_member],
             Some(text) => parse_cluster(text).unwrap_or_else(|error| {
-                // Like etcd, reject an invalid `--initial-cluster` only if the member has no data
-                // yet.
+                // Like etcd, treat an invalid `--initial-cluster` as an error only if the member
+                // has no data yet. A member with data does not use the flag, so it gets a warning.
                 let mut dirs = std::iter::once(&data_dir).chain(&fallback_data_dir);
                 match dirs.any(|dir| dir.join("member/snap/db").exists()) {
                     true => flags.warnings.push(format!(
@@ -259,8 +261,8 @@ impl Config {
         }
         let gates = gates(flags);
         let on = |name: &str| gates.contains(name);
-        // Replicas are compared continuously, so the intervals of etcd's periodic checks are
-        // validated but not used.
+        // Validate the intervals of etcd's periodic corruption checks, but discard them. Quorate
+        // does not need them, because it compares replicas continuously.
         flags.duration_ms("corrupt-check-time");
         flags.duration_ms_at_least("compact-hash-check-time", "1ns");
         flags.duration_ms("grpc-keepalive-min-time");
@@ -531,8 +533,8 @@ fn auto_compaction(flags: &mut FlagReader<'_>) -> Option<Retention> {
             (ms > 0).then_some(Retention::Time { ms })
         }
         "revision" => {
-            // Parse the revision count as a decimal number. etcd also accepts a duration here, and
-            // takes its length in nanoseconds as the count, so do the same with a warning.
+            // The value should be a decimal number of revisions. etcd also accepts a duration, and
+            // counts each nanosecond as one revision. Do the same, but warn.
             let count = text.parse::<u64>().ok().or_else(|| {
                 let count = nanos_or_zero(text)?;
                 flags.warnings.push(format!(

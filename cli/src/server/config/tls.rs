@@ -10,8 +10,8 @@ pub fn client_tls_options(flags: &mut FlagReader<'_>) -> TlsOptions {
         allowed_hostnames: flags.list("client-cert-allowed-hostname"),
         ..common_tls_options(flags, "")
     };
-    // Validate the TLS version flags even if TLS is not in use. Client and peer connections share
-    // these two flags, so `peer_tls_options` need not check them again.
+    // Validate `--tls-min-version` and `--tls-max-version` even if TLS is not in use. They also
+    // apply to peer connections, so `peer_tls_options` does not check them again.
     if let Err(why) = suites::versions(&options) {
         flags.add_error(format!("--tls-min-version, --tls-max-version: {why}"));
     }

@@ -5,8 +5,9 @@ use quorate::kv::types::etcd_version::ETCD_VERSION;
 use quorate_engine::types::version::{ClusterVersion, QUORATE_VERSION};
 use quorate_storage::{btree, wal};
 
-/// Returns etcd's four version lines, which scripts parse, followed by Quorate's release and the
-/// newest supported version of each format.
+/// Returns the output of `--version`. The first four lines have etcd's format, because scripts
+/// parse them. The rest give Quorate's release, and the newest supported file formats and cluster
+/// version.
 pub fn version() -> String {
     let arch = match std::env::consts::ARCH {
         "x86_64" => "amd64",

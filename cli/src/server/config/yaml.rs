@@ -16,8 +16,9 @@ const DEPTH_MAX: usize = 100;
 /// expanded document's text in the same way.
 const NODES_MAX: usize = 50_000;
 const TEXT_BYTES_MAX: usize = 4 << 20;
-/// Maximum file size for the YAML 1.2 fallback. That parser can use about 200 bytes of memory per
-/// byte of a flow collection.
+/// Maximum size of a file that is retried with the YAML 1.2 parser after a YAML 1.1 syntax error.
+/// The limit is low because that parser can use about 200 bytes of memory per input byte inside
+/// `[...]` or `{...}`.
 const YAML_1_2_BYTES_MAX: usize = 128 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
@@ -38,7 +39,8 @@ pub fn parse(bytes: &[u8]) -> Result<Rc<Node>, String> {
     }
     let text = decode(bytes)?;
     let outcome = match parse_1_1(&text) {
-        // A few forms are valid only in YAML 1.2, such as dots in the names of anchors.
+        // Retry as YAML 1.2, which allows some syntax that 1.1 does not, such as dots in anchor
+        // names.
         Err(Error::Syntax(why)) if text.len() <= YAML_1_2_BYTES_MAX => {
             parse_1_2(&text).map_err(|_| Error::Syntax(why))
         }
@@ -69,14 +71,15 @@ fn decode(bytes: &[u8]) -> Result<String, String> {
 
 enum Error {
     Syntax(String),
-    /// The syntax is valid but the content is not, so retrying with the YAML 1.2 parser would not
-    /// help.
+    /// An error other than a syntax error, such as an exceeded size limit. The file is not retried
+    /// with the YAML 1.2 parser, because that would not help.
     Content(String),
 }
 
 fn parse_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // Catch and silence the parser's panic on a tag that is followed by a comma (`[!a, b]`). The
-    // panic hook is global, but no other thread has started yet, so no other panic is hidden.
+    // The parser panics on a tag that is followed by a comma (`[!a, b]`). Catch that panic, and
+    // silence its message with an empty panic hook. The hook is global, but no other thread has
+    // started yet, so it hides no other panic.
     let hook = panic::take_hook();
     panic::set_hook(Box::new(|_| {}));
     let outcome = panic::catch_unwind(|| build_1_1(text));
@@ -85,8 +88,8 @@ fn parse_1_1(text: &str) -> Result<Rc<Node>, Error> {
 }
 
 fn build_1_1(text: &str) -> Result<Rc<Node>, Error> {
-    // The parser needs a line break after a block scalar. If one has to be added, it is removed
-    // from the value again below.
+    // The parser needs a line break after a block scalar, so append one if the file has no final
+    // line break. If that line break ends up in a scalar's value, the code below removes it.
     let is_last_line_open = !text.rsplit('\n').next().unwrap_or_default().trim().is_empty();
     let input = format!("{text}{}", if text.ends_with('\n') { "" } else { "\n" });
     let mut parser = libyaml_safer::Parser::new();
@@ -150,8 +153,8 @@ struct Open {
     children: Vec<Measured>,
 }
 
-/// Builds the tree without recursion. An alias shares its anchor's node, but its full size counts
-/// towards the limits.
+/// Builds the tree of nodes from parser events, without recursion. An alias is stored as a shared
+/// reference to its anchor's node, but counts towards the size limits as if it were a full copy.
 #[derive(Default)]
 struct Builder {
     open: Vec<Open>,
@@ -248,9 +251,9 @@ impl Builder {
         let bytes = children.iter().map(|child| child.bytes).sum();
         let depth = 1 + children.iter().map(|child| child.depth).max().unwrap_or(0);
         if children.iter().any(|child| matches!(&*child.node, Node::Plain(key) if key == "<<")) {
-            // A merge key (`<<`) copies the entries of another map, whereas an alias shares them.
-            // Count the copies towards the size limits, because nested merges copy the same entries
-            // repeatedly.
+            // A merge key (`<<`) copies another map's entries into this map. Count this map's
+            // contents towards the size limits once more, because nested merges copy the same
+            // entries repeatedly.
             self.count(nodes, bytes, 0)?;
         }
         let children: Vec<Rc<Node>> = children.into_iter().map(|child| child.node).collect();
@@ -288,7 +291,8 @@ fn map(children: &[Rc<Node>]) -> Result<BTreeMap<String, Rc<Node>>, Error> {
                 }
             }
             Node::Plain(key) | Node::Text(key) => drop(map.insert(key.clone(), value.clone())),
-            // A null, list or map as a key matches no setting, so store it under the empty key.
+            // The key is a null, a list or a map, so it cannot name a setting. Store the entry
+            // under the empty string, which names no setting either.
             _ => drop(map.insert(String::new(), value.clone())),
         }
     }

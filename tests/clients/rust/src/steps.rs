@@ -217,8 +217,8 @@ async fn lease(mut c: Client, mut other: Client) -> Outcome {
     refused(c.lease_revoke(4711).await, "etcdserver: requested lease not found")?;
     let (mut keeper, mut stream) = match c.lease_keep_alive(4711).await {
         Ok(both) => both,
-        // `lease_keep_alive` already sends one keep-alive, so it may fail here because the lease
-        // has been revoked.
+        // The lease has been revoked. The client's `lease_keep_alive` sends a first keep-alive
+        // itself, so it may already report "not found" here, which is correct too.
         Err(error) => return if error.to_string().contains("not") { expiry(c, other).await } else { Err(error.to_string()) },
     };
     keeper.keep_alive().await.or_fail()?;

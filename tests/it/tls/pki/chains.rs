@@ -108,8 +108,8 @@ impl Table {
         self.0.push(Form { name: name.to_string(), change: Arc::new(change), refusal });
     }
 
-    /// Adds three test cases, which apply `change` to the root, an intermediate and the leaf.
-    /// `refusals` has their expected errors in that order.
+    /// Adds three test cases: one applies `change` to the root certificate, one to an intermediate,
+    /// and one to the leaf. `refusals` has their expected errors in that order.
     fn everywhere(
         &mut self,
         name: &str,
@@ -272,8 +272,8 @@ fn keys(table: &mut Table) {
     for (kind, refusal) in KEY_TYPES {
         table.add(&format!("leaf with key {kind}"), refusal, move |it| it.leaf.key.kind = kind);
         table.add(&format!("root with key {kind}"), refusal, move |it| {
-            // Give the root the cached key that the test case above uses for its leaf, because keys
-            // are slow to generate.
+            // Keys are slow to generate, so reuse the cached key of the "leaf with key" test case
+            // as the root's key.
             it.root.key = Key { kind, owner: "leaf" };
         });
     }

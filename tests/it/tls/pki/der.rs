@@ -44,7 +44,8 @@ pub fn common_name(tag: u8, value: &[u8]) -> Vec<u8> {
     attribute("2.5.4.3", tag, value)
 }
 
-/// A distinguished name from its sets of attributes.
+/// Encodes an X.509 distinguished name. Each element of `sets` is one of its components, given as a
+/// set of encoded attributes.
 pub fn name(sets: &[&[Vec<u8>]]) -> Vec<u8> {
     sequence(&sets.iter().map(|set| tagged(0x31, &set.concat())).collect::<Vec<_>>())
 }

@@ -38,7 +38,8 @@ fn root() -> String {
     Spec::ca("root").self_signed_pem()
 }
 
-/// Rewrites the fields of the key in its PKCS#1 or SEC 1 form.
+/// Converts `key` to PKCS#1 (RSA) or SEC 1 (EC), applies `change` to its DER fields, and returns
+/// the result as PEM.
 fn edit(key: Key, change: fn(&mut Vec<Vec<u8>>)) -> String {
     let mut fields = children(&unpem(&key.convert("pkey -traditional")));
     change(&mut fields);

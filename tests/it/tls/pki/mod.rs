@@ -36,8 +36,8 @@ fn key_directory() -> PathBuf {
     directory
 }
 
-/// Returns the contents of a file in the key directory, creating it with `make` if it is missing.
-/// If several threads race, the first one wins.
+/// Returns the contents of the file `name` in the key cache directory, creating it with `make` if
+/// it is missing. If several threads create it at once, they all get the first thread's result.
 fn cached(name: &str, make: impl FnOnce() -> Vec<u8>) -> Vec<u8> {
     let path = key_directory().join(name);
     if !path.exists() {
@@ -188,7 +188,8 @@ pub const ALT_NAMES: &str = "2.5.29.17";
 #[derive(Clone, Debug)]
 pub struct Spec {
     pub key: Key,
-    /// Replaces the key's own SubjectPublicKeyInfo.
+    /// If set, produces the certificate's SubjectPublicKeyInfo, in place of the normal encoding of
+    /// its key.
     pub public: Option<fn(Key) -> Vec<u8>>,
     pub version: u8,
     pub serial: Vec<u8>,

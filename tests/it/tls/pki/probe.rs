@@ -113,8 +113,8 @@ impl Server {
         self.member.log_text().lines().last().unwrap_or_default().to_string()
     }
 
-    /// Returns the log line for a failed handshake. Waits for it on Quorate, which logs the failure
-    /// only after it has answered the client.
+    /// Returns the server's log line for a failed handshake. If the server is Quorate, waits for
+    /// that line, because Quorate logs the failure only after it has answered the client.
     fn rejection(&self) -> String {
         const REJECTED: &str = "rejected connection";
         if self.member.binary == quorate() {
@@ -328,7 +328,8 @@ fn resolver(issued: &Issued) -> Arc<SingleCertAndKey> {
     Arc::new(CertifiedKey::new(chain, Arc::new(issued.key)).into())
 }
 
-/// Always signs with the signature scheme for this key's type, even if the peer did not offer it.
+/// Lets rustls sign handshakes with a test key. The signature scheme is always the one for the
+/// key's type, even if the peer did not offer that scheme.
 impl SigningKey for Key {
     fn choose_scheme(&self, _: &[SignatureScheme]) -> Option<Box<dyn Signer>> {
         Some(Box::new(*self))

@@ -23,8 +23,8 @@ pub struct Form {
     key: Key,
     private: Contents,
     public: Contents,
-    /// The expected result of `try_on` for Quorate. `Ok` describes which tokens work, and `Err` is
-    /// a substring of the startup error.
+    /// The result that `try_on` must return for Quorate. `Ok` holds `SIGNS`, `VERIFIES` or a
+    /// similar description of which tokens work. `Err` holds a substring of the startup error.
     pub expected: Result<&'static str, &'static str>,
 }
 
@@ -79,7 +79,8 @@ impl Form {
             "512" => "sha512",
             _ => "sha256",
         };
-        // Use a PSS salt whose length differs from the hash's, as OpenSSL does by default.
+        // For RSA-PSS, use a salt that is not as long as the hash, because OpenSSL's default salt
+        // length also differs from the hash length.
         let signing = Signing { hash, salt: self.method.starts_with("PS").then_some(20) };
         let signature = match self.key.kind {
             "a secret" => {
@@ -99,7 +100,7 @@ impl Form {
     }
 }
 
-/// Whether a put with the token succeeds.
+/// Returns whether `server` accepts a put that carries this auth token.
 pub fn accepts(server: &Server, token: &str) -> bool {
     let mut put = tonic::Request::new(pb::PutRequest { key: "a".into(), ..Default::default() });
     put.metadata_mut().insert("token", token.parse().expect("ASCII"));

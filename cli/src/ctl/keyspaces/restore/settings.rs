@@ -52,7 +52,8 @@ impl From<pb::Keyspace> for Settings {
 }
 
 impl Settings {
-    /// Returns the replica count, lowered with a warning if the cluster has fewer voting members.
+    /// Returns the source keyspace's replica count, capped at the number of voting members in this
+    /// cluster. Prints a warning if the cap applies.
     pub async fn possible_replicas(&self, ctl: &Ctl, name: &str) -> Result<u64, Failure> {
         if self.replicas <= 1 {
             return Ok(self.replicas);

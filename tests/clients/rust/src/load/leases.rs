@@ -1,9 +1,11 @@
 //! Keeps 100,000 leases alive across leader changes, then lets them expire and checks the timing.
 //!
 //! A lease expired early if a keep-alive response reports it as gone, or if it disappears from the
-//! lease list less than one TTL after its last acknowledged keep-alive was sent (the server
-//! received that keep-alive even later). A lease expired late if it still exists one TTL plus
-//! `--bound` seconds after the last keep-alive response.
+//! lease list too soon. Too soon means within one TTL of when the client sent its last acknowledged
+//! keep-alive; the server cannot have restarted the TTL before that time.
+//!
+//! A lease expired late if it still exists one TTL plus `--bound` seconds after the last keep-alive
+//! response.
 
 use super::Options;
 use super::cluster::{Cluster, mib};
@@ -39,8 +41,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let connections = options.number("connections", 30) as usize;
     let kills = options.number("kills", 2);
     let seconds = options.number("seconds", ttl + 10);
-    // `bound` is how many seconds late a lease may expire. Its default grows with the number of
-    // leases, because etcd and Quorate revoke only 1,000 expired leases per second.
+    // `bound` is the longest allowed delay of a lease's expiry, in seconds. Its default grows with
+    // the number of leases, because etcd and Quorate revoke only 1,000 expired leases per second.
     let bound = options.number("bound", count as u64 / 800 + 5);
     cluster.leader().await;
     let shared = Arc::new(Shared {
@@ -101,8 +103,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     println!("{count} leases of {ttl} s granted in {:.1} s ({:.0} a second); RSS idle {}, now {}",
         granted.as_secs_f64(), count as f64 / granted.as_secs_f64(), mib(&idle), mib(&cluster.sample()));
 
-    // By default this phase lasts longer than the TTL, so a lease would expire if its keep-alives
-    // had no effect.
+    // Kill the leader repeatedly while the keep-alives run. By default this lasts longer than the
+    // TTL, so a lease would expire if its keep-alives had no effect.
     let (asked, since) = (shared.responses.load(Ordering::Relaxed), Instant::now());
     for k in 1..=kills {
         let at = since + Duration::from_millis(seconds * 1000 * k / (kills + 1));
@@ -146,8 +148,8 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
             if answered < kept[i].sent + ttl {
                 soon += 1;
             }
-            // The lease still existed at the previous poll, so this overestimates its lateness by
-            // up to one poll interval.
+            // The lease disappeared at some time since the previous poll. Using the time of this
+            // poll overestimates the delay by up to one poll interval.
             late = late.max(asked.saturating_duration_since(kept[i].answered + ttl));
         }
         if open.len() * 2 <= count {
@@ -179,7 +181,8 @@ async fn list(cluster: &Cluster) -> (BTreeSet<i64>, Instant) {
     }
 }
 
-/// Sends keep-alives for leases `s`, `s + step`, `s + 2 * step` and so on, three times per TTL.
+/// Renews every `step`-th lease, starting with lease number `s`. Each lease gets three keep-alives
+/// per TTL.
 async fn run_keep_alives(cluster: Arc<Cluster>, shared: Arc<Shared>, s: usize, step: usize, count: usize, ttl: u64) {
     let mine: Vec<usize> = (s..count).step_by(step).collect();
     let mut member = s;

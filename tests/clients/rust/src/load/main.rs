@@ -38,7 +38,7 @@ fn main() {
     let server = PathBuf::from(options.0.get("server").expect("--server BIN is needed"));
     let folder = std::env::temp_dir().join(format!("quorate-load-{}", std::process::id()));
     std::fs::create_dir_all(&folder).expect("the temporary folder takes another one");
-    // Use one worker thread, to leave the other core to the servers.
+    // Use only one worker thread, to leave the rest of the CPU to the servers.
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .enable_all()

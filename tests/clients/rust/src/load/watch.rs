@@ -14,7 +14,8 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// An event's revision and the last byte of its key, which follows the prefix.
+/// An event that a watcher received, as (revision, last byte of the key). Each key is a prefix plus
+/// one byte, so that byte identifies the key within its prefix.
 type Seen = (i64, u8);
 
 #[derive(Default)]
@@ -33,8 +34,8 @@ struct Counts {
 
 /// The key suffixes that the writers use under each prefix.
 const ENDS: [u8; 3] = [b'a', b'b', b'c'];
-/// The suffix of the final key under each prefix, which tells a watcher that it has received
-/// everything.
+/// The last byte of the key that is written last under each prefix. A watcher that sees this key
+/// has received all of its events.
 const LAST: u8 = b'z';
 
 fn prefix(p: u64) -> Vec<u8> {
@@ -59,7 +60,7 @@ pub async fn run(cluster: Arc<Cluster>, options: &Options) -> bool {
     let stop = Arc::new(AtomicBool::new(false));
     let epoch = Instant::now();
 
-    // Write once first, so that the watchers have a revision to start after.
+    // Write one key first. The watchers start right after the revision of that write.
     let first: Written = loop {
         let op = put(prefixes, b'a', "0");
         match call(&channel(&cluster.address(0)), TXN, Txn { success: vec![op] }, 5).await {
@@ -243,8 +244,8 @@ async fn run_watchers(
             let start_revision = received.last().map_or(base, |(revision, _)| *revision) + 1;
             WatchRequest { create: Some(WatchCreate { key, range_end, start_revision, watch_id: i as i64 + 1 }) }
         }).collect();
-        // Send from a separate task, because the responses may need to be read before all requests
-        // can be sent.
+        // Send the create requests from a separate task. With flow control, sending them all could
+        // block until this task reads some of the responses.
         let sender = tokio::spawn(async move {
             for create in creates {
                 if requests.send(create).await.is_err() {
@@ -330,8 +331,8 @@ async fn oracle(cluster: &Cluster, base: i64, prefixes: u64) -> History {
             let end = *kv.key.last().expect("no key is empty");
             history.by_prefix.entry(p).or_default().push((kv.mod_revision, end));
             *history.by_revision.entry(kv.mod_revision).or_default() += 1;
-            // The last key of a prefix (`LAST`) is written twice if the response to its first put
-            // was lost, so count only its first event.
+            // Count each prefix's `LAST` key only once. It can have two events, because its put is
+            // retried if the response is lost.
             if end == LAST && history.by_prefix[&p].iter().filter(|seen| seen.1 == LAST).count() == 1 {
                 ends += 1;
             }
@@ -363,8 +364,8 @@ fn check_deliveries(received: &[(u64, Vec<Seen>)], history: &BTreeMap<u64, Vec<S
                 _ => verdict.lost += 1,
             }
         }
-        // A count that is still positive means that the watcher received that event more often than
-        // the history contains it.
+        // Each count in `times` was decremented once per matching event in the history. Any
+        // remainder is a duplicate delivery.
         verdict.twice += times.values().map(|left| *left as u64).sum::<u64>();
     }
     verdict
