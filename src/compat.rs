@@ -12,7 +12,8 @@
     reason = "the released signatures are fixed"
 )]
 
-/// The released paths. `lib.rs`, `api` and `backup` re-export their parts of this module.
+/// Re-exports of current items under the module paths of earlier releases. `lib.rs`, `api` and
+/// `backup` each re-export their part of this module.
 pub mod paths {
     pub use quorate_engine::biased_select;
     pub mod api_items {
@@ -1087,7 +1088,8 @@ macro_rules! forward {
     };
 }
 
-/// The released types whose shape has changed, as wrappers around the current ones.
+/// Public types of earlier releases whose fields or variants have changed since. Each keeps its old
+/// shape, and wraps or converts to the current type.
 mod wrappers {
     use crate::kv::compactor::{Progress, Retention};
     use crate::kv::lease_messages::{LeaseMessage, LeaseOutcome};
@@ -1617,8 +1619,8 @@ mod wrappers {
         }
     }
 
-    /// Converts applied entries to the type of earlier releases. An entry whose result has no
-    /// revision gets `revision`.
+    /// Converts applied entries to the `AppliedEntry` type of earlier releases. That type always
+    /// has a revision, so `revision` is used for results that have none.
     fn old_entries(entries: Vec<kv::AppliedEntry>, revision: i64) -> Vec<AppliedEntry> {
         let old = |kv::AppliedEntry { id, index, term, result }| {
             let (mut revision, mut late) = (revision, Vec::new());
@@ -1758,8 +1760,8 @@ mod wrappers {
         }
     }
 
-    /// The state machine under its earlier name. It wraps a whole apply worker, so that `StateLane`
-    /// can expose it as a field.
+    /// The state machine's type in earlier releases. It wraps a whole `ApplyWorker`, because the
+    /// old `StateLane` has a public `Applier` field and keeps its worker there.
     #[derive(Debug)]
     pub struct Applier(kv::ApplyWorker);
 
@@ -1917,7 +1919,8 @@ mod wrappers {
             LeaseTtl { group: GroupId, token: Token, lease: LeaseId },
             Applied { batch: Box<AppliedBatch> },
             Compacted { answered: Vec<AppliedEntry> },
-            /// An action that was added later. Pass it to the core like any other.
+            /// An action that did not exist in earlier releases. Callers should pass it to the core
+            /// unchanged, like any other action.
             Newer(Box<NewAction>),
         }
         into {
@@ -2358,7 +2361,7 @@ mod wrappers {
         }
     }
 
-    // The core and its workers.
+    // The types of earlier releases for the engine's core and its workers.
 
     #[derive(Debug)]
     pub struct GroupStart {
@@ -2469,7 +2472,8 @@ mod wrappers {
         }
     }
 
-    /// A change to `bounds` takes effect with the next `add` or `step`.
+    /// The apply worker under its earlier name. A change to the field `bounds` takes effect at the
+    /// next call of `add` or `step`.
     #[derive(Debug)]
     pub struct StateLane {
         pub applier: Applier,
@@ -2510,8 +2514,8 @@ mod wrappers {
         }
     }
 
-    /// The store worker under its earlier name. `server` is moved into the worker for the duration
-    /// of each step.
+    /// The store worker under its earlier name. Earlier releases had the public field `server`, so
+    /// its value is kept here and lent to the worker during each step.
     #[derive(Debug)]
     pub struct StoreLane {
         pub server: SnapshotServer,

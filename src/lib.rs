@@ -4,7 +4,7 @@
 //! supplies consensus, storage and the peer transport. The program around it, with its flags and
 //! tools, is the package `quorate-cli`. ARCHITECTURE.md explains the layout.
 //!
-//! The feature `inside` exposes what only tests, benchmarks and the simulator need.
+//! The Cargo feature `inside` exposes internal items for tests, benchmarks and the simulator.
 
 pub mod api;
 pub mod backup;

@@ -115,9 +115,14 @@ pub fn delete_to_proto(r: DeleteRangeRequest) -> pb::DeleteRangeRequest {
     pb::DeleteRangeRequest { key: r.range.key, range_end: r.range.end, prev_kv: r.prev_kv }
 }
 
-/// Converts a transaction, and validates it in the same order as etcd. At each nesting level, that
-/// order is the number of operations, empty keys in compares, and then each operation of `success`
-/// and `failure`. A nested transaction may use only the part of `ops_max` that its parent leaves.
+/// Converts a transaction, and validates it in the same order as etcd. At each nesting level it
+/// checks:
+///
+/// 1. The number of operations. A nested transaction may use only the part of `ops_max` that its
+///    parent has not used.
+/// 2. That no compare has an empty key.
+/// 3. Each operation of `success`, then each of `failure`.
+///
 /// `mvcc` checks for duplicate keys afterwards.
 pub fn txn_from_proto(r: pb::TxnRequest, ops_max: usize) -> Result<TxnRequest, ApiError> {
     txn_at_depth(r, ops_max, 0)
@@ -176,8 +181,9 @@ fn compare_from_proto(c: pb::Compare) -> Compare {
         1 => (CompareResult::Greater, target),
         2 => (CompareResult::Less, target),
         3 => (CompareResult::NotEqual, target),
-        // In etcd, a compare with an unknown operator (`result`) succeeds. The exception is a value
-        // compare, which fails if the key does not exist, so it becomes "version > 0".
+        // The operator (`result`) is unknown. In etcd such a compare succeeds, except that a
+        // compare of the value still fails if the key does not exist. "version > 0" behaves the
+        // same way.
         _ if matches!(target, CompareTarget::Value(_)) => {
             (CompareResult::Greater, CompareTarget::Version(0))
         }

@@ -41,7 +41,8 @@ table! {
     LeaseExists => FailedPrecondition, "etcdserver: lease already exists";
     LeaseTtlTooLarge => OutOfRange, "etcdserver: too large lease TTL";
     RequestTooLarge => InvalidArgument, "etcdserver: request is too large";
-    /// etcd's client library declares `ResourceExhausted`, but its server sends `Unknown`.
+    /// The code is `Unknown` because that is what etcd's server sends, although etcd's client
+    /// library lists this error as `ResourceExhausted`.
     TooManyRequests => Unknown, "etcdserver: too many requests";
     MemberNotFound => NotFound, "etcdserver: member not found";
     NoLeader => Unavailable, "etcdserver: no leader";
@@ -102,15 +103,15 @@ table! {
     KeyspaceElsewhere => Unavailable, "quorate: keyspace has moved to other members, or the members that hold it cannot be reached; retry the request";
     KeyspaceEverywhere => FailedPrecondition, "quorate: keyspace cannot be moved because it is replicated on every member; clone it with --replicas, then move the clone";
     BadCopies => FailedPrecondition, "quorate: invalid replica count: it must be 1 to 7, must not exceed the number of available voting members, and must match the member list if one is given";
-    /// The conversion to `Status` appends advice to compact first, or to delete fewer keys at a
+    /// The message that the client gets also advises to compact first, or to delete fewer keys at a
     /// time.
     DeleteTooLarge { keys_max: 0 } => ResourceExhausted, "quorate: not enough disk space for this deletion";
-    /// The conversion to `Status` appends the required version and the members that block the
-    /// upgrade.
+    /// The message that the client gets also names the required version and the members that block
+    /// the upgrade.
     ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
-    /// etcd's table lacks this error, so the code is `Unknown` and the message is that of etcd's
-    /// auth package.
+    /// etcd defines no gRPC code for this error. It therefore sends `Unknown`, with the text of the
+    /// internal Go error.
     NoPasswordUser => Unknown, "auth: authentication failed, password was given for no password user";
 }
 
@@ -204,8 +205,8 @@ mod tests {
         assert_eq!(not_for_learners(None).code(), Code::FailedPrecondition);
     }
 
-    /// Repeats the table with numeric codes, so that a code or message cannot be changed by
-    /// accident.
+    /// Checks the error table against a second copy with numeric codes, so that a code or message
+    /// cannot be changed by accident.
     #[test]
     fn the_table_is_etcds() {
         use ApiError::*;

@@ -32,7 +32,7 @@ pub struct Changes {
     pub changes: Vec<Change>,
     /// Leases first seen since the previous batch, with their granted TTLs in seconds.
     pub leases: Vec<(LeaseId, i64)>,
-    /// All leases that existed at the time of the last change.
+    /// The IDs of all leases that existed at the time of this batch's last change.
     pub alive: Vec<LeaseId>,
 }
 

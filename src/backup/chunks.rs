@@ -13,8 +13,9 @@ use std::collections::BTreeMap;
 /// barely delays other keyspaces. A key version above this size gets a chunk of its own.
 const CHUNK_BYTES: usize = 128 << 10;
 const CHUNK_LEASES: usize = 2_000;
-/// TTL for a lease that has keys at the restored revision, but ended before the snapshot was taken.
-/// The snapshot does not record such a lease's TTL.
+/// TTL for a lease that is missing from the snapshot although restored keys are attached to it.
+/// That happens when a restore goes back to an earlier revision, and the lease ended between that
+/// revision and the snapshot.
 const ENDED_LEASE_SECONDS: i64 = 60;
 
 pub struct LoadChunks<'a> {
@@ -32,8 +33,9 @@ pub struct LoadChunks<'a> {
 }
 
 impl Snapshot {
-    /// Returns the chunks of `group`'s history up to revision `until`. Leases and users are
-    /// included as they were when the snapshot was taken.
+    /// Returns the chunks for restoring the keyspace `group` to revision `until`, or to its newest
+    /// revision if `until` is `None`. Leases and users have no history, so they are restored as
+    /// they were when the snapshot was taken.
     pub fn chunks(
         &self,
         group: GroupId,

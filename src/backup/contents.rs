@@ -14,8 +14,8 @@ use bytes::BytesMut;
 use quorate_engine::codec::group::encode_group;
 use std::collections::BTreeMap;
 
-/// The member state that a snapshot file is written from. Each keyspace has a consistent read-only
-/// view, but the views of different keyspaces may be from different moments.
+/// The data that a snapshot file is written from: the membership, and a read-only view of each
+/// keyspace. Each view is consistent, but different keyspaces' views may be from different moments.
 #[derive(Clone, Debug)]
 pub struct Contents {
     pub groups: Vec<(GroupId, KeyspaceView)>,
@@ -56,8 +56,9 @@ impl Contents {
         meta
     }
 
-    /// Builds the `meta` bucket of the named keyspace `group`. The compact revisions come from
-    /// `export`, a snapshot that holds only that keyspace, stored as its default keyspace.
+    /// Builds the `meta` bucket for the named keyspace `group`, whose data is copied from `export`.
+    /// An export is a snapshot of that keyspace alone. The compact revisions are taken from the
+    /// export's own `meta` bucket.
     pub(super) fn exported_meta(
         &self,
         group: GroupId,
@@ -130,17 +131,19 @@ impl Contents {
         }
     }
 
-    /// Returns the state of a running member. For a named keyspace's handle, that is the keyspace
-    /// alone, as if it were a cluster of its own. For the default keyspace's handle, it is all
-    /// keyspaces except those that are being restored or are placed on other members.
+    /// Returns the snapshot contents of a running member. If `node` is a named keyspace's handle,
+    /// the result has only that keyspace, as if it were a cluster of its own. If `node` is the
+    /// default keyspace's handle, the result has all keyspaces on this member except those being
+    /// restored.
     ///
-    /// Fails if this member has not yet applied the end of a restore, or has evicted a keyspace.
+    /// Fails if one of those keyspaces is evicted from memory, or if its local replica has not yet
+    /// applied the last part of a restore.
     pub fn of_node(node: &NodeHandle) -> Result<Contents, ApiError> {
         let (applied, term, root) =
             (node.status().applied_index, node.raft_term(), node.cluster_state());
         let view = |of: &NodeHandle| {
-            // Take the view before checking `has_state`. In the other order, the replica could be
-            // removed from this member in between, and the view would be empty.
+            // A replica that was removed from this member gives an empty view. Check `has_state`
+            // after taking the view, so that a removal just before the view is detected.
             Some(of.view())
                 .filter(|_| of.is_default() || of.has_state())
                 .ok_or(ApiError::KeyspaceElsewhere)

@@ -22,8 +22,8 @@ pub struct EtcdDirectory {
     pub is_fresh: bool,
     /// The state that `snap/db` holds.
     pub state: Snapshot,
-    /// The index of the last entry applied to `state`. 0 if not recorded, as by etcd's tools up to
-    /// 3.4.
+    /// The Raft index of the last entry applied to `state`. It is 0 if the database does not record
+    /// one, as after a restore with the tools of etcd 3.4 or earlier.
     pub applied: u64,
     /// Index of the last WAL entry that may have changed the state.
     pub last: u64,
@@ -57,7 +57,8 @@ impl EtcdDirectory {
             cluster: ClusterId(metadata.cluster),
             node: NodeId(metadata.node),
             is_fresh,
-            // etcd's restore tools up to 3.4 leave the old cluster's members in the database.
+            // For a freshly restored directory, use the members that the WAL adds. The restore
+            // tools of etcd 3.4 and earlier leave the old cluster's members in the database.
             members: if is_fresh { added } else { members },
             state,
             applied: index.map_or(0, u64::from_be_bytes),

@@ -62,7 +62,8 @@ impl Value {
 #[derive(Debug)]
 pub(super) struct Entries {
     image: Arc<Image>,
-    /// The remaining buckets in reverse order, each as (full name, origin, name in `BUCKETS`).
+    /// The buckets that remain to be read, with the next one last. Each is (name in the file,
+    /// source of its entries, name without the keyspace's prefix).
     buckets: Vec<(String, Origin, &'static str)>,
     open: Option<Open>,
 }
@@ -70,7 +71,7 @@ pub(super) struct Entries {
 /// Where a bucket's entries come from.
 #[derive(Clone, Copy, Debug)]
 enum Origin {
-    /// An index into `Contents::groups`.
+    /// The keyspace's read-only view at this index of `Contents::groups`.
     View(usize),
     Export(GroupId),
     Manifest,

@@ -120,7 +120,7 @@ pub(super) struct WalSummary {
     pub metadata: Option<Metadata>,
     /// Index of the last entry.
     pub last: u64,
-    /// Index of the last entry that may have changed the state.
+    /// Index of the last entry that may have changed a key, lease, user, alarm or the membership.
     pub last_change: u64,
     /// The members added by entries in the WAL.
     pub members: Vec<Member>,
@@ -146,7 +146,8 @@ pub(super) fn scan_wal(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Result<WalSummar
             let end = end.filter(|end| *end <= bytes.len()).ok_or_else(damaged)?;
             let record = Record::decode(bytes.slice(start..end)).map_err(|_| damaged())?;
             if record.kind == CRC {
-                // Each segment starts with the running CRC of the segments before it.
+                // The CRC runs across all WAL files. Each file starts with a CRC record that holds
+                // the value reached at the end of the previous file.
                 crc = record.crc;
             } else {
                 crc = crc32c::crc32c_append(crc, &record.data);

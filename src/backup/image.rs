@@ -15,8 +15,8 @@ use quorate_engine::io::File;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The input of `SnapshotWriter::of_image`. Each keyspace is consistent in itself, but different
-/// keyspaces may be from different moments.
+/// Everything that goes into one snapshot file (see `SnapshotWriter::of_image`). Each keyspace's
+/// data is from a single moment, but that moment may differ between keyspaces.
 #[derive(Debug)]
 pub struct Image {
     pub(super) contents: Contents,
@@ -54,8 +54,8 @@ impl Image {
         self.record(GroupId::ROOT, listed, Coverage::Complete);
     }
 
-    /// Adds a manifest row that marks this image as a snapshot of the default keyspace alone.
-    /// Without the row, readers would mistake the file for a whole-cluster snapshot from an earlier
+    /// Records in the snapshot's manifest that it holds the default keyspace alone. A file with
+    /// neither a manifest nor a time would be mistaken for a whole-cluster snapshot from an earlier
     /// release.
     pub(crate) fn describe_default_export(&mut self) {
         self.record_default(Coverage::Complete);
@@ -134,7 +134,8 @@ impl Image {
         stores: &[StoreSource],
     ) -> Result<(Image, BTreeMap<GroupId, usize>), RestoreError> {
         let newest = |group, is_eligible: &dyn Fn(&StoreSource) -> bool| {
-            // Reversed, so that the first store wins a tie.
+            // `max_by_key` returns the last of equal elements. Reverse the order, so that the first
+            // store wins a tie.
             let eligible = stores.iter().enumerate().rev().filter(|(_, store)| is_eligible(store));
             eligible.max_by_key(|(_, store)| store.log_position(group))
         };
@@ -159,9 +160,9 @@ impl Image {
         let mut image = Image::from(contents);
         let mut origins = BTreeMap::from([(GroupId::ROOT, first)]);
         for (&group, listed) in &base.applier().root().catalogue.groups {
-            // A store has the keyspace only if both the group ID and the name match. A store may
-            // have applied an uncommitted entry of a deposed leader, which gave this group ID to
-            // another keyspace.
+            // Match the keyspace by name as well as by group ID. In another store, the same group
+            // ID may belong to a different keyspace, if that store applied an uncommitted entry
+            // from a deposed leader.
             let has_it = |store: &StoreSource| {
                 let root = store.applier().root();
                 let name = root.catalogue.groups.get(&group).map(|it| &it.keyspace.name);
@@ -175,7 +176,7 @@ impl Image {
                 None => image.add_missing(group, listed, base.why_missing(listed)),
             }
         }
-        // The file is as old as its oldest part.
+        // Give the snapshot the timestamp of the oldest store that contributed a keyspace.
         let times = origins.values().map(|at| stores[*at].timestamp().map(|time| time.unix_ms));
         image.unix_ms = times.min().flatten();
         Ok((image, origins))

@@ -44,7 +44,7 @@ struct Row {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Coverage {
     Complete,
-    /// One replica's state, which no quorum confirmed as current.
+    /// The keyspace was read from one replica without a quorum, so it may lack recent writes.
     Unconfirmed,
     /// The snapshot lacks the keyspace, for the given reason.
     Missing(String),

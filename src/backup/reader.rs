@@ -21,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Block size for detecting a checksum: a file ends in a SHA-256 if its length is 32 bytes more
-/// than a multiple of this size.
+/// A bbolt file's length is a multiple of this size. So a file that is 32 bytes longer than such a
+/// multiple is known to end in a SHA-256 checksum.
 const SECTOR_BYTES: u64 = 512;
 /// Size of each read when computing the checksum.
 const READ_BYTES: usize = 1 << 20;
@@ -37,7 +37,8 @@ pub struct Snapshot {
     pub(super) etcd_wal: Option<PathBuf>,
 }
 
-/// A handle for verifying a snapshot's trailing SHA-256, which can be sent to another thread.
+/// A handle for verifying the SHA-256 at the end of a snapshot. The handle can be sent to another
+/// thread.
 #[derive(Clone, Debug)]
 pub struct Checksum {
     file: Arc<dyn File>,
@@ -141,7 +142,8 @@ impl Snapshot {
         Ok(groups)
     }
 
-    /// Returns the revision stored under `name` in the `meta` bucket, or −1 if there is none.
+    /// Returns the scheduled or finished compact revision, whichever the key `name` holds in the
+    /// `meta` bucket. Returns −1 if the key is absent.
     fn compacted(&self, meta: &BTreeMap<Bytes, Bytes>, name: &[u8]) -> Result<i64, RestoreError> {
         let Some(value) = meta.get(name) else { return Ok(-1) };
         let revision =
@@ -176,8 +178,9 @@ impl Snapshot {
         self.rows(&bucket_of(group, "lease"))?.into_values().map(lease).collect()
     }
 
-    /// Imports the keyspace `group` from the snapshot into `store`, then applies the later changes
-    /// in `after`. `after` must be empty unless `group` is the root group.
+    /// Imports the keyspace `group` from the snapshot into `store`, then applies the changes in
+    /// `after`. Such changes exist only for the default keyspace, so for any other `group`, `after`
+    /// must be empty.
     fn import(
         &self,
         group: GroupId,
@@ -313,9 +316,9 @@ impl RestoreSource for Snapshot {
                 dir.display()
             )
         }));
-        // Detect a snapshot from an earlier Quorate release, which recorded no cluster version,
-        // time or manifest. etcd always records its cluster version. This release records the time,
-        // or a manifest in a snapshot of a single keyspace.
+        // Warn if an earlier Quorate release wrote this snapshot. Such a snapshot lacks all three
+        // of the marks that other writers leave: etcd records its cluster version, and this release
+        // records either the time or (for a single keyspace) a manifest.
         let has_time = self.timestamp().is_some_and(|time| time.is_recorded);
         if self.sum.is_present
             && !has_time
@@ -333,8 +336,8 @@ impl RestoreSource for Snapshot {
     }
 }
 
-/// The batches of changes after a snapshot. They are read lazily, because together they may be far
-/// larger than memory.
+/// An iterator over the batches of changes that were made after a snapshot. Batches are read one at
+/// a time, because together they may be far larger than memory.
 pub type LaterChanges<'a> = Box<dyn Iterator<Item = Result<Changes, RestoreError>> + 'a>;
 
 /// A snapshot plus later changes, which restores to the revision of the last change.

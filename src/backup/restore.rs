@@ -37,7 +37,8 @@ pub struct RestoreOptions {
 #[non_exhaustive]
 pub struct RestoreReport {
     pub cluster: ClusterId,
-    /// The default keyspace first. The revisions include `RestoreConfig::skip_revisions`.
+    /// The restored keyspaces, starting with the default keyspace. Their revisions have been raised
+    /// by `RestoreConfig::skip_revisions`.
     pub keyspaces: Vec<KeyspaceSummary>,
     /// The keyspaces that the source lacked. Empty unless `allow_incomplete` was set.
     pub missing: Vec<MissingKeyspace>,

@@ -202,7 +202,8 @@ pub(super) fn to_auth(
             2 => PermissionKind::ReadWrite,
             _ => return None,
         };
-        // Keys are never empty, so a range from the empty key starts at the smallest key, "\0".
+        // Convert a permission whose range starts at the empty key to one that starts at "\0". Keys
+        // are never empty, so both ranges cover the same keys.
         let is_from_empty = row.key.is_empty() && !row.end.is_empty();
         let key = if is_from_empty { Bytes::from_static(b"\0") } else { row.key };
         Some(Permission { kind, range: KeyRange::new(key, row.end) })
@@ -271,7 +272,7 @@ pub fn revision_key(main: i64, sub: i64, is_tombstone: bool) -> Vec<u8> {
     [&main.to_be_bytes()[..], b"_", &sub.to_be_bytes(), end].concat()
 }
 
-/// Encodes a main revision as a value of the `meta` bucket.
+/// Encodes the revision `main`, with sub-revision 0, in the form that the `meta` bucket stores.
 pub(super) fn revision(main: i64) -> Vec<u8> {
     revision_key(main, 0, false)
 }

@@ -24,7 +24,8 @@ pub enum Source {
     Store(StoreSource),
 }
 
-/// Opens a snapshot or a store file. A store file yields its last checkpoint; see `open_with`.
+/// Opens a snapshot or a store file. A store file is read as of its last checkpoint, without the
+/// later writes in its WAL. Use `open_with` to include those.
 pub fn open(disk: &Arc<dyn Disk>, path: &Path) -> Result<Source, RestoreError> {
     open_with(disk, path, &WalSource::Ignore)
 }

@@ -21,7 +21,8 @@ pub struct KeyspaceSummary {
     pub replicas: Option<u64>,
 }
 
-/// Combines each group's revision with its name and settings from `source`.
+/// Builds one summary for each (group, revision) pair in `revisions`. The keyspaces' names and
+/// settings come from `source`.
 pub(super) fn summarize(
     source: &dyn RestoreSource,
     revisions: impl IntoIterator<Item = (GroupId, i64)>,

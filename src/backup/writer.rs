@@ -26,8 +26,9 @@ pub enum Progress {
     End,
 }
 
-/// The running SHA-256 of a snapshot's chunks. The consumer computes it while the writer produces
-/// the next chunk. It takes about 0.1 ms per chunk, about as long as sending the chunk.
+/// Computes the SHA-256 of a snapshot, one chunk at a time. Hashing a chunk takes about 0.1 ms,
+/// about as long as sending it. This is separate from `SnapshotWriter`, so that the caller can hash
+/// one chunk while the writer produces the next.
 pub struct SnapshotHasher(Context);
 
 impl Default for SnapshotHasher {
@@ -47,8 +48,9 @@ impl SnapshotHasher {
     }
 }
 
-/// Produces a snapshot file in chunks. It makes two passes over the data, the first to compute the
-/// layout (see `bbolt::Writer`). It holds only the views and one chunk in memory.
+/// Produces a snapshot file in chunks. It reads the data twice: first to compute the file's layout
+/// (see `bbolt::Writer`), then to produce the bytes. It buffers only one chunk, and reads the data
+/// from read-only views of the keyspaces.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     image: Arc<Image>,

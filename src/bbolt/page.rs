@@ -52,7 +52,7 @@ impl PageHeader {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Meta {
     pub page_bytes: u32,
-    /// The root bucket's root page.
+    /// ID of the top page of the root bucket, which is the tree that lists all other buckets.
     pub root: u64,
     pub free_list: u64,
     /// Number of pages in use. Any later pages in the file are unused.
@@ -66,7 +66,7 @@ impl Meta {
         out[..4].copy_from_slice(&MAGIC.to_le_bytes());
         out[4..8].copy_from_slice(&VERSION.to_le_bytes());
         out[8..12].copy_from_slice(&self.page_bytes.to_le_bytes());
-        // Flags and the bucket's sequence are 0.
+        // Bytes 12..16 (flags) and 24..32 (the root bucket's sequence number) stay 0.
         out[16..24].copy_from_slice(&self.root.to_le_bytes());
         out[32..40].copy_from_slice(&self.free_list.to_le_bytes());
         out[40..48].copy_from_slice(&self.pages.to_le_bytes());

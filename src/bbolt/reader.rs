@@ -1,9 +1,12 @@
 //! Reads the buckets of a bbolt file sequentially.
 //!
-//! The file may be malicious, so three checks bound the work: a bucket's keys must be strictly
-//! ascending, no page below a root may be empty, and the pages on a path from the root to a leaf
-//! must be distinct. Thus revisiting a page soon causes an error, and a cursor never holds more
-//! bytes than the file's length.
+//! The file may be malicious, for example with pages that are linked more than once. These checks
+//! bound the time and memory that reading takes:
+//!
+//! - A bucket's keys must be strictly ascending, and only its root page may be empty. A second
+//!   visit to a page therefore soon repeats a key, which is an error.
+//! - The pages on a path from the root to a leaf must be distinct. A cursor holds one such path, so
+//!   it never holds more bytes than the file's length.
 
 use super::page::{
     BRANCH, BUCKET_BYTES, ELEMENT_BYTES, IS_BUCKET, LEAF, META_BYTES, Meta, PAGE_HEADER_BYTES,
@@ -26,7 +29,8 @@ pub struct Reader {
     file: Arc<dyn File>,
     page_bytes: usize,
     meta: Meta,
-    /// The root bucket's entries in order, loaded on first use. A snapshot has ten per keyspace.
+    /// The root bucket's entries in order, loaded on first use. Each entry names a top-level
+    /// bucket, and a snapshot has ten buckets per keyspace.
     root: Arc<OnceLock<Vec<Entry>>>,
 }
 

@@ -64,7 +64,8 @@ fn trees_of_every_height_come_back() {
         ]);
         let bytes = written(&buckets);
         assert!(read(&bytes).expect("a sound file") == buckets, "{count} entries of {value}");
-        // bbolt would panic on a delete below a branch that has a single child.
+        // Check that every branch page has at least two children. Otherwise bbolt would panic when
+        // it deletes a key below that page.
         for page in bytes.chunks(PAGE_BYTES) {
             let header = PageHeader::decode(page.first_chunk().expect("a page"));
             assert!(header.flags != BRANCH || header.count >= 2, "{header:?}");

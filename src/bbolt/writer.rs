@@ -54,7 +54,8 @@ struct Open {
     elements: Vec<Element>,
     /// The page's keys and values. In the measuring pass, a leaf stores only its first key.
     data: Vec<u8>,
-    /// Length that the keys and values have in the file, even if `data` omits some of them.
+    /// Total size in bytes of the page's keys and values. In the measuring pass this can exceed
+    /// `data.len()`, because they are not all stored.
     data_bytes: usize,
 }
 
@@ -167,7 +168,9 @@ impl Writer {
             self.levels.push(Open::default());
         }
         let branch = &mut self.levels[level];
-        // Move the last child to the next page, because bbolt requires two children per branch.
+        // If the branch page is full, start a new one. Move the full page's last child to the new
+        // page, because bbolt requires at least two children per branch and `child` may be the
+        // final one.
         if branch.bytes_with(key.len()) > PAGE_BYTES && branch.elements.len() > 2 {
             let last = branch.elements.pop().expect("there are three");
             let last_key = branch.data.split_off(last.at);
@@ -187,7 +190,8 @@ impl Writer {
         branch.data_bytes += key_bytes;
     }
 
-    /// Writes the open page of a level. Returns its first key and its id.
+    /// Finishes and writes the page being filled at `level` of the tree (0 is the leaf). Returns
+    /// the page's first key and its ID.
     fn close(&mut self, level: usize) -> (Vec<u8>, u64) {
         let full = &mut self.levels[level];
         let used = PAGE_HEADER_BYTES + full.elements.len() * ELEMENT_BYTES + full.data_bytes;

@@ -122,9 +122,9 @@ impl Location {
             return Err(Error::damaged(name, "the snapshot's SHA-256 checksum does not match"));
         }
         let revisions = open(&scratch).and_then(|snapshot| {
-            // The file name normally has the keyspace's revision. In backup format 1 it has the
-            // revision of the newest key version, which is lower if a compaction removed later
-            // versions. Accept either.
+            // The revision in the file name must match one of two values. Format 2 uses the
+            // keyspace's revision. Format 1 used the revision of the newest key version, which is
+            // lower if a compaction removed later versions.
             Ok([snapshot.keyspace_meta(GroupId::ROOT)?.revision, snapshot.revision()?])
         });
         if !revisions.map_err(|error| Error::damaged(name, error))?.contains(&revision) {

@@ -91,8 +91,8 @@ impl Client {
         Client { keyspace: Some(keyspace.to_string()), ..client }
     }
 
-    /// Returns the current connection and its generation. Connects first if there is no connection,
-    /// or if its generation is `rejected`.
+    /// Returns the current connection and its generation number, connecting first if there is none.
+    /// To replace a connection whose token the server refused, pass its generation as `rejected`.
     async fn connection(&self, rejected: u64) -> Result<(Connection, u64), Status> {
         let mut current = self.current.lock().await;
         if let (Some(connection), number) = &*current

@@ -4,15 +4,15 @@
 //! Four loops run concurrently, so that a slow loop does not delay the others:
 //!
 //! - `read` records each revision as the watch delivers it.
-//! - `probe` polls the newest revision, leases and users. Once `read` has reached that revision, it
-//!   marks the backup of the keyspace as up to date.
-//! - `take_bases` uploads base snapshots. The watch continues during an upload, so a new base
-//!   leaves no gap.
-//! - `anchor` refreshes the stored HashKV result, with which the next connection repeats the
-//!   verification.
+//! - `probe` polls the newest revision, leases and users. Once `read` has reached that revision,
+//!   `probe` marks the backup of the keyspace as up to date.
+//! - `take_bases` uploads base snapshots (full copies of the keyspace). The watch continues during
+//!   an upload, so no revision is missed.
+//! - `anchor` keeps a recent HashKV result in the backup. After a reconnect, that hash is used to
+//!   verify the server's revisions again.
 //!
-//! All four loops end when the watch ends. Only an unbroken watch shows that their responses still
-//! come from the same cluster, and not from one that was re-created or restored.
+//! All four loops end when the watch ends. After that, a response could come from a cluster that
+//! has been re-created or restored in the meantime.
 
 mod continuity;
 
@@ -42,8 +42,9 @@ const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const DETAILS_INTERVAL: Duration = Duration::from_millis(750);
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const BASE_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(120);
-/// In a cluster with more keyspaces than this, the backup neither watches nor wakes idle named
-/// keyspaces, so that the servers can evict them.
+/// Number of keyspaces up to which the backup keeps a watch open on every keyspace. In a larger
+/// cluster it does not watch or wake idle named keyspaces, so that the servers can evict them from
+/// memory.
 const ALWAYS_WATCHED_MAX: usize = 64;
 /// A watch that delivers nothing for this long is considered idle, or stuck if the server has newer
 /// revisions.
@@ -157,31 +158,33 @@ struct Follower<'a> {
 #[derive(Default)]
 struct Progress {
     chain: u64,
-    /// The newest revision that has been added to the journal. `digest` is the sum of
-    /// `Change::digest` over the changes of `chain` up to this revision.
+    /// The newest revision that has been added to the journal. The field `digest` below is the sum
+    /// of `Change::digest` over all changes up to this revision, since the backup's last gap.
     revision: i64,
     digest: u64,
     /// The newest revision that the server is known to have.
     server_revision: i64,
-    /// The newest base snapshot in the journal that belongs to `chain`, the unbroken sequence of
-    /// revisions being recorded.
+    /// The newest base snapshot in the journal. `None` if the backup has had a gap in its revisions
+    /// and no snapshot has been recorded since.
     base: Option<Base>,
-    /// A base snapshot that is uploaded but not yet in the journal. The next probe records it.
+    /// A base snapshot that is uploaded but not yet in the journal. The `probe` loop adds it to the
+    /// journal after its next poll of the server.
     uploaded: Option<Uploaded>,
     is_taking_base: bool,
     /// A number that changes whenever the server's users or roles change, or `None` before the
-    /// server is first polled. With etcd's API, users can be backed up only from a snapshot. A new
-    /// base snapshot is therefore due when this number differs from `base_users_version`.
+    /// server is first polled. Over etcd's API, users can be backed up only as part of a base
+    /// snapshot. So a new snapshot is due when this number differs from `base_users_version`, its
+    /// value at the last snapshot.
     users_version: Option<u64>,
     base_users_version: u64,
     anchor: Option<Anchor>,
     is_anchor_due: bool,
-    /// The server's compact revision when the stored HashKV result (`anchor`) was computed.
+    /// The server's compact revision at the time when the backup last obtained a HashKV result.
     compact_revision: i64,
     /// TTL in seconds, by lease ID, from the last probe that listed the leases.
     leases: Arc<BTreeMap<i64, i64>>,
-    /// Leases that a watch event referred to, but that the last lease listing (`leases`) lacks.
-    /// Maps each lease ID to its TTL in seconds and the last revision that refers to the lease.
+    /// Leases that appeared in watch events but were missing when the server last listed its
+    /// leases. Maps each lease ID to (TTL in seconds, revision of the last event with that lease).
     new_leases: BTreeMap<i64, (i64, i64)>,
 }
 
@@ -262,8 +265,8 @@ impl Follower<'_> {
         self.update(|progress| {
             for (revision, events) in batch {
                 if revision != progress.revision + 1 {
-                    // A gap in the revisions means a compaction: etcd's watch skips a revision if
-                    // all of that revision's events were compacted.
+                    // The watch skipped a revision. etcd does that if a compaction has removed all
+                    // of the revision's events.
                     return Err(Stop::Compacted);
                 }
                 let (chain, new) = (progress.chain, BTreeMap::new());
@@ -296,9 +299,9 @@ impl Follower<'_> {
         loop {
             shared.wait_for_buffer_space().await;
             let finishing = shared.finishing.notified();
-            // Take the uploaded base snapshot before polling the server. The poll checks the
-            // keyspace's ID, which then proves that the snapshot did not come from another keyspace
-            // with the same name.
+            // Remove any finished snapshot upload from `progress` before polling the server, not
+            // after. The poll checks the keyspace's ID. It thus proves that the keyspace was not
+            // replaced by another of the same name before the snapshot was taken.
             let uploaded = lock(&self.progress).uploaded.take();
             let (began, is_last) = (clock.now(), shared.is_finishing());
             let may_go_idle = self.may_go_idle();
@@ -358,7 +361,8 @@ impl Follower<'_> {
         }
     }
 
-    /// Records all results of a probe in the journal, with a single timestamp.
+    /// Records the results of one poll of the server in the journal. All the records get the
+    /// timestamp `now`.
     fn commit(
         &self,
         results: ProbeResults,
@@ -498,7 +502,7 @@ impl Follower<'_> {
 /// The results of one iteration of the probe loop.
 struct ProbeResults {
     began: Mono,
-    /// Whether the probe started after the backup process was asked to stop.
+    /// Whether this poll of the server started after the backup process was asked to stop.
     is_last: bool,
     probe: Probe,
     catalogue: Option<BTreeMap<u64, Settings>>,
@@ -506,8 +510,8 @@ struct ProbeResults {
 }
 
 /// Returns the journal entry that brings the leases in `stored` up to date, or `None` if nothing
-/// changed. The current leases are those that the server listed at revision `listed`, plus those
-/// that changes after that revision refer to.
+/// changed. A lease counts as live if the server listed it at revision `listed`, or if it appears
+/// in an event after that revision.
 fn lease_changes(progress: &mut Progress, stored: &KeyspaceState, listed: i64) -> Option<Entry> {
     progress.new_leases.retain(|_, (_, mentioned)| *mentioned > listed);
     let mut current = BTreeMap::clone(&progress.leases);

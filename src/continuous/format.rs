@@ -37,19 +37,22 @@ pub struct Segment {
 /// segment is still up to date at a later time.
 #[derive(Clone, PartialEq, Message)]
 pub struct Heartbeat {
-    /// Sequence number of the newest segment that the backup process has written.
+    /// Sequence number of the segment that this heartbeat extends, which is the newest one that the
+    /// backup process had written.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(uint64, tag = "2")]
     pub until_ms: u64,
 }
 
-/// The backup's metadata about the cluster at one moment: everything except the keys and values.
+/// The backup's view of the cluster at one moment: each keyspace's settings, revision, leases,
+/// users and base snapshot. It does not hold the keys and values.
 #[derive(Clone, PartialEq, Message)]
 pub struct State {
     #[prost(btree_map = "uint64, message", tag = "1")]
     pub keyspaces: BTreeMap<u64, KeyspaceState>,
-    /// Fingerprints of the members' data directories. Empty if the server does not report them.
+    /// One hash per member, of the random ID of the member's data directory. If all hashes change,
+    /// the cluster was re-created. Empty if the server does not report them.
     #[prost(uint64, repeated, tag = "2")]
     pub members: Vec<u64>,
 }
@@ -63,8 +66,8 @@ pub struct KeyspaceState {
     pub base: Option<Base>,
     #[prost(int64, tag = "3")]
     pub revision: i64,
-    /// The wrapping sum of `Change::digest` over all changes since the backup of this keyspace last
-    /// had a gap (see `Base::chain`).
+    /// A checksum of the recorded changes up to `revision`: the wrapping sum of their
+    /// `Change::digest` values. It restarts at 0 after a gap in the keyspace's backup.
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
     /// Sequence number of the last segment that may hold a change needed to reach `revision`.
@@ -72,8 +75,9 @@ pub struct KeyspaceState {
     pub last_sequence: u64,
     #[prost(message, optional, tag = "6")]
     pub anchor: Option<Anchor>,
-    /// A recent put, with the value replaced by its checksum. Used to detect divergence when the
-    /// stored HashKV result (`anchor`) cannot be verified.
+    /// A recent put, with the value replaced by its checksum. If the server lacks this put, the
+    /// cluster was re-created or restored. This check is the fallback for when HashKV results
+    /// cannot be compared.
     #[prost(message, optional, tag = "7")]
     pub witness: Option<KeyValue>,
     #[prost(message, required, tag = "8")]
@@ -106,15 +110,17 @@ pub struct Settings {
 /// Identifies a base snapshot of one keyspace.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Message)]
 pub struct Base {
-    /// Sequence number of the first segment that may hold a change newer than the snapshot.
+    /// Sequence number of the first segment that a restore from this snapshot must read. Earlier
+    /// segments hold no change that is newer than the snapshot.
     #[prost(uint64, tag = "1")]
     pub sequence: u64,
     #[prost(int64, tag = "2")]
     pub revision: i64,
     #[prost(uint64, tag = "3")]
     pub time_ms: u64,
-    /// Random ID of the chain. Bases and changes share an ID only if they are verified to form one
-    /// unbroken sequence of revisions.
+    /// Random ID of the chain (unbroken sequence of revisions) that this snapshot belongs to. A
+    /// restore applies a change to the snapshot only if the change has the same chain ID. After a
+    /// gap, the backup picks a new ID.
     #[prost(fixed64, tag = "4")]
     pub chain: u64,
 }
@@ -129,7 +135,8 @@ pub struct Anchor {
     pub compact_revision: i64,
     #[prost(fixed32, tag = "3")]
     pub hash: u32,
-    /// The value of `KeyspaceState::digest` at `revision`.
+    /// The backup's own checksum of the recorded changes up to `revision`
+    /// (`KeyspaceState::digest`).
     #[prost(fixed64, tag = "4")]
     pub digest: u64,
 }
@@ -206,15 +213,17 @@ pub struct Change {
 pub struct NewBase {
     #[prost(message, required, tag = "1")]
     pub base: Base,
-    /// The newest revision that had been recorded when the upload of `base` finished. `digest` is
-    /// the value of `KeyspaceState::digest` at this revision.
+    /// The newest revision that the backup had recorded when the upload of `base` finished. The
+    /// field `digest` below is the checksum of the changes up to this revision
+    /// (`KeyspaceState::digest`).
     #[prost(int64, tag = "2")]
     pub revision: i64,
     #[prost(fixed64, tag = "3")]
     pub digest: u64,
     #[prost(message, optional, tag = "4")]
     pub witness: Option<KeyValue>,
-    /// The newest revision that can be restored from the previous base snapshot.
+    /// The keyspace's revision in the backup just before this record. It is the newest revision
+    /// that is restored from the previous base snapshot.
     #[prost(int64, tag = "5")]
     pub previous_revision: i64,
 }
@@ -262,7 +271,8 @@ pub struct SegmentName {
     pub has_transitions: bool,
 }
 
-/// The parsed file name of an object in a history. Format 1 readers recognise none of these names.
+/// The parsed file name of a backup object. These names do not match the patterns of backup format
+/// 1, so releases that know only format 1 ignore the objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Name {
     Segment(SegmentName),
@@ -273,7 +283,8 @@ pub enum Name {
     Heartbeat {
         run: u64,
     },
-    /// A marker that says that the objects for times before `time_ms` may have been pruned.
+    /// An empty object that records the start of the retention period. Objects that are needed only
+    /// to restore times before `time_ms` may have been deleted.
     Horizon {
         time_ms: u64,
     },
@@ -281,8 +292,8 @@ pub enum Name {
 
 impl Name {
     pub fn parse(file: &str) -> Option<Name> {
-        // The limit of 2^62 keeps arithmetic on sequence numbers, times and revisions from
-        // overflowing.
+        // IDs may use all 64 bits. Sequence numbers, times and revisions must be below 2^62, so
+        // that arithmetic on them cannot overflow.
         let id = |text: &str| u64::from_str_radix(text, 16).ok();
         let number = |text: &str| id(text).filter(|number| *number < 1 << 62);
         let name = match file.split('.').collect::<Vec<_>>()[..] {

@@ -17,7 +17,8 @@ use prost::Message as _;
 /// `<first>-<last>.<time>.changes.gz`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Object {
-    /// The first revision in the object. For a base, `first` equals `last`.
+    /// The first revision in the object. A base snapshot has a single revision, so its `first`
+    /// equals its `last`.
     pub first: i64,
     pub last: i64,
     pub is_base: bool,
@@ -68,7 +69,8 @@ impl Object {
 pub struct Chain<'a> {
     pub base: &'a Object,
     pub after: Vec<&'a Object>,
-    /// The first missing revision, if more changes follow the gap before the next base snapshot.
+    /// The first missing revision, if the backup has a hole: changes were recorded after the
+    /// missing revision, but no new base snapshot was taken before them.
     pub gap: Option<i64>,
 }
 
@@ -114,8 +116,8 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
     let at = match target {
         Target::Latest => chains.len().checked_sub(1),
         Target::Revision(revision) => chains.iter().rposition(|chain| chain.base.last <= revision),
-        // The time in a base snapshot's name is rounded down to the second, so the snapshot may
-        // contain writes up to the end of that second.
+        // Choose the newest base snapshot that certainly predates `until_ms`. The time in its name
+        // is rounded down to the second, so it may contain writes from up to 999 ms later.
         Target::Time { until_ms, .. } => {
             chains.iter().rposition(|it| it.base.time_ms() + 999 < until_ms)
         }
@@ -142,9 +144,9 @@ pub fn choose(objects: &[Object], target: Target) -> Result<Chain<'_>, Error> {
                 last.last
             )));
         }
-        // Refuse a time after the last recorded change, because unrecorded changes may have
-        // followed. But if the next base snapshot is still at the same revision, nothing changed,
-        // and the time can be restored.
+        // Format 1 does not record whether the backup was still running after its last change. So
+        // refuse a later time, unless the next base snapshot has the same revision, which proves
+        // that nothing changed in between.
         Target::Time { from_ms, .. }
             if from_ms > last.time_ms() + 999 && next.is_none_or(|next| next.last > last.last) =>
         {
@@ -172,8 +174,9 @@ pub fn convert(change: &Change) -> Option<super::format::Change> {
     Some(super::format::Change { revision: change.revision, events, ..Default::default() })
 }
 
-/// Returns the state from which a backup process continues a format 1 history: the default
-/// keyspace's last revision, and a recent put for detecting divergence.
+/// Returns the initial state for a backup process that adds to a format 1 backup. The state has the
+/// default keyspace's last revision. It also has a recent put, which the process looks up on the
+/// server to check that the cluster is still the same.
 pub async fn state_to_continue(
     location: &Location,
     history: &str,
@@ -200,9 +203,9 @@ pub async fn state_to_continue(
     Ok(state)
 }
 
-/// Returns the files that are not needed to restore any state after `horizon_ms`, base snapshots
-/// first. If `is_replaced` is set, format 2 objects can restore all of those states, so every file
-/// is returned.
+/// Returns the format 1 files that can be deleted, base snapshots first. These are the files that
+/// no restore to a time after `horizon_ms` needs. `is_replaced` means that format 2 objects cover
+/// all those times, in which case every file is returned.
 pub fn expired(objects: &[Object], horizon_ms: u64, is_replaced: bool) -> Vec<String> {
     let bases = objects.iter().filter(|it| it.is_base && it.time_ms() <= horizon_ms);
     let needed =

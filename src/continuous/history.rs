@@ -7,14 +7,16 @@ use super::{Error, format1};
 use prost::Message as _;
 use std::collections::BTreeMap;
 
-/// The backup of one cluster over a period in which its revisions only increased.
+/// The backup of one cluster. If the cluster is re-created or restored, its revisions no longer
+/// continue the backed-up ones, and a new history begins.
 #[derive(Debug, Default)]
 pub struct History {
     /// The directory name, `<cluster ID>-<seconds since the Unix epoch>`, both in hexadecimal.
     pub name: String,
-    /// The runs of the backup process, oldest first. The last run has the newest state.
+    /// The segments, grouped by the backup process that wrote them, oldest group first. The last
+    /// group has the newest state.
     pub runs: Vec<Run>,
-    /// Size in bytes of each base object, by keyspace ID and base.
+    /// Size in bytes of each stored base snapshot, by keyspace ID and snapshot.
     pub bases: BTreeMap<(u64, Base), u64>,
     pub heartbeats: Vec<u64>,
     pub horizons: Vec<u64>,
@@ -30,11 +32,11 @@ pub struct Run {
     /// The end time of the newest segment, or the later time up to which a heartbeat object
     /// confirms that nothing changed.
     pub until_ms: u64,
-    /// Index of the first segment that has not expired, or `None` if the whole run has expired.
-    /// Earlier segments are kept only because later states need their changes.
+    /// Index of the first segment that has not expired, or `None` if all have expired. An expired
+    /// segment may still exist, because restoring a later state can need the changes in it.
     pub start: Option<usize>,
-    /// The reason, if the end of this backup process's segments is in doubt: its heartbeat object
-    /// is damaged, or its newest segments are missing.
+    /// An error message, if it is unknown where these segments end. Either the backup process's
+    /// heartbeat object is damaged, or the heartbeat refers to a segment that is missing.
     pub problem: Option<String>,
 }
 
@@ -137,11 +139,12 @@ impl History {
         all
     }
 
-    /// Sorts the runs, oldest first, and sets each `Run::start` to the run's first unexpired
-    /// segment. The newest of `horizons` gives the start of the retention period.
+    /// Sorts the runs (one per backup process), oldest first, and finds each run's first unexpired
+    /// segment (`Run::start`). The retention period starts at the latest time in `self.horizons`.
     pub fn sort_and_mark_expired(&mut self) {
-        // Order the runs (one per backup process) by segment sequence number, which does not depend
-        // on clocks. Only the newest runs, if their sequence numbers overlap, are ordered by time.
+        // Sort by segment sequence number, which does not depend on clocks. Backup processes that
+        // ran concurrently can have overlapping numbers. If the newest ones overlap, sort those by
+        // their end time instead.
         let newest_start = self.runs.iter().map(|run| run.segment(0).sequence).max().unwrap_or(0);
         let order = |run: &Run| (run.segment(run.last()).sequence, run.id);
         self.runs.sort_by_key(order);
@@ -226,9 +229,9 @@ impl History {
         Ok(index)
     }
 
-    /// Returns a state within segment `index`, by replaying records from the nearest earlier full
-    /// `State` (checkpoint). The replay stops at the first record of segment `index` for which
-    /// `includes` is false.
+    /// Returns the backup's state partway through the segment at `index`. It replays records from
+    /// the nearest earlier full `State`. Within the segment at `index`, it stops before the first
+    /// record for which `includes` returns false.
     pub async fn replay(
         &self,
         location: &Location,

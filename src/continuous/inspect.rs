@@ -24,14 +24,15 @@ pub struct HistoryListing {
     pub covered: Vec<(u64, u64)>,
     /// The outages that lasted longer than `TOLERANCE`.
     pub outages: Vec<Outage>,
-    /// The keyspaces in the newest state, each with the reason if its backup is not up to date.
+    /// The keyspaces in the backup's newest state. A keyspace whose backup is not up to date is
+    /// paired with the reason.
     pub keyspaces: Vec<(KeyspaceReport, Option<String>)>,
     /// The error, if the history could not be read to its end.
     pub problem: Option<String>,
 }
 
-/// A base snapshot of the default keyspace, and the revisions and times that can be restored from
-/// it, up to the next base snapshot.
+/// One base snapshot of the default keyspace, with the range of revisions and times that are
+/// restored from it. The range ends at the next base snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BaseListing {
     pub format: u32,
@@ -39,7 +40,7 @@ pub struct BaseListing {
     pub last_revision: i64,
     pub from_ms: u64,
     pub until_ms: u64,
-    /// Total size of the objects written in this period.
+    /// Total size in bytes of the backup objects written from this snapshot up to the next one.
     pub bytes: u64,
 }
 
@@ -133,9 +134,9 @@ pub struct Verified {
     pub objects: usize,
 }
 
-/// Restores the selected state into the scratch directory. Then checks, for every other state in
-/// the retention period, that its base snapshot can be imported and that no later revision is
-/// missing.
+/// Tests a backup. First it restores the selected state into the scratch directory. Then it checks
+/// every other state in the retention period: the state's base snapshot must be importable, and all
+/// revisions from the snapshot up to the state must be present.
 pub async fn verify(location: &Location, selection: &Selection) -> Result<Verified, Error> {
     let history = choose_history(location, selection).await?;
     let prepared = prepare_in(location, &history, selection).await?;
@@ -193,7 +194,8 @@ async fn check_segments(
     location: &Location,
     history: &History,
 ) -> Result<(BTreeMap<(u64, Base), String>, usize), Error> {
-    // For each base: the keyspace's name, and the highest revision that any retained state needs.
+    // Maps (keyspace ID, base snapshot) to the keyspace's name and the highest unexpired revision
+    // that is restored from that snapshot.
     let mut needs = BTreeMap::<(u64, Base), (String, i64)>::new();
     let mut note = |state: &State, id: u64| {
         if let Some(keyspace) = state.keyspaces.get(&id)
@@ -204,7 +206,7 @@ async fn check_segments(
             need.1 = need.1.max(keyspace.revision);
         }
     };
-    // The stored revision ranges, by keyspace and chain.
+    // The ranges of revisions found in the segments, by (keyspace ID, `Change::chain`).
     let mut stored = BTreeMap::<(u64, u64), Vec<(i64, i64)>>::new();
     let mut count = 0;
     for run in &history.runs {

@@ -1,12 +1,13 @@
 //! Buffers the backup process's records until they are written. The journal timestamps the records,
 //! tracks which keyspaces are covered (can be restored to the current time), and splits the records
-//! into segments. It is synchronous, and takes the time as an argument.
+//! into segments. It does no I/O, and takes the time as an argument.
 //!
-//! A probe is a poll of the server for a keyspace's revision. The probe is confirmed once the
-//! journal has that revision. A keyspace counts as covered for `TOLERANCE` after the start of its
-//! last confirmed probe. When that period expires, a `Stalled` record ends the coverage. That
-//! record is backdated to the time of the last confirmation, or to the start of the current segment
-//! if that is later.
+//! Coverage is based on probes, which poll the server for a keyspace's revision:
+//!
+//! 1. A probe is confirmed once the journal has the revision that the server returned.
+//! 2. The keyspace then counts as covered until `TOLERANCE` after the start of that probe.
+//! 3. If no later probe is confirmed by then, a `Stalled` record ends the coverage. The record is
+//!    backdated to the last confirmation, but not to before the start of the current segment.
 
 use super::format::{
     DEFAULT, Entry, FORMAT, Heartbeat, Name, Record, Segment, SegmentName, Settings, Stall, State,
@@ -38,8 +39,8 @@ pub struct Status {
     /// When the backup last confirmed that it had caught up with a keyspace, in milliseconds since
     /// the Unix epoch, or 0 if it never has.
     pub alive_ms: u64,
-    /// The newest time to which all keyspaces can be restored from the written objects, or 0 if
-    /// this process has not reached such a time.
+    /// The newest time to which the whole cluster can be restored, in milliseconds since the Unix
+    /// epoch. It is 0 until this process has written such a state to the object store.
     pub covered_ms: u64,
     pub prune_failures: u64,
     /// The status of each keyspace, starting with the default keyspace.
@@ -62,7 +63,8 @@ pub struct FollowerStatus {
     /// Start time of the last probe (a poll of the server's revision) that the backup has caught up
     /// with.
     pub probed: Mono,
-    /// When the backup last caught up with a probe, in milliseconds since the Unix epoch.
+    /// When the backup of this keyspace was last confirmed to be up to date, in milliseconds since
+    /// the Unix epoch.
     pub confirmed_ms: u64,
     pub problem: Option<String>,
     /// Number of failed attempts to follow the keyspace since its backup was last up to date.
@@ -85,8 +87,9 @@ pub struct SealedSegment {
     pub since: Mono,
     pub revisions: BTreeMap<u64, i64>,
     pub covered_ms: Option<u64>,
-    /// Whether this segment starts with the first full `State` (checkpoint) that refers to a new
-    /// base snapshot. Once the segment is written, older objects may no longer be needed.
+    /// Whether to prune expired objects once this segment is written. True if the previous segment
+    /// recorded a new base snapshot. This segment then starts with a full `State` that refers to
+    /// the snapshot, so restores from here on no longer need the older snapshot.
     pub allows_pruning: bool,
 }
 
@@ -191,8 +194,8 @@ impl Journal {
         self.pending.push(record);
     }
 
-    /// Records the creation, change and removal of named keyspaces. `listed` is the list returned
-    /// by the probe that started at `probed`.
+    /// Records the creation, change and removal of named keyspaces. `listed` is the server's
+    /// current list of keyspaces, and `probed` is when the poll that fetched it started.
     pub fn set_catalogue(&mut self, listed: BTreeMap<u64, Settings>, probed: Mono, now: Now) {
         let known = self.state.keyspaces.keys().copied();
         let gone: Vec<u64> =
@@ -201,9 +204,10 @@ impl Journal {
             self.liveness.remove(&id);
             self.record(id, Entry::Removed(()), now);
         }
-        // The list of keyspaces is read together with the default keyspace. If that keyspace's
-        // backup was up to date, a newly listed keyspace has just been created. Otherwise the new
-        // keyspace may have existed for a while without a backup, so record it as stalled.
+        // Decide whether a newly listed keyspace starts as stalled (not up to date). Each poll of
+        // the default keyspace also fetches the list. So if the default keyspace's backup is up to
+        // date, the previous list was recent and the keyspace has only just been created. Otherwise
+        // it may have existed for a while without a backup.
         let default = self.state.keyspaces.get(&DEFAULT);
         let was_covered = default.is_some_and(|default| default.stall.is_none());
         let listed_before = self.liveness.get(&DEFAULT).map_or(probed, |it| it.probed);
@@ -228,9 +232,9 @@ impl Journal {
         }
     }
 
-    /// Confirms that the journal has every write that keyspace `id` acknowledged before the time
-    /// `probed`, and marks the keyspace as covered (up to date). It is not marked if `probed` is
-    /// more than `TOLERANCE` ago.
+    /// Marks keyspace `id` as covered (up to date). The caller guarantees that the journal has
+    /// every write that was acknowledged before the time `probed`. If that time is more than
+    /// `TOLERANCE` ago, the backup is reported as lagging instead.
     pub fn confirm(&mut self, id: u64, probed: Mono, now: Now) {
         let time_ms = self.stamp(now);
         let Some(liveness) = self.liveness.get_mut(&id) else { return };
@@ -268,8 +272,8 @@ impl Journal {
         for liveness in self.liveness.values_mut() {
             liveness.failures += 1;
             (liveness.is_verifying, liveness.is_finished) = (false, false);
-            // Keep the first error message. Each new message adds a `Stalled` record, and the
-            // message differs for every endpoint that is tried.
+            // Keep the first error message. The message differs for every endpoint that is tried,
+            // and each change of message would add a `Stalled` record to the backup.
             if liveness.failures == 1 {
                 liveness.problem = Some(problem.to_string());
             }
@@ -288,12 +292,13 @@ impl Journal {
         }
     }
 
-    /// Marks as stalled every keyspace whose backup has not been confirmed as up to date within
-    /// `TOLERANCE`.
+    /// Marks a keyspace as stalled (not up to date) if the last poll that its backup caught up with
+    /// started more than `TOLERANCE` ago. Checks all keyspaces.
     pub fn expire(&mut self, now: Now) {
         let is_expired = |it: &FollowerStatus| now.mono - it.probed > TOLERANCE;
-        // When the whole cluster is unreachable, stall all keyspaces together, so that their last
-        // states can be restored together.
+        // If the whole cluster is unreachable, mark all keyspaces as stalled as soon as one has
+        // timed out. Their backups then end at about the same time, which a restore accepts as one
+        // complete state.
         let is_unreachable = self.liveness.values().all(|it| it.failures > 0);
         let all = is_unreachable && self.liveness.values().any(is_expired);
         self.stall(|liveness| all || is_expired(liveness), now);
@@ -341,9 +346,9 @@ impl Journal {
         self.record_at(time_ms, id, Entry::Stalled(stall), now);
     }
 
-    /// Returns whether a segment should be written: either records are pending, or the previous
-    /// segment recorded a new base snapshot. In the second case, the next segment starts with a
-    /// full `State` that refers to the snapshot, and older objects cannot be pruned without it.
+    /// Returns whether a segment should be written. That is the case if records are pending. It is
+    /// also the case after a segment that recorded a new base snapshot: pruning needs a further
+    /// segment that starts with a full `State` referring to that snapshot.
     pub fn has_pending(&self) -> bool {
         !self.pending.is_empty() || self.follows_base
     }
@@ -390,18 +395,19 @@ impl Journal {
         }
     }
 
-    /// Builds a heartbeat, which records that nothing has changed between the newest segment and
-    /// `now`. There must be no pending records, and all segments must have been written.
+    /// Builds a heartbeat: a small object that says that nothing has changed between the newest
+    /// segment and `now`. There must be no pending records, and all segments must have been
+    /// written.
     ///
-    /// Returns the object name, the heartbeat, and the newest restorable time. That time is `None`
-    /// unless all keyspaces are up to date.
+    /// Returns the object's name, its contents, and the time to which it makes the whole cluster
+    /// restorable. That time is `None` if the backup of any keyspace is not up to date.
     pub fn heartbeat(&mut self, now: Now) -> Option<(String, Heartbeat, Option<u64>)> {
         if self.since_checkpoint == 0 || !self.is_any_covered() {
             return None;
         }
-        // The next segment still starts where the last segment ended. Its records are later than
-        // this heartbeat, except for a `Stalled` record, which may be backdated by up to
-        // `TOLERANCE`.
+        // A heartbeat does not advance `from_ms`, so the next segment will span the heartbeat's
+        // time too. The two agree, because that segment's records get later timestamps. The
+        // exception is a `Stalled` record, which may be backdated by up to `TOLERANCE`.
         let until_ms = self.stamp(now);
         let heartbeat = Heartbeat { sequence: self.sequence - 1, until_ms };
         let object = Name::Heartbeat { run: self.run }.object_name(&self.history);

@@ -70,8 +70,8 @@ use crate::member::restore::RestoreError;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// A restore to any time that the backup covers contains every write that was acknowledged at least
-/// this long before that time.
+/// How far a backup may lag and still count as up to date. A restore to time T contains every write
+/// that was acknowledged before T minus this duration, provided that the backup covers T.
 pub const TOLERANCE: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]

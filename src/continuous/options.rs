@@ -10,7 +10,7 @@ use std::time::Duration;
 pub struct Options {
     /// Maximum time that a change is buffered before it is written.
     pub lag: Duration,
-    /// Age of a keyspace's base snapshot at which a new snapshot is taken.
+    /// Interval between the base snapshots (full copies) of a keyspace.
     pub snapshot_every: Duration,
     /// Retention period: how far back states remain restorable.
     pub keep: Duration,

@@ -18,9 +18,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Highest group ID that `original_groups` tries. It derives a keyspace ID from each group ID in
-/// turn, and compares that with the IDs in the backup. Group IDs are assigned in creation order. A
-/// keyspace without a match gets a group ID above this limit.
+/// Highest group ID that `original_groups` tries when it searches for the group ID behind a
+/// keyspace ID. Group IDs are assigned in creation order, so the search counts upwards. A keyspace
+/// that is not found gets a new group ID above this limit.
 const GROUP_SEARCH_MAX: u64 = 1 << 22;
 
 /// The downloaded input of a restore. Dropping it removes the scratch files.
@@ -41,7 +41,8 @@ pub(super) struct Part {
     pub group: GroupId,
     /// The keyspace's group ID in the original cluster, which it keeps in the restored cluster.
     pub restored_group: GroupId,
-    /// Where the keyspace's changes after the base snapshot are in the `Spool` scratch file.
+    /// The byte ranges of the scratch file (`Spool`) that hold this keyspace's changes since its
+    /// base snapshot.
     pub extents: Vec<Extent>,
     pub target: KeyspaceMeta,
 }
@@ -142,8 +143,8 @@ impl Prepared {
     }
 
     fn groups(&self) -> impl Iterator<Item = (GroupId, &Part)> {
-        // The first keyspace is restored as the default keyspace, even if it is a named keyspace
-        // that was selected alone.
+        // `parts[0]` becomes the default keyspace of the restored cluster. If the user selected a
+        // single named keyspace, `parts[0]` is that keyspace.
         let named = self.parts[1..].iter().map(|part| (part.restored_group, part));
         named.chain([(GroupId::ROOT, &self.parts[0])]).collect::<BTreeMap<_, _>>().into_iter()
     }

@@ -13,9 +13,11 @@ use bytes::Bytes;
 /// Number of failed deletes after which a pruning pass gives up.
 const FAILURES_MAX: usize = 8;
 
-/// Deletes the expired objects of the history `current`, and earlier histories that have expired.
-/// Segments with sequence number `pinned` or higher are kept, because a base snapshot that is still
-/// being uploaded needs them.
+/// Deletes the expired objects of the history named `current`. Also deletes earlier histories that
+/// have expired completely. `horizon_ms` is the start of the retention period.
+///
+/// Segments with a sequence number of `pinned` or higher are kept, because a base snapshot that is
+/// still being uploaded will need them.
 pub async fn prune(
     location: &Location,
     current: &str,
@@ -39,8 +41,8 @@ pub async fn prune(
         location.put(&name(horizon_ms), Bytes::new()).await?;
         expired.extend(stored_horizons.into_iter().map(name));
     }
-    // Prune earlier histories only when the current history covers all keyspaces. Until then, an
-    // earlier history may hold the only complete state.
+    // Delete earlier histories (backups of previous clusters) only once the current history is up
+    // to date for all keyspaces. Until then, an earlier one may hold the only complete backup.
     if latest.is_covered(None) {
         let first_segment = history.runs.iter().map(|run| run.segment(0).from_ms).min();
         let began_ms = first_segment.unwrap_or(0).min(history.start_secs() * 1000 + 999);
@@ -49,8 +51,8 @@ pub async fn prune(
                 continue;
             }
             other.read_heartbeats(location).await?;
-            // Delete only a history that preceded the current history. One that was written at the
-            // same time belongs to another backup process.
+            // Delete `other` only if it came before the current history. If the two were written at
+            // the same time, `other` belongs to another backup process that shares this location.
             let is_predecessor = match other.cluster_id() == history.cluster_id() {
                 true => other.start_secs() < history.start_secs(),
                 false => other.start_secs() <= history.start_secs() && other.until_ms() <= began_ms,
@@ -92,10 +94,10 @@ async fn expired_objects(
     horizon_ms: u64,
     pinned: u64,
 ) -> Result<Vec<String>, Error> {
-    // Collect the oldest states that must stay restorable. A run is the sequence of segments that
-    // one backup process wrote. Take the first unexpired state of the two oldest unexpired runs,
-    // and of every run that began before the retention period. All other runs continue from one of
-    // these states.
+    // Collect the oldest states that must stay restorable. Each run (the segments of one backup
+    // process) has a first unexpired state. Take that state from the two oldest unexpired runs, and
+    // from every run that began before the retention period. The remaining runs continue from one
+    // of the collected states, so they need no older objects.
     let mut oldest: Vec<(u64, State)> = Vec::new();
     let mut retained: Vec<_> =
         history.runs.iter().filter_map(|run| Some((run, run.start?))).collect();
@@ -125,9 +127,8 @@ async fn expired_objects(
 
     let keyspaces = oldest.iter().flat_map(|(_, state)| &state.keyspaces);
     let mut needed: Vec<_> = keyspaces.filter_map(|(_, it)| it.needed_segments()).collect();
-    // If a base snapshot is kept but no state in `oldest` uses it, the snapshot is newer than those
-    // states. Restoring from it needs every segment since its upload started, so keep those
-    // segments.
+    // Some kept base snapshots are newer than all states in `oldest`, so `needed` does not cover
+    // them yet. Restoring from such a snapshot needs every segment since its upload started.
     for &(keyspace, base) in history.bases.keys().filter(|(id, base)| is_base_needed(*id, *base)) {
         let is_recorded = |(_, state): &(u64, State)| {
             state.keyspaces.get(&keyspace).is_some_and(|state| state.base == Some(base))

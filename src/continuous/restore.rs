@@ -56,7 +56,8 @@ pub(super) async fn choose_history(
             .to_string(),
     };
     for history in &mut all {
-        // Ignore errors: the heartbeats affect only the end time in the message.
+        // Heartbeats only refine the end time that the message shows, so ignore a failure to read
+        // them.
         let _ = history.read_heartbeats(location).await;
         let (from, until) =
             (format_time(history.start_secs() * 1000), format_time(history.until_ms()));
@@ -159,8 +160,8 @@ async fn at_time(
     if let Some((time_ms, run)) = spans.map(|span| (span.until_ms.min(until_ms), span.run)).max() {
         return history.at_time(location, &history.runs[run], time_ms).await.map(Some);
     }
-    // The backup cannot restore all keyspaces to this time, but it may be able to restore some.
-    // `download` reports the others.
+    // No time in the requested range has an up-to-date backup of every keyspace. Fall back to a
+    // state in which at least one keyspace is up to date. `download` reports the outdated ones.
     for run in history.runs.iter().rev().filter(|run| overlaps(run)) {
         let point = history.at_time(location, run, until_ms.min(run.until_ms)).await?;
         let has_keyspace =
@@ -262,8 +263,9 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             continue;
         }
         let needs_consent = match selection.target {
-            // If the whole cluster was lost, the backups of all keyspaces end at about the same
-            // time. Restoring that last state counts as a complete restore.
+            // No keyspace is up to date, and this one's backup ended at about the same time as the
+            // last. That is what losing the whole cluster looks like, so do not report it as
+            // outdated.
             Target::Latest
                 if !is_any_covered && newest_ms - stall.since_ms <= 2 * millis(TOLERANCE) =>
             {
@@ -274,9 +276,9 @@ fn coverage_problems(point: &Point, selection: &Selection) -> Vec<(String, bool)
             {
                 continue;
             }
-            // A revision was requested in `subject`, and the other keyspaces are restored to the
-            // time of that revision. If the backup of `subject` was lagging, that time is unknown,
-            // so an outdated keyspace is not an error.
+            // The user asked for a revision of one keyspace (`subject`), and the others are
+            // restored to the time of that revision. If the backup of `subject` was lagging then,
+            // that time is unknown. In that case an outdated keyspace only causes a warning.
             Target::Revision(_) => subject.is_some_and(KeyspaceState::is_covered),
             Target::Latest | Target::Time { .. } => true,
         };
@@ -387,8 +389,8 @@ async fn download(
         };
         let mut batches = BTreeMap::<usize, Vec<Change>>::new();
         for record in segment.records {
-            // Concurrent backup processes record the same revisions, so accept only the next
-            // revision of each keyspace.
+            // If two backup processes ran concurrently, a revision may be recorded twice. Skip
+            // duplicates by accepting only each keyspace's next revision.
             if let Some(Entry::Change(change)) = record.entry
                 && let Some((part, reached)) = wanted.get_mut(&(record.keyspace, change.chain))
                 && change.revision == *reached + 1

@@ -38,7 +38,7 @@ const ATTEMPTS: u32 = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Keyspaces whose newest state is not in the backup, each with the reason.
+    /// The keyspaces whose backup was not up to date when the process stopped, as (name, reason).
     pub unfollowed: Vec<(String, String)>,
 }
 
@@ -89,13 +89,16 @@ pub async fn run(
 }
 
 impl Shared {
-    /// Resolves when the process should write its last segment and exit.
+    /// Waits until the backup process should write its last segment and exit. That is after `stop`
+    /// resolves and a short time to catch up, or, with `Options::once`, when the backup has caught
+    /// up.
     async fn finish(&self, stop: impl Future<Output = ()>) {
         let caught_up = |attempts: u32| async move {
             let is_done = |inner: &mut Inner, _| {
                 let Some(journal) = &inner.journal else { return false };
-                // Wait for the default keyspace however often it fails. Its failures are connection
-                // failures, which `keep_connected` handles.
+                // Give up on a named keyspace after `attempts` failures, but never on the default
+                // keyspace. A failure there counts as a lost connection, and `keep_connected`
+                // decides when to give up on that.
                 journal.liveness.get(&DEFAULT).is_some_and(|default| default.is_finished)
                     && journal.liveness.values().all(|it| it.is_finished || it.failures >= attempts)
             };
@@ -135,8 +138,9 @@ impl Shared {
             if journal.is_any_covered() && !journal.has_pending() {
                 inner.outbox.push_back(Arc::new(journal.seal(now)));
             }
-            // Seal twice. If the first segment records a new base snapshot, a second segment must
-            // follow, starting with a full `State` that refers to the snapshot.
+            // Queue up to two segments. The first takes the pending records. If those include a new
+            // base snapshot, the second starts with a full `State` that refers to the snapshot,
+            // which pruning needs.
             inner.seal_pending(now);
             inner.seal_pending(now);
             outcome
@@ -170,9 +174,9 @@ impl Shared {
                 Stop::Diverged(why) => {
                     self.log(&format!("the cluster was re-created or restored: {why}"));
                     self.with(|inner, now| {
-                        // If the keyspaces were still being checked for divergence, the pending
-                        // records come from the re-created cluster. They must not be written to the
-                        // old cluster's history.
+                        // Queue the pending records for writing only if this connection had already
+                        // passed its comparison with the backup. Otherwise they come from the
+                        // re-created cluster, and must not be added to the old cluster's backup.
                         if inner.verifying_until.take().is_none() {
                             inner.seal_pending(now);
                         }

@@ -1,4 +1,5 @@
-//! The state that the loops and the followers of a backup process share.
+//! The state that all tasks of a backup process share: the followers (one per keyspace), and the
+//! loops that connect, write and prune.
 
 use super::connection::Connector;
 use super::journal::{Journal, Now, SealedSegment};
@@ -21,13 +22,14 @@ pub(super) struct Shared {
     pub clock: Arc<dyn Clock>,
     pub entropy: Arc<dyn Entropy>,
     pub options: Options,
-    /// A random value per process, which makes each process take a new base snapshot of etcd 3.4.
-    /// That release does not expose password changes (see `UsersPoller`).
+    /// A random value that differs for each backup process. It makes a new process take a base
+    /// snapshot of an etcd 3.4 cluster that has users, because a password may have changed
+    /// undetected (see `UsersPoller`).
     pub salt: u64,
     /// IDs of the keyspaces for which this process has taken a base snapshot.
     pub snapshotted: Mutex<BTreeSet<u64>>,
-    /// Limits concurrent hash requests and continuity checks. `upload_permits` limits concurrent
-    /// snapshots.
+    /// Limits how many keyspaces may run HashKV, or compare their revisions with the backup, at the
+    /// same time. The field `upload_permits` below does the same for taking snapshots.
     pub hash_permits: Semaphore,
     pub upload_permits: Semaphore,
     pub finishing: Notify,
@@ -47,8 +49,9 @@ pub(super) struct Inner {
     pub is_finishing: bool,
     /// The last connection error, or `None` while connected.
     pub disconnected: Option<String>,
-    /// Deadline for checking that the keyspaces have not diverged from the backup. Until the checks
-    /// finish, the pending records are held back, because they may belong to a different history.
+    /// Set after connecting, while the keyspaces are compared with the backup. The value is the
+    /// deadline for that comparison. Meanwhile no new records are written, because they may turn
+    /// out to come from a re-created cluster.
     pub verifying_until: Option<Mono>,
     pub written_revisions: BTreeMap<u64, i64>,
     pub covered_ms: u64,

@@ -46,30 +46,32 @@ pub enum Protocol {
     /// etcd's API, used for etcd and for Quorate servers that lack `Keyspaces.Probe` and
     /// `Keyspaces.Follow`.
     Etcd,
-    /// Snapshots only, used for a suspended keyspace on a Quorate server that lacks
-    /// `Keyspaces.Probe`. Such a keyspace can be exported but not read, and it cannot change.
+    /// Takes snapshots only. This is for a suspended keyspace on a Quorate server that lacks
+    /// `Keyspaces.Probe`. Such a keyspace refuses reads but can be exported. It cannot change, so
+    /// one snapshot is a complete backup.
     Frozen,
 }
 
 pub struct Source {
     pub protocol: Protocol,
-    /// Client of the default keyspace.
+    /// A client that is connected to the default keyspace, for the `Keyspaces` and snapshot RPCs.
     admin: Arc<Client>,
-    /// Client for calls of etcd's API. With `Protocol::Etcd`, it addresses the followed keyspace.
+    /// The client for watches and other reads. With `Protocol::Etcd` it is connected to the
+    /// keyspace being backed up. Otherwise it is the same client as `admin`.
     pub client: Arc<Client>,
     pub timeout: Duration,
     id: u64,
     name: String,
 }
 
-/// The state that the caller of `Source::probe` already has, so that the probe can omit unchanged
-/// data.
+/// The argument of `Source::probe`: what the backup already knows about the keyspace. It lets the
+/// server omit data that has not changed.
 #[derive(Clone, Debug, Default)]
 pub struct Known {
     /// Whether to read leases and users as well.
     pub details: bool,
-    /// If nonzero, the server may skip the read barrier when it has applied nothing after this Raft
-    /// index.
+    /// The keyspace's applied Raft index at an earlier poll, or 0 to force a read barrier. If the
+    /// index is still the same, the server may reply "unchanged" without a read barrier.
     pub applied_index: u64,
     pub compact_revision: i64,
     pub users_version: u64,
@@ -80,18 +82,20 @@ pub struct Known {
 #[derive(Debug, Default)]
 pub struct Probe {
     pub cluster_id: u64,
-    /// A revision at least as new as any write acknowledged before the probe started, or 0 if
-    /// nothing was applied after `Known::applied_index`.
+    /// The keyspace's revision, which includes every write that was acknowledged before the
+    /// request. It is 0 if the server replied that nothing has changed since
+    /// `Known::applied_index`.
     pub revision: i64,
     pub applied_index: u64,
     /// Whether the server's compact revision differs from `Known::compact_revision`.
     pub is_compacted: bool,
     pub members: Vec<u64>,
-    /// Whether the server compared its leases and users with the caller's (`Known`). If so, `None`
-    /// in `users` or `leases` means that they are unchanged.
+    /// Whether the server compared its leases and users with those that the backup already has. If
+    /// so, `None` in the field `users` or `leases` means "unchanged". If not, it means "unknown".
     pub has_details: bool,
-    /// The server's users, or `None` unless they may differ from the caller's (`Known`). The same
-    /// holds for `leases`, which has a digest of all leases and the TTL of each.
+    /// The server's users, if they may differ from those that the backup already has. Likewise, the
+    /// field `leases` below is set only if the leases may differ. It holds (digest of all leases,
+    /// TTL by lease ID).
     pub users: Option<Users>,
     pub leases: Option<(u64, BTreeMap<i64, i64>)>,
 }
@@ -201,8 +205,9 @@ impl Source {
     async fn probe_etcd(&self, known: &Known) -> Result<Probe, Status> {
         let mut probe = Probe::default();
         if known.details {
-            // A member answers `LeaseLeases` from its local state, which may be stale. This
-            // linearizable read, which detects a compaction, also makes the member catch up first.
+            // The leases are listed below with `LeaseLeases`, which a member answers from possibly
+            // stale local state. So do a linearizable read first, which makes the member catch up.
+            // The read is at the last known compact revision, so it also detects a new compaction.
             match self.range(ALL_KEYS, known.compact_revision.max(1)).await {
                 Err(status) if is_compacted(&status) => probe.is_compacted = true,
                 response => drop(response?),
@@ -254,8 +259,9 @@ impl Source {
     /// Returns the HashKV at `revision` and the compact revision that the hash depends on, or
     /// `None` if the server cannot compute the hash.
     pub async fn hash(&self, revision: i64) -> Result<Option<(u32, i64)>, Status> {
-        // If `revision` is the compact revision, the server refuses to hash it. Then retry with 0
-        // (the newest revision), and accept the result only if `revision` is the newest.
+        // The server refuses an explicit request to hash its compact revision. If that is also its
+        // newest revision, a request for revision 0 (meaning "newest") gives the same hash. So try
+        // that second, and check that it hashed `revision`.
         for hash_at in [revision, 0] {
             let response = match self.protocol {
                 Protocol::Native => {
@@ -293,8 +299,8 @@ impl Source {
         Ok(None)
     }
 
-    /// Returns whether all revisions before `revision` have been compacted. Always false unless the
-    /// protocol is `Protocol::Etcd`.
+    /// Returns whether the server's compact revision has reached `revision`, by trying to read the
+    /// revision before it. Only `Protocol::Etcd` needs this check, so other protocols return false.
     pub async fn is_compact_revision(&self, revision: i64) -> Result<bool, Status> {
         if self.protocol != Protocol::Etcd || revision <= 1 {
             return Ok(false);
@@ -323,8 +329,8 @@ impl Source {
         }))
     }
 
-    /// Downloads a snapshot of this source's keyspace to `scratch`. Inside the file, it is stored
-    /// as the default keyspace.
+    /// Downloads a snapshot of the keyspace being backed up to the file `scratch`. Even a named
+    /// keyspace is stored in that file as the default keyspace.
     pub async fn snapshot(&self, scratch: &ScratchFile) -> Result<(), Status> {
         let request = pb::KeyspaceExportRequest { name: self.name.clone() };
         let mut chunks = match rpc!(self.admin, SCAN_TIMEOUT, KeyspacesClient.export(request)).await
@@ -442,17 +448,19 @@ fn canonical(event: Event) -> Event {
     Event { r#type: event.r#type, kv, prev_kv: None }
 }
 
-/// Detects changes to users and roles by polling etcd's API, which cannot watch them.
+/// Detects changes to users and roles by polling, because etcd's API cannot watch them.
 ///
-/// etcd passes every auth RPC through its Raft log, even a read-only RPC. The poller therefore
-/// calls these RPCs only when the Raft log has grown by more than the poller's own entries.
+/// Every auth RPC adds an entry to etcd's Raft log, even a read-only one. To keep an idle cluster
+/// idle, the poller calls these RPCs only if something other than its own calls has added Raft
+/// entries since the last poll.
 pub struct UsersPoller {
-    /// The Raft index at which `version` is known to be current.
+    /// The server's Raft index after the last poll. While the index stays the same, users and roles
+    /// cannot have changed. `None` forces the next poll to read them.
     index: Option<u64>,
     pub version: u64,
-    /// A random value per process that is mixed into `version` for etcd 3.4, so that each backup
-    /// process takes a new base snapshot. That release does not expose password changes, so only a
-    /// snapshot captures them.
+    /// A random value that differs for each backup process. etcd 3.4 does not expose password
+    /// changes, so only a snapshot captures them. If such a cluster has users, this value is mixed
+    /// into `version`, which makes each new process take a base snapshot.
     salt: u64,
 }
 
@@ -480,8 +488,8 @@ impl UsersPoller {
         Ok(entries)
     }
 
-    /// Fallback for etcd 3.4, which has no AuthStatus. Returns a checksum of all auth state that
-    /// the API exposes, and the number of Raft entries that the reads added.
+    /// Detects auth changes on etcd 3.4, which lacks the AuthStatus RPC. Reads all users and roles,
+    /// and returns their checksum and the number of Raft entries that these reads added.
     async fn digest(&self, source: &Source) -> Result<(u64, u64), Status> {
         use prost::Message as _;
         let (client, timeout) = (&source.client, source.timeout);

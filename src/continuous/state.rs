@@ -40,8 +40,8 @@ impl State {
         self.keyspaces.get(&DEFAULT).is_some_and(|keyspace| keyspace.base.is_some())
     }
 
-    /// Returns whether the backup is up to date in this state: for the keyspace named `only`, or
-    /// for all keyspaces if `only` is `None`.
+    /// Returns whether the backup was up to date when it was in this state. Checks the keyspace
+    /// named `only`, or all keyspaces if `only` is `None`.
     pub fn is_covered(&self, only: Option<&str>) -> bool {
         match only {
             Some(name) => self.find(name).is_some_and(|(_, keyspace)| keyspace.is_covered()),
@@ -53,9 +53,9 @@ impl State {
 impl KeyspaceState {
     fn apply(&mut self, entry: &Entry, sequence: u64) {
         match entry {
-            // Apply a change only if it continues the current base snapshot (has the same chain
-            // ID). Changes with another chain ID were recorded while their own base snapshot was
-            // still uploading. They take effect through that snapshot's `Entry::Base`.
+            // Apply a change only if it follows the current base snapshot without a gap, which
+            // equal chain IDs show. Other changes were recorded after a gap, while a new snapshot
+            // was still uploading. The `Entry::Base` of that snapshot accounts for them.
             Entry::Change(change) if self.chain() == Some(change.chain) => {
                 self.revision = change.revision;
                 self.digest = self.digest.wrapping_add(change.digest());

@@ -8,8 +8,8 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Maximum size of a decompressed segment. It is many times the amount that a backup process
-/// buffers.
+/// Maximum size of a segment after decompression. Valid segments are far smaller, because a backup
+/// process buffers much less than this.
 const DECOMPRESSED_BYTES_MAX: usize = 512 << 20;
 
 /// Receives an object's bytes in order.

@@ -41,8 +41,8 @@ pub struct RestorableRange {
     /// snapshot's revision if earlier states have expired.
     pub first_revision: i64,
     pub from_ms: u64,
-    /// The newest revision that can be restored from the base snapshot, or `None` while no later
-    /// snapshot ends the range.
+    /// The newest revision that is restored from this base snapshot, or `None` if no later snapshot
+    /// has replaced this one.
     pub last_revision: Option<i64>,
 }
 
@@ -53,11 +53,11 @@ pub struct Point {
 }
 
 impl History {
-    /// Computes which times can be restored, for the keyspace named `only` or else for all
-    /// keyspaces. `wanted` selects the runs to consider (one run per backup process).
+    /// Computes the times to which the keyspace named `only` can be restored, or all keyspaces if
+    /// `only` is `None`. `wanted` selects the runs to consider (one run per backup process).
     ///
-    /// For each run, this reads only a first full `State` and the segments that change what can be
-    /// restored (`Entry::is_transition`).
+    /// This reads only some segments of each run: the first with a full `State`, and those that
+    /// change what can be restored (`Entry::is_transition`).
     pub async fn timeline(
         &self,
         location: &Location,
@@ -132,9 +132,11 @@ impl History {
         Ok(Point { time_ms, state })
     }
 
-    /// Returns the last point at which keyspace `name` could be restored, to `revision` if that is
-    /// given. Among several points at `revision`, it prefers one at which the backup was up to date
-    /// (`State::is_covered(only)`).
+    /// Returns the last point in the backup at which keyspace `name` can be restored. If `revision`
+    /// is given, the keyspace must be at that revision.
+    ///
+    /// A keyspace can stay at one revision for a long time. In that case this prefers a point at
+    /// which the backup was up to date: for the keyspace `only`, or for all if `only` is `None`.
     pub async fn last_point(
         &self,
         location: &Location,
@@ -158,8 +160,8 @@ impl History {
                 }
                 let search = Search { run: run_index, name, revision, only };
                 let (found, last_id) = self.search(location, &search, range, checkpoint).await?;
-                // If the name was reused, a revision refers to the newest keyspace with that name,
-                // not to a deleted predecessor.
+                // A deleted keyspace may have had the same name. The search goes back in time, so
+                // keep the first ID found, and match only that newest keyspace.
                 keyspace_id = keyspace_id.or(last_id);
                 if let Some(found) = found.filter(|found| Some(found.keyspace) == keyspace_id)
                     && (found.is_covered || best.is_none())
@@ -190,9 +192,9 @@ impl History {
         Ok(Some(Point { time_ms: found.time_ms, state }))
     }
 
-    /// Searches the segments in `range`, given the `state` before the first of them. Returns the
-    /// best match for `search`, and the ID of the last keyspace named `search.name` in those
-    /// segments.
+    /// Searches the segments with indexes in `range`. `state` is the backup's state before the
+    /// first of them. Returns the best match, and the ID of the newest keyspace in those segments
+    /// that has the name being searched for.
     async fn search(
         &self,
         location: &Location,
@@ -205,9 +207,9 @@ impl History {
             let name = run.segment(at);
             let segment = self.read(location, name).await?;
             let end_ms = if at == run.last() { run.until_ms } else { name.until_ms };
-            // When the backup of a keyspace starts from a new base snapshot, the state jumps to the
-            // newest recorded revision, which may be past the snapshot's. The revisions between the
-            // two can be restored too. `begins_chain` names the keyspace that just jumped.
+            // The ID of a keyspace whose backup has just started, or restarted after a gap, from a
+            // new base snapshot. Its `revision` then jumps to the newest change recorded during the
+            // upload. Every revision from the snapshot's up to that one can be restored too.
             let mut begins_chain = None;
             for records in 0..=segment.records.len() {
                 let next = segment.records.get(records);
@@ -272,8 +274,8 @@ struct TimelineBuilder<'a> {
     timeline: &'a mut Timeline,
     run: usize,
     only: Option<&'a str>,
-    /// Start time of the restorable period in progress, or `None` while the backup is not up to
-    /// date.
+    /// Start time of the restorable period that has not ended yet. `None` if the backup was not up
+    /// to date in the last state passed to `step`.
     open: Option<u64>,
     stalls: BTreeMap<u64, Outage>,
 }
@@ -295,8 +297,8 @@ impl TimelineBuilder<'_> {
             };
             self.timeline.bases.entry(base).or_insert(reach);
         }
-        // Report a keyspace's outage only while the default keyspace's backup is up to date.
-        // Otherwise the whole cluster was unreachable.
+        // An outage concerns a single keyspace. If the default keyspace's backup is not up to date
+        // either, the whole cluster was unreachable, so record no outage.
         let is_connected = state.keyspaces.get(&DEFAULT).is_some_and(|it| it.is_covered());
         let stall = |id: &u64| state.keyspaces.get(id)?.stall.as_ref().filter(|_| is_connected);
         let ended = self.stalls.extract_if(.., |id, _| stall(id).is_none());

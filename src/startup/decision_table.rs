@@ -1,14 +1,14 @@
-//! The decision table: a pure function from the files on disk to the action that a start takes.
-//! docs/startup.md lists the same rows.
+//! The decision table: a pure function that decides from the files on disk whether to serve,
+//! bootstrap, convert etcd's files or refuse to start. docs/startup.md lists the same cases.
 //!
-//! `quorate_engine::boot` checks later, also before anything is written, that the contents of the
-//! store and its WAL are consistent.
+//! This module does not check that the contents of the store and its WAL are consistent.
+//! `quorate_engine::boot` does that later, but still before anything is written.
 
 use super::inspect::{Defaults, EtcdMember, Found, Occupant, QuorateWal, StoreFile, WalDir};
 use quorate_storage::btree;
 use std::path::Path;
 
-/// What a start does with the files.
+/// What the server does at startup, given the files in its data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Action {
@@ -98,7 +98,8 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
         (StoreFile::Etcd, Some(etcd)) => with_etcd(found, etcd).map(|()| Action::TakeOver),
         (StoreFile::Etcd, None) => unreachable!("etcd's files are inspected with its database"),
         (StoreFile::Absent | StoreFile::Restoring, Some(etcd)) => {
-            // The interrupted takeover may have created a WAL already.
+            // A conversion of etcd's files was interrupted. It may have created its own Quorate WAL
+            // already, which is allowed. Any other Quorate WAL is refused.
             if !matches!(found.wal.quorate, QuorateWal::Own { .. }) {
                 check_no_quorate_wal(found)?;
             }

@@ -1,9 +1,9 @@
 //! `--force-new-cluster`: turns one member's data into a single-member cluster after the other
 //! members are permanently lost.
 //!
-//! The flag is easily left in a unit file, and it is dangerous: if the removed members still had a
-//! quorum, they would continue as the same cluster. It therefore has no effect if this member is
-//! already the only one, or if any other member responds. The member then starts normally.
+//! The flag is easily left in a unit file by mistake. If the other members still had a quorum, that
+//! would leave two clusters with the same ID. So the flag is ignored if any other member responds,
+//! and the member starts normally. It is also ignored if this member is already the only one.
 
 use super::StartError;
 use crate::kv::BootConfig;

@@ -1,11 +1,12 @@
-//! Checks the flags against the identity in an existing data directory.
+//! Checks the command-line flags against the member and cluster recorded in an existing data
+//! directory.
 //!
 //! As in etcd, the data directory takes precedence, and flags that differ cause a single warning.
 //! Differences are normal: containers are recreated, members move or are renamed, and unit files
 //! keep their original `--initial-cluster`.
 //!
-//! Only clear mix-ups are refused: a directory that belongs to another member of the cluster, or
-//! to a different cluster than the members in the flags.
+//! The start is refused in only two cases: the directory belongs to another member of the cluster,
+//! or the peers named in the flags belong to a different cluster than the directory.
 
 use super::options::{ClusterOptions, InitialClusterState, joined};
 use super::resolver::Names;
@@ -17,8 +18,8 @@ use quorate_engine::io::Io;
 use quorate_engine::transport::roster;
 use quorate_engine::types::url::Url;
 
-/// Compares the options with the member in the data directory. `root` has that member's view of the
-/// membership.
+/// Checks the options against the data directory, which belongs to member `node` of `cluster`.
+/// `root` is the cluster state stored there, including the membership.
 pub(super) async fn check(
     io: &Io,
     options: &Options,
@@ -59,8 +60,8 @@ pub(super) async fn check(
             config.name, member.name
         ));
     }
-    // With discovery, `initial_cluster` is complete only at the first start, so the cluster ID
-    // cannot be derived from it.
+    // Compare cluster IDs only if the flags determine one. With discovery they do not, because
+    // `initial_cluster` lists all members only at the first start.
     let has_initial_cluster = config.state == InitialClusterState::New && !config.uses_discovery;
     if has_initial_cluster && config.cluster_id() != cluster {
         differences.push("--initial-cluster or --initial-cluster-token".to_string());
@@ -104,12 +105,14 @@ fn flags_match_cluster(
     let is_initial = |member: &Member| {
         membership::member_id(&member.peer_urls, &config.token, None) == member.id
     };
-    // The membership is empty if the member stopped before it finished joining.
+    // The stored membership is empty if the member stopped before it finished joining. There is
+    // then nothing to compare, so accept the flags.
     root.members.is_empty() || config.members().iter().any(known) || member.is_some_and(is_initial)
 }
 
-/// Asks the other members in the flags until one responds. Returns its URL and cluster ID if that
-/// cluster is not `found`.
+/// Checks whether the peers in `--initial-cluster` belong to a cluster other than `found`, the one
+/// in the data directory. The first peer that responds decides. If its cluster differs, returns its
+/// URL and cluster ID.
 async fn another_cluster(
     io: &Io,
     config: &ClusterOptions,
@@ -119,7 +122,7 @@ async fn another_cluster(
         match roster::ask(io, &url.address()).await {
             Ok(roster) if roster.cluster == found => return None,
             Ok(roster) => return Some((url.clone(), roster.cluster)),
-            // An unreachable member proves nothing.
+            // This peer is unreachable, so ask the next one.
             Err(_) => {}
         }
     }

@@ -49,7 +49,7 @@ pub(super) struct Found {
 /// What `member/snap` holds.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum StoreFile {
-    /// Nothing, or the store of an incomplete bootstrap.
+    /// There is no store file, or only one from a bootstrap that did not complete.
     Absent,
     /// There is no store, but there are etcd's snapshot files.
     EtcdSnapshotsOnly,
@@ -76,12 +76,12 @@ pub(super) struct WalDir {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum QuorateWal {
     Absent,
-    /// The WAL belongs to this data directory's store. `is_ahead` is true if this WAL has more
-    /// batches than the WAL in the directory that the flags name.
+    /// The WAL belongs to this data directory's store. `is_ahead` is true for a second copy of the
+    /// WAL that is newer (has more batches) than the copy in the configured WAL directory.
     Own {
         is_ahead: bool,
     },
-    /// The WAL is left over from an incomplete bootstrap of this data directory.
+    /// The WAL was created by a bootstrap of this data directory that did not complete.
     Leftover,
     /// The WAL belongs to a store that is not in this data directory.
     Foreign {
@@ -132,7 +132,8 @@ pub(super) fn inspect(
     found.last_wal_dir = boot::last_wal_dir(&**disk, data_dir)?;
     let places = [Some(&default_wal), found.last_wal_dir.as_ref()];
     for path in places.into_iter().flatten().filter(|path| !is_same_path(path, wal_path)) {
-        // A directory that the flags no longer name may be missing or unreadable.
+        // Ignore errors. This is not the configured WAL directory, so it may be missing or
+        // unreadable.
         let Ok(mut other) = wal_in(disk, data_dir, path, identity) else { continue };
         if let (QuorateWal::Own { .. }, QuorateWal::Own { is_ahead }) =
             (&found.wal.quorate, &mut other.quorate)
@@ -266,7 +267,8 @@ fn etcd_member(
     })
 }
 
-/// The two directories that a start without `--data-dir` considers.
+/// The two candidates for the data directory when `--data-dir` is not set: Quorate's default
+/// directory, and etcd's default directory as the fallback.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Defaults<'a> {
     pub default: &'a Path,
@@ -280,8 +282,8 @@ pub(super) enum Occupant {
     Nobody,
     /// A directory that an etcd server has run on, such as one left behind by a migration.
     UsedByEtcd,
-    /// The directory holds data that the operator may intend to start, such as a Quorate member or
-    /// a freshly restored snapshot.
+    /// The directory holds data that the operator may want to start a member from, such as a
+    /// Quorate member's files or a freshly restored snapshot.
     Member,
 }
 
@@ -310,7 +312,8 @@ pub(super) fn defaults<'a>(
         Ok(false) => Occupant::Nobody,
         Ok(true) if is_used_by_etcd() => Occupant::UsedByEtcd,
         Ok(true) => Occupant::Member,
-        // etcd's directory may be unreadable because another user owns it.
+        // The fallback (etcd's default directory) may be unreadable because another user owns it.
+        // That is no error if Quorate's own default directory holds a member.
         Err(_) if is_default_occupied => Occupant::UsedByEtcd,
         Err(error) => return Err(error),
     };
@@ -324,7 +327,8 @@ pub(super) fn open_etcd(
     wal_dir: Option<&Path>,
 ) -> Result<EtcdDirectory, RestoreError> {
     match wal_dir {
-        // If `--wal-dir` names the default location, the WAL has moved with the `member` directory.
+        // Use `--wal-dir` only if it holds WAL files. It may point inside `member/`, and then the
+        // WAL has moved, because a takeover renames that directory.
         Some(wal_dir) if !EtcdDirectory::wal_files(&**disk, wal_dir)?.is_empty() => {
             EtcdDirectory::open_with_wal(disk, member_dir, wal_dir)
         }

@@ -26,7 +26,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(300);
 pub(super) struct Assignment {
     pub cluster: ClusterId,
     pub node: NodeId,
-    /// The fingerprint of the cluster's initial state, if the responding member knows it.
+    /// A hash that identifies the state from which the cluster's Raft logs start. `None` if the
+    /// member that responded does not know it.
     pub fingerprint: Option<Fingerprint>,
 }
 
@@ -126,8 +127,8 @@ fn assign(
             entry.name != me.name && !roster.members.iter().any(|member| is(member, entry))
         })
     {
-        // The cluster has every member in `--initial-cluster` except this one. The usual cause is
-        // that the operator did not run `member add`.
+        // The member being started is the only entry of `--initial-cluster` that the cluster lacks.
+        // The usual cause is that the operator did not run `member add`.
         let count = match roster.members.len() == config.initial_cluster.len() {
             true => "unmatched member while checking PeerURLs",
             false => "member count is unequal",

@@ -1,13 +1,15 @@
 //! Starts a member from its options and the files on disk. The result is a running member, or an
 //! error that gives the cause and the remedy.
 //!
-//! ```text
-//! inspect   read what is in the data directory and the WAL directory
-//! table     decide: serve, bootstrap, take over etcd's files, or refuse
-//! identity  existing member: do the options describe it?    join: new member of a running cluster
-//! takeover  convert etcd's files                            force: --force-new-cluster
-//! member::start::open
-//! ```
+//! A start runs `inspect` and `decision_table`, then the other steps that apply, and finally
+//! `member::start::open`:
+//!
+//! - `inspect` reads what is in the data directory and the WAL directory.
+//! - `decision_table` decides whether to serve, bootstrap, take over etcd's files, or refuse.
+//! - `takeover` converts etcd's files.
+//! - `identity` checks that the options describe the existing member.
+//! - `join` gets a new member's IDs from a running cluster.
+//! - `force_new_cluster` implements `--force-new-cluster`.
 //!
 //! A start never removes data, and a refused start writes nothing. All I/O goes through `Io`, so
 //! the server and the simulator run the same code. The caller handles flags, signals, client ports
@@ -49,7 +51,7 @@ pub enum StartError {
     /// The files do not belong to a single member, or are not where the options say.
     #[error(transparent)]
     Refused(#[from] Refusal),
-    /// The options do not describe a member of a new cluster.
+    /// The options for bootstrapping a new cluster are invalid.
     #[error("{0}")]
     Options(String),
     /// The data directory belongs to a different member or cluster than the options describe.
@@ -102,8 +104,8 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
             chosen.to_path_buf()
         }
     };
-    // Other applications of the engine use the same store and WAL formats. Only this marker file
-    // shows that a data directory belongs to one of them.
+    // Refuse the data directory of another application that is built on `quorate-engine`. Its store
+    // and WAL have the same formats as ours, so only this marker file distinguishes it.
     let marker = data_dir.join(quorate_engine::boot::CLUSTER_NAME_FILE);
     if disk.exists(&marker).map_err(|error| StartError::boot(error, &data_dir))? {
         return Err(StartError::Identity(format!(
@@ -119,8 +121,8 @@ pub fn plan(disk: &Arc<dyn Disk>, location: &Location) -> Result<Plan, StartErro
 
 /// Starts the member that the options and the files describe. Stop it with `member::start::close`.
 pub fn start(io: &Io, options: Options) -> BoxFutureRef<'_, Result<Running, StartError>> {
-    // The future is boxed so that it is compiled and optimised with the library instead of the
-    // caller.
+    // Box the future, so that its code is compiled in this library, which is optimised, and not in
+    // the calling crate.
     Box::pin(starting(io, options))
 }
 
@@ -155,14 +157,14 @@ async fn starting(io: &Io, mut options: Options) -> Result<Running, StartError> 
 }
 
 /// Returns `options.boot` with the member's identity filled in. The identity comes from the data
-/// directory if that holds a member, and otherwise from the options. This writes nothing and does
-/// not apply the decision table.
+/// directory if that holds a member, and otherwise from the options. This writes nothing, and skips
+/// the checks of the files that `plan` makes.
 pub async fn boot_config(io: &Io, options: &Options) -> Result<BootConfig, StartError> {
     Ok(identify(io, options, false).await?.0)
 }
 
-/// Implements `boot_config`. For a joining member, it also returns the fingerprint of the cluster's
-/// initial state.
+/// Implements `boot_config`. For a member that joins a cluster, it also returns the hash that
+/// identifies the state from which that cluster's Raft logs start.
 async fn identify(
     io: &Io,
     options: &Options,

@@ -13,8 +13,8 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub struct Options {
     pub cluster: ClusterOptions,
-    /// The directories and all tuning parameters. `start` overwrites `bootstrap`, and the name, IDs
-    /// and random values in `core`.
+    /// The directories and all tuning parameters. `start` overwrites some fields: `boot.bootstrap`,
+    /// and the member's name, IDs and random values in `boot.core`.
     pub boot: BootConfig,
     /// etcd's default data directory, if `--data-dir` is not set (`Location::fallback_data_dir`).
     pub fallback_data_dir: Option<PathBuf>,

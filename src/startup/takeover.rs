@@ -1,9 +1,9 @@
 //! Converts an etcd data directory when Quorate first starts on it.
 //!
-//! The decision table admits a directory that etcd's tools have just restored, or that of a
-//! single-member cluster that was stopped gracefully. Members of a larger cluster have applied
-//! different prefixes of their Raft logs, which are not replayed here, so they must all be restored
-//! from one snapshot.
+//! Two kinds of directory can be converted: one that etcd's tools have just restored, and one from
+//! a single-member cluster that was stopped gracefully. etcd's Raft log is not replayed, so the
+//! members of a larger cluster could end up with different states. Such members must all be
+//! restored from one snapshot first.
 //!
 //! ```text
 //! 1  member/ is renamed to member-etcd.converting/
@@ -26,8 +26,8 @@ use std::path::{Path, PathBuf};
 /// The name under which etcd's `member` directory is kept after a takeover.
 const KEPT: &str = "member-etcd";
 
-/// Runs the takeover. `is_resumed` is true if an earlier start has already renamed `member/` (step
-/// 1).
+/// Converts etcd's data directory to Quorate's format. `is_resumed` is true if an earlier,
+/// interrupted attempt has already renamed `member/` to `member-etcd.converting/`.
 pub(super) async fn run(io: &Io, options: &Options, is_resumed: bool) -> Result<(), StartError> {
     let (disk, data_dir) = (&io.disk, &options.boot.data_dir);
     let failed = |error: RestoreError| StartError::Takeover { error, data_dir: data_dir.clone() };
@@ -60,8 +60,9 @@ fn convert(
         _ => None,
     };
     if !is_resumed {
-        // The operator has put new etcd files here after an interrupted takeover. Keep the old
-        // files too.
+        // If `converting` exists, an earlier takeover was interrupted, and the operator has since
+        // put new etcd files in `member/`. Move the earlier files aside instead of overwriting
+        // them.
         if disk.exists(&converting)? {
             keep(&**disk, data_dir)?;
         }
@@ -69,7 +70,8 @@ fn convert(
         disk.sync_dir(data_dir)?;
     }
     let restored = restore(disk, &mut etcd.state, &config).inspect_err(|_| {
-        // If the undo fails too, the next start resumes the takeover.
+        // The restore failed, so move etcd's files back. If that fails too, the next start finds
+        // them in `converting` and retries the takeover.
         let _ = undo(&**disk, data_dir);
         let _ = made_wal_dir.map(|dir| disk.remove_dir(dir));
     })?;
@@ -110,8 +112,8 @@ fn undo(disk: &dyn Disk, data_dir: &Path) -> Result<(), StorageError> {
     disk.sync_dir(data_dir)
 }
 
-/// Renames etcd's directory to its final name (step 3), and returns that path. Directories from
-/// earlier takeovers are not overwritten.
+/// Renames `member-etcd.converting/`, which holds etcd's original files, to `member-etcd/`. If that
+/// name is taken, a number is appended. Returns the new path.
 fn keep(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, StorageError> {
     let mut kept = data_dir.join(KEPT);
     let mut number = 1;
@@ -124,8 +126,8 @@ fn keep(disk: &dyn Disk, data_dir: &Path) -> Result<PathBuf, StorageError> {
     Ok(kept)
 }
 
-/// Completes a takeover that was interrupted before the final rename (step 3). A failure is only
-/// logged, because the member does not need etcd's files.
+/// Completes a takeover that was interrupted after the conversion, by renaming the directory with
+/// etcd's original files. A failure is only logged, because the member does not need those files.
 pub(super) fn finish_interrupted(disk: &dyn Disk, data_dir: &Path) {
     if !disk.exists(&data_dir.join(CONVERTING)).unwrap_or(false) {
         return;

@@ -12,11 +12,12 @@ use tonic::Status;
 use tonic::codegen::http::HeaderMap;
 
 pub struct Deadline {
-    /// The keyspace's services, used only for their clock. Each client thread has its own `Front`,
-    /// so cloning it causes no contention between threads.
+    /// Gives access to the node's clock. This is a `Front` because each client thread has its own,
+    /// so cloning one causes no contention between threads.
     front: Front,
     at: Mono,
-    /// Created only once the RPC has to wait, because most RPCs finish at once or soon.
+    /// The timer that fires at the deadline. It is created only when the RPC first has to wait, so
+    /// an RPC that finishes at once needs none.
     timer: Option<BoxFuture<()>>,
 }
 

@@ -1,8 +1,8 @@
 //! Limits on in-flight requests and on partially received messages.
 //!
-//! A client can make both occupy memory for as long as it likes. Each client thread therefore has a
-//! limit. Above that limit, connections that exceed a small per-connection allowance are refused,
-//! and all other connections are served as usual.
+//! Both occupy memory for as long as the client likes, so each client thread limits them. While a
+//! thread is over a limit, it refuses requests only from connections that exceed a small
+//! per-connection allowance. Other connections are served as usual.
 
 use crate::api::routing::rpc_table::Counters;
 use bytes::Bytes;
@@ -18,8 +18,8 @@ use tonic::codegen::{Body, StdError};
 const REQUESTS_MAX: u64 = 16_384;
 /// In-flight requests that a connection may have even when its thread is over the limit.
 const CONNECTION_REQUEST_ALLOWANCE: u64 = 128;
-/// Bytes of partial messages that a connection may have even when its thread is over the limit. The
-/// largest usual request fits.
+/// Bytes of partially received messages that a connection may have even when its thread is over the
+/// limit. This is enough for one request of the default maximum size.
 const CONNECTION_BYTE_ALLOWANCE: u64 = 4 << 20;
 
 /// One connection's in-flight requests and bytes of partially received messages.
@@ -145,7 +145,7 @@ where
 #[derive(Debug, Default)]
 struct PartialMessage {
     prefix: [u8; 5],
-    /// Prefix bytes received so far.
+    /// How many of the five bytes of `prefix` have been received.
     prefix_bytes: usize,
     /// Payload bytes still to be received.
     remaining: usize,

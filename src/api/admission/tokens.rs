@@ -19,7 +19,8 @@ pub struct AuthOptions {
 }
 
 pub enum TokenKind {
-    /// Random tokens that every member stores until they have been unused for their TTL.
+    /// etcd's "simple" tokens: random strings that every member stores. A token expires once it has
+    /// not been used for its TTL.
     Simple,
     Signed(Box<Jwt>),
 }
@@ -44,10 +45,12 @@ const KEYSPACE: &str = "keyspace";
 pub type KeyError = String;
 
 impl Jwt {
-    /// Creates a signer for the JWT algorithm named `method`. The keys are the contents of PEM
-    /// files, except for the HS methods, where `private` is the secret and `public` is ignored. A
-    /// public key alone verifies tokens that are signed elsewhere. With a private key, a test token
-    /// is signed and verified.
+    /// Creates a signer for the JWT algorithm named `method`. `private` and `public` are the
+    /// contents of PEM files. For the HMAC algorithms (HS256 and so on), `private` is the secret
+    /// and `public` is ignored.
+    ///
+    /// With only a public key, the result can verify tokens but not sign them. A private key is
+    /// checked here by signing and verifying a test token.
     pub fn new(
         method: &str,
         private: Option<&[u8]>,

@@ -32,8 +32,8 @@ const FRAME_MAX: usize = 16 << 10;
 /// Index of `:authority` in HPACK's static table.
 const AUTHORITY: usize = 1;
 
-/// Maximum number of distinct values that are rewritten per connection. Any others reach h2
-/// unchanged and are rejected.
+/// Maximum number of distinct invalid `:authority` values that are rewritten per connection.
+/// Further values are left unchanged, so h2 rejects their requests.
 const ORIGINALS_MAX: usize = 16;
 
 /// The rewritten `:authority` values of one connection, as pairs of replacement and original.
@@ -191,8 +191,8 @@ fn rewrite_value(
 
 /// The part of HPACK's Huffman code (RFC 7541, appendix B) that covers the characters in addresses.
 mod huffman {
-    /// For each code length: the length in bits, the first code, and the symbols, whose codes are
-    /// consecutive.
+    /// The Huffman table, with one row per code length: (length in bits, first code, symbols). The
+    /// symbols of a row have consecutive codes, starting at the row's first code.
     const CODES: [(u32, u32, &[u8]); 9] = [
         (5, 0x0, b"012aceiost"),
         (6, 0x14, b" %-./3456789=A_bdfghlmnpru"),
@@ -232,8 +232,9 @@ mod huffman {
         }
     }
 
-    /// Overwrites `bytes` with a name of `count` letters whose encoding is exactly `bits` bits
-    /// long.
+    /// Overwrites `bytes` with the Huffman encoding of a made-up host name. The name has `count`
+    /// letters, chosen so that the encoding is exactly `bits` bits long. Returns `None` if no such
+    /// name exists.
     pub fn fill(bytes: &mut [u8], count: usize, bits: usize) -> Option<()> {
         // The codes of `a`, `b`, `x` and `X`, which are five to eight bits long.
         const LETTERS: [(usize, u32); 4] = [(5, 0x3), (6, 0x23), (7, 0x79), (8, 0xfc)];

@@ -10,12 +10,13 @@ use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// Bytes that a connection may read and write before it yields to the other connections of its
-/// thread. This is enough for a few hundred small requests, because HPACK shrinks repeated headers
-/// to a few bytes.
+/// thread. This allows a few hundred small requests, which take few bytes each because HPACK
+/// compresses their repeated headers.
 pub(super) const YIELD_BYTES: usize = 16 << 10;
 
-/// Size limit of the buffer that holds a short write until the next write or flush. h2 writes a
-/// large frame's header and first KiB of payload separately from the rest, and both fit.
+/// Capacity of the buffer that holds a short write until the next write or flush. h2 writes a large
+/// frame in two parts, and the first is the frame header plus 1 KiB of payload. That part fits in
+/// the buffer, so both parts can be sent together.
 pub(super) const WRITE_BUFFER_BYTES: usize = 2 << 10;
 
 /// A stream that counts the bytes transferred and periodically yields to the other connections of
@@ -64,10 +65,12 @@ impl AsyncWrite for CountedStream {
             }
         }
     }
-    /// Returns false, so that h2 combines small frames into one write. With vectored writes, h2
-    /// sends each frame above 256 bytes separately, which costs one system call per small response
-    /// or event. Without them, h2 combines frames below 1 KiB. It writes a longer frame in two
-    /// parts, and the first part waits in `buffered` for the second.
+    /// Returns false, because h2 then combines frames below 1 KiB into one write. With vectored
+    /// writes it would send each frame above 256 bytes separately, at one system call per small
+    /// response or event.
+    ///
+    /// The drawback is that h2 writes a longer frame in two parts. `buffered` holds the first part,
+    /// so that both are sent together.
     fn is_write_vectored(&self) -> bool {
         false
     }

@@ -1,5 +1,5 @@
-//! Defines which requests each kind of port serves, and how peer ports respond to HTTP requests
-//! from non-members, which matches etcd.
+//! Defines which requests each kind of port serves. Also answers HTTP requests that non-members
+//! send to a peer port, in the same way as etcd.
 
 use super::server::Serves;
 use crate::kv::types::Member;
@@ -48,7 +48,8 @@ pub fn peer_port_response(node: &NodeHandle, request: &Request<Body>) -> Option<
     }
     let (status, kind, text) = if is_raft {
         warn_of_etcd_peer(request.headers());
-        // etcd recognises this text: it logs "server version incompatibility" and waits.
+        // Reject the etcd member with a response that etcd recognises. It then logs "server version
+        // incompatibility" and waits before it retries.
         (412, "text/plain; charset=utf-8", "incompatible version\n".to_string())
     } else if request.method() == Method::GET {
         (200, "application/json", members(&node.members()))

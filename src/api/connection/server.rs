@@ -80,7 +80,7 @@ pub enum Serves {
     Http,
     /// Only metrics and health checks (`--listen-metrics-urls`).
     Status,
-    /// A peer port's HTTP endpoints, for callers that are not cluster members.
+    /// The HTTP endpoints that a peer port offers to callers other than this cluster's members.
     Strangers,
 }
 
@@ -154,8 +154,9 @@ const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// immediate retry would spin.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// HTTP/2 flow-control window of a connection. It also sets h2's budget for small unread frames, at
-/// half the window. h2 closes a connection that exceeds that budget.
+/// HTTP/2 flow-control window of a connection. h2 also derives a limit from it: small frames that
+/// the server has not read yet may use up to half of this size. If a client exceeds that limit, h2
+/// closes the connection.
 const CONNECTION_WINDOW_BYTES: u32 = 32 << 20;
 /// HTTP/2 flow-control window of a stream. The largest request fits without a round trip.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
@@ -330,8 +331,8 @@ struct Worker {
 enum Inbound {
     /// A newly accepted connection, from which nothing has been read.
     New(AcceptedSocket, Arc<PortConfig>),
-    /// An HTTP connection to a peer port. Its socket stays registered with the peer listener's
-    /// runtime.
+    /// An HTTP connection that arrived on a peer port. A client thread serves it, but its socket
+    /// stays registered with the tokio runtime that accepted it.
     PeerPort(AcceptedConnection),
     Member(Tunnel),
 }
@@ -483,8 +484,9 @@ fn builder(options: &ServerOptions) -> auto::Builder<TokioExecutor> {
     builder
 }
 
-/// Returns the HTTP/2 settings for a tunnel from another member. Many clients share a tunnel, so no
-/// single client may be able to exhaust a per-connection limit.
+/// Returns the HTTP/2 settings for a tunnel, a connection over which another member forwards many
+/// clients' requests. The per-connection limits are raised, so that one client cannot exhaust them
+/// for the others.
 fn tunnel_builder() -> auto::Builder<TokioExecutor> {
     let keepalive_interval = Some(KEEPALIVE_TIMEOUT);
     let mut builder = builder(&ServerOptions { keepalive_interval, ..ServerOptions::default() });

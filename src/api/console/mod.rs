@@ -51,7 +51,7 @@ pub fn file(path: &str) -> Option<Response<Body>> {
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, &POLICY),
         (header::X_CONTENT_TYPE_OPTIONS, &"nosniff"),
-        // The files change when the server is upgraded.
+        // Make browsers fetch the files again, because they change when the server is upgraded.
         (header::CACHE_CONTROL, &"no-cache"),
     ] {
         headers.insert(name, HeaderValue::from_static(value));

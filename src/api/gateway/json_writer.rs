@@ -31,7 +31,8 @@ enum Value<'a> {
 }
 
 impl Writer {
-    /// Creates a writer for one message of `length` bytes. The output starts with `before`.
+    /// Creates a writer for one protobuf message of type `kind` that is `length` bytes long. The
+    /// text `before` is written ahead of the message's JSON.
     pub fn new(kind: MessageDescriptor, length: usize, before: &str) -> Writer {
         let mut text = before.as_bytes().to_vec();
         text.push(b'{');

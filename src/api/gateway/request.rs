@@ -13,8 +13,9 @@ use tonic::body::Body as TonicBody;
 use tonic::codegen::Body as _;
 use tonic::{Code, Status};
 
-/// Limit on a JSON request's size, as a multiple of the maximum message size. Base64 adds a third,
-/// and escapes and field names add some more, so JSON of twice that size is certainly too large.
+/// A JSON request may be this many times the maximum size of a protobuf message. Base64 makes
+/// values a third larger, and escapes and field names add some more, so a factor of 2 leaves enough
+/// margin.
 const JSON_TO_MESSAGE: usize = 2;
 
 /// Maximum number of bytes that are read and discarded from a rejected body.
@@ -143,9 +144,9 @@ struct ObjectScanner {
 }
 
 impl ObjectScanner {
-    /// Returns the length of the first object in `text`, if that object is complete. `text` must
-    /// start with the bytes from the previous call. After finding an object, the scanner starts
-    /// again at offset 0.
+    /// Returns the length of the first JSON object in `text`, or `None` if that object is
+    /// incomplete. After `None`, the next call must pass the same bytes with more appended. After
+    /// an object is found, the next call must pass only the bytes that follow it.
     fn find(&mut self, text: &[u8]) -> Option<usize> {
         for (at, &byte) in text.iter().enumerate().skip(self.seen) {
             self.seen = at + 1;

@@ -13,7 +13,8 @@ use tonic::codegen::Body as _;
 use tonic::codegen::http::{HeaderName, HeaderValue, Response, header};
 use tonic::{Code, Status};
 
-/// Maximum size of a unary message that is buffered. Larger messages are converted as they arrive.
+/// Maximum size of a unary gRPC response that is received in full before it is converted to JSON. A
+/// larger response is converted and sent as its bytes arrive.
 const BUFFERED_BYTES_MAX: usize = 1 << 20;
 
 /// Converts the response of a unary RPC.
@@ -204,7 +205,8 @@ impl Messages {
                 }
             },
             Some(Err(status)) => self.final_status = Some(status),
-            // gRPC clients report missing trailers with this error.
+            // The body ended without trailers. Use the error text that gRPC clients use for that
+            // case.
             None => {
                 self.final_status =
                     Some(Status::internal("server closed the stream without sending trailers"));

@@ -1,10 +1,11 @@
 //! Connects the services in `proto/` to tonic. Each service gets a trait to implement, a dispatch
 //! function and a client.
 //!
-//! tonic's own generator instantiates its whole gRPC stack for each pair of request and response
-//! types, on both the client and the server. Here all unary calls share one instance, which
-//! receives bytes and sends any message (`codec`). Typical unary calls on the server bypass even
-//! that instance (`unary_fast_path`). Streaming RPCs are few, so they keep their concrete types.
+//! With tonic's own code generator, its generic gRPC code is compiled again for each pair of
+//! request and response types, for both client and server. Here all unary calls share one copy of
+//! that code, which receives raw bytes and can send any message (`codec`). On the server, typical
+//! unary calls skip that code entirely (`unary_fast_path`). Streaming RPCs are few, so each keeps
+//! its own copy.
 
 pub mod client;
 mod codec;

@@ -30,7 +30,7 @@ pub struct HealthCounts {
 pub struct CheckCounts {
     pub passed: u64,
     pub failed: u64,
-    /// Whether the latest run passed.
+    /// Whether this check passed the last time that it ran.
     pub is_good: bool,
 }
 
@@ -184,8 +184,8 @@ async fn check(node: &NodeHandle, page: &str, name: &str) -> Result<(), String> 
         && name.ends_with("_read")
         && let Some(why) = node.catching_up()
     {
-        // If the member has a leader, catching up usually takes milliseconds. So the linearizable
-        // check waits for that instead of failing.
+        // A member that has a leader usually catches up within milliseconds. In that case the
+        // `linearizable_read` check waits for it. In all other cases, fail at once.
         if !why.has_leader || name == "serializable_read" {
             return Err(why.describe("keyspace"));
         }

@@ -95,8 +95,8 @@ pub fn node(page: &mut Page, node: &NodeHandle) {
     node.metrics(page);
 }
 
-/// Maximum number of keyspaces that get their own series, to keep the page manageable. If there are
-/// more, the largest are reported.
+/// Maximum number of keyspaces that get their own metric series, to limit the size of `/metrics`.
+/// If there are more keyspaces, those with the most bytes of data are reported.
 const REPORTED_KEYSPACES_MAX: usize = 500;
 
 /// Writes the per-keyspace metrics. The default keyspace reports all named keyspaces, and a named

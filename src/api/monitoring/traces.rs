@@ -2,10 +2,10 @@
 //! one span, with the same name and attributes as in etcd.
 //!
 //! Requests never wait for the collector. A span is dropped if the queue is full, and a batch is
-//! dropped if its export fails. The next warning reports how many spans were lost.
+//! dropped if its export fails. The number of dropped spans is logged in a later warning.
 //!
-//! The messages come from `opentelemetry-proto`. The OpenTelemetry SDK's tracer and exporter are not
-//! used, because clocks, random numbers and tasks must come from `Io`.
+//! Only the protobuf types of `opentelemetry-proto` are used. The OpenTelemetry SDK's tracer and
+//! exporter are not, because this server must get its clocks, random numbers and tasks from `Io`.
 
 use crate::api::routing::rpc_table::Rpc;
 use opentelemetry_proto::tonic::collector::trace::v1::{

@@ -21,8 +21,8 @@ pub const ENTRIES_TAG: u32 = 2;
 /// Field number of `DeleteRangeResponse.prev_kvs`.
 pub const DELETED_TAG: u32 = 3;
 
-/// A `WatchResponse` whose events are already encoded. It is only for sending: decoding skips every
-/// field, and clients decode the generated `WatchResponse` instead.
+/// A `WatchResponse` whose events are already encoded. This type can only be encoded: its decoder
+/// ignores all fields. Clients decode the bytes as an ordinary `WatchResponse`.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct WatchFrame {
     pub header: Option<ResponseHeader>,
@@ -201,13 +201,13 @@ impl Encoded {
     }
 }
 
-/// A cache key: one revision's events, and which of them a watcher selected. The `Weak` does not
-/// keep the events alive, but it keeps their address from being reused, so keys can be compared by
-/// pointer.
+/// A key of the cache of encoded events: all events of one revision, and the subset that a watcher
+/// receives. The events are compared by address. The `Weak` does not keep them alive, but it keeps
+/// their address from being reused.
 type EventsKey = (Weak<[Event]>, Picked);
 
-/// Caches a thread's last encoded events, because the next response often goes to another watcher
-/// of the same keys.
+/// A per-thread cache of the events that were encoded last. Watchers of the same keys often get
+/// their responses one after another, and can then share one encoding.
 #[derive(Debug, Default)]
 pub struct Encodings {
     last: Option<(Vec<EventsKey>, bool, Encoded)>,
@@ -228,7 +228,8 @@ impl Encodings {
             return encoded.clone();
         }
         let encoded = Encoded::new(batches, with_prev);
-        // If no other watcher holds the events, the encoding will not be needed again.
+        // Cache the encoding only if something else still refers to the events. Otherwise no other
+        // watcher is waiting to send them.
         let is_shared = batches.iter().any(|refs| Arc::strong_count(&refs.events) > 1);
         self.last = (is_shared && encoded.bytes.len() <= ENCODINGS_BYTES_MAX).then(|| {
             let events_key = |refs: &EventRefs| (Arc::downgrade(&refs.events), refs.picked.clone());

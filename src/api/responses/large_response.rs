@@ -75,7 +75,8 @@ impl ResponsePlan {
         self.len += bytes;
     }
 
-    /// Builds a transaction response. `ranges` yields the reply's deferred ranges, in order.
+    /// Builds a transaction's response. `reply` omits the results of its range operations. `ranges`
+    /// yields the reads that will produce those results, in the order of the operations.
     pub fn txn(
         header: pb::ResponseHeader,
         reply: TxnReply,
@@ -157,7 +158,8 @@ impl ResponsePlan {
     }
 }
 
-/// Carries a large response's body to `routing::dispatch` in the response's extensions.
+/// A response extension that holds the real body of a large response. `routing::dispatch` takes the
+/// body out, and sends it instead of the empty message that the service returned.
 #[derive(Clone)]
 pub struct LargeBodySlot(Arc<Mutex<Option<LargeBody>>>);
 

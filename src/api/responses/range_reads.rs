@@ -12,8 +12,8 @@ use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, SLICE_STEPS};
 
-/// A read's time slice is a budget of steps. Each key costs one step, plus one for every
-/// `STEP_BYTES` bytes of its value, which take about as long to copy.
+/// Number of value bytes that count as one step of work. A read may do a fixed number of steps per
+/// time slice. Each key costs one step, and copying this many bytes takes about as long.
 const STEP_BYTES: usize = 512;
 /// Maximum size of a response that is buffered and sent as a whole.
 const BUFFERED_BYTES_MAX: usize = 512 << 10;
@@ -36,7 +36,8 @@ pub enum Paused {
 }
 
 impl Paused {
-    /// Releases the read's pinned pages. Returns `None` if the read could not resume without them.
+    /// Lets the store reuse the pages that the read has kept in use. Returns `None` if the read
+    /// cannot be resumed without those pages, for example because it sorts its results.
     pub fn suspend(self) -> Option<Paused> {
         match self {
             Paused::Pinned(read) => Some(Paused::Suspended(Box::new(read.suspend()?))),
@@ -76,8 +77,8 @@ fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
     RangeReply { kvs, more: totals.more, count: totals.count }
 }
 
-/// Reads the whole range if the remaining `steps` suffice. Otherwise it rewinds the read and
-/// returns `None`.
+/// Tries to read the whole range within the work budget `steps`, and deducts the work done. If the
+/// budget runs out, it resets the read to its start and returns `None`.
 pub fn try_read_inline(
     read: &mut RangeRead,
     steps: &mut usize,

@@ -64,9 +64,10 @@ impl Front {
         Front::of(node.with_wake_queue(), None, setup)
     }
 
-    /// Calls `Server::start` with `Front` as the handler. `Server::start` is generic, so it is
-    /// compiled in the package that calls it. This wrapper has it compiled in this library, which
-    /// every build optimises.
+    /// Starts the client server, with `Front` as its request handler.
+    ///
+    /// `Server::start` is generic, so its code is compiled in the crate that calls it. This wrapper
+    /// keeps that code in this library, which is optimised in every build profile.
     pub fn serve(
         ports: Vec<OpenPort>,
         peer_port_http: mpsc::Receiver<AcceptedConnection>,

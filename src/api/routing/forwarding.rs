@@ -41,8 +41,8 @@ pub fn write_origin_headers(headers: &mut HeaderMap, keyspace: &str, via: &Conne
         None => headers.remove(CERTIFICATE),
     };
     headers.remove(http::header::HOST);
-    // HTTP/2 strips any header that `Connection` lists, so a client could use it to remove the
-    // headers set above.
+    // Remove the client's `Connection` header. Any header that it names is stripped when the
+    // request is sent over HTTP/2, so a client could use it to remove the headers set above.
     headers.remove(http::header::CONNECTION);
 }
 
@@ -56,18 +56,19 @@ pub fn read_origin_headers(headers: &HeaderMap, tunnel: &ConnectionInfo) -> Conn
         // This skips the host whitelist, which the forwarding member has already checked.
         is_secure: true,
         certificate: text(CERTIFICATE).map(CertificateName),
-        // A missing header must not select the default keyspace.
+        // If the keyspace header is missing, use an empty name, which matches no keyspace. `None`
+        // would select the default keyspace.
         keyspace: Some(text(KEYSPACE).unwrap_or_default()),
-        // Give each request its own in-flight counts, so that it does not count against the other
-        // clients of the tunnel. The forwarding member has already counted it against the client's
-        // connection.
+        // Give each forwarded request its own counters for the in-flight limits, so that clients
+        // that share the tunnel do not share one allowance. The forwarding member has already
+        // applied the limits to the client's real connection.
         load: Default::default(),
         ..tunnel.clone()
     }
 }
 
-/// Returns whether a request has the headers of a forwarded request. A client gains nothing by
-/// forging them: the only effect is that this member does not consult other members.
+/// Returns whether a request's headers say that another member forwarded it. A client can forge
+/// this but gains nothing: this member then merely does not pass the request on to other members.
 pub fn is_forwarded(headers: &HeaderMap) -> bool {
     headers.contains_key(KEYSPACE)
 }

@@ -22,8 +22,8 @@ pub const KEYSPACE_HEADER: &str = "quorate-keyspace";
 
 /// The response header with the number of keyspaces that a snapshot lacks; absent if it lacks none.
 pub const LEFT_OUT_HEADER: &str = "quorate-keyspaces-left-out";
-/// The response header that names the keyspaces that a snapshot lacks, separated by commas. A long
-/// list is truncated.
+/// The response header with a comma-separated list of the keyspaces that are missing from a
+/// snapshot. A long list is truncated.
 pub const MISSING_HEADER: &str = "quorate-keyspaces-missing";
 
 /// The form of `KEYSPACE_HEADER` in requests to the JSON gateway.
@@ -93,7 +93,8 @@ impl Naming {
         (self.domain.is_some() && is_keyspace_name(name)).then(|| name.to_string())
     }
 
-    /// Returns whether the member URL `url` already uses the host name that `keyspace` would get.
+    /// Returns whether `<keyspace>.<domain>`, the host name that would select `keyspace`, is
+    /// already the host of the member URL `url`.
     pub fn is_taken(&self, keyspace: &str, url: &str) -> bool {
         let both = self.domain.as_ref().zip(Url::parse(url).ok());
         both.is_some_and(|(domain, url)| {
@@ -109,8 +110,8 @@ impl Naming {
         (!is_member(&host)).then(|| below.split('.').next().unwrap_or(below).to_string())
     }
 
-    /// Rewrites a member's client URL, which leads to the default keyspace, so that it leads to
-    /// `keyspace`. Returns `None` if there is no such URL.
+    /// Converts a member's client URL `url` to a URL whose host name selects `keyspace`. Returns
+    /// `None` if `--keyspace-domain` is not set, or if `url` is invalid or names a Unix socket.
     pub fn keyspace_url(&self, keyspace: &str, url: &str) -> Option<String> {
         let (domain, url) = (self.domain.as_ref()?, Url::parse(url).ok()?);
         let scheme = match url.scheme() {

@@ -17,8 +17,9 @@ use tonic::body::Body;
 use tonic::codegen::{BoxFuture, Service};
 use tonic::transport::Endpoint;
 
-/// HTTP/2 flow-control window of a whole tunnel, the largest allowed. A client that stops reading
-/// can use up only its small stream window, so it does not block the tunnel's other clients.
+/// HTTP/2 connection window of a tunnel between two members, set to the largest allowed value. Many
+/// clients share a tunnel. One that stops reading fills only its own small stream window, so it
+/// cannot use up this window and block the others.
 pub const CONNECTION_WINDOW_BYTES: u32 = i32::MAX as u32;
 
 pub const STREAM_WINDOW_BYTES: u32 = 128 << 10;
@@ -60,8 +61,9 @@ impl RelayChannel {
             .http2_keep_alive_interval(PING_INTERVAL)
             .keep_alive_timeout(PING_INTERVAL)
             .keep_alive_while_idle(true)
-            // All clients share the tunnel, so lift two limits that would close it: on header size
-            // (an error may quote a large request), and on the number of reset streams.
+            // h2 closes the connection if a header list is too large or too many streams are reset.
+            // That would affect every client that shares the tunnel, so lift both limits. Headers
+            // can be large because an error message may quote a large request.
             .http2_max_header_list_size(u32::MAX / 8)
             .http2_max_local_error_reset_streams(None);
         RelayChannel::by(

@@ -42,7 +42,8 @@ pub enum Access {
     /// Like `Admin`, but the root role is checked after a read barrier, so that the check sees the
     /// latest roles. This is for Raft commands whose permissions are not checked again on apply.
     AdminNow,
-    /// The permission depends on the request, and is checked by the service or on apply.
+    /// The required permission depends on the request's content. It is checked by the service, or
+    /// when the Raft entry is applied.
     ByRequest,
 }
 
@@ -60,10 +61,11 @@ pub struct Rpc {
 }
 
 impl Rpc {
-    /// Returns whether the RPC counts against the keyspace's rate limits. RPCs that need no
-    /// authentication are exempt, and so are LeaseKeepAlive and Watch, the bidirectional streams. A
-    /// client should not lose its leases because it reads too much, and the Watch service
-    /// rate-limits its own events.
+    /// Returns whether the RPC counts against the keyspace's rate limits. These RPCs are exempt:
+    ///
+    /// - Those that need no authentication.
+    /// - LeaseKeepAlive, so that a client does not lose its leases because it reads too much.
+    /// - Watch, because that service rate-limits its own events.
     pub fn is_rate_limited(&self) -> bool {
         self.access != Access::Open && self.kind != Kind::BidiStream
     }
@@ -230,8 +232,8 @@ pub struct Counters {
     /// Number of in-flight requests.
     pub requests_open: AtomicU64,
     pub bytes_unfinished: AtomicU64,
-    /// Overrides the default limit on unsent response bytes, and on partially received request
-    /// bytes.
+    /// If set, replaces the default value of two limits: on this thread's unsent response bytes,
+    /// and on its partially received request bytes.
     buffer_bytes_max: OnceLock<u64>,
     /// Request counts by client API version: first for unary RPCs, then for streams.
     versions: Mutex<[BTreeMap<String, u64>; 2]>,

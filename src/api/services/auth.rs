@@ -55,8 +55,8 @@ impl AuthService {
         let mut prefix = String::with_capacity(TOKEN_LETTERS);
         while prefix.len() < TOKEN_LETTERS {
             let random: [u8; 32] = self.node.random_bytes();
-            // 208 is the largest multiple of 52 that fits in a byte, so all letters are equally
-            // likely.
+            // Discard bytes of 208 (4 * 52) and above, so that `% 52` picks all letters with equal
+            // probability.
             let unbiased = random.into_iter().filter(|byte| *byte < 208);
             let unbiased = unbiased.map(|byte| char::from(letters[usize::from(byte) % 52]));
             prefix.extend(unbiased.take(TOKEN_LETTERS - prefix.len()));

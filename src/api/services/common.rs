@@ -31,8 +31,8 @@ pub async fn any_view(node: &NodeHandle, serializable: bool) -> Result<KeyspaceV
         node.read_barrier().await?;
     }
     let view = node.view();
-    // This member's replica may have been removed since the barrier, in which case the view is
-    // empty and must not be served.
+    // Check that this member still has the keyspace. If its replica was removed after the read
+    // barrier, `view` is empty and must not be returned.
     node.check_served()?;
     Ok(view)
 }

@@ -34,8 +34,8 @@ impl Health for HealthService {
         let known = request.into_inner().service.is_empty();
         let now =
             response(if known { ServingStatus::Serving } else { ServingStatus::ServiceUnknown });
-        // The status never changes while the server runs, so the stream sends one message and stays
-        // open.
+        // The health status never changes while the server runs. So send it once, and then keep the
+        // stream open without sending more.
         let stream = tokio_stream::once(Ok::<_, Status>(now)).chain(tokio_stream::pending());
         Ok(Response::new(Box::pin(stream)))
     }

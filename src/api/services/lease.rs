@@ -87,7 +87,8 @@ impl Lease for LeaseService {
         let lease = LeaseId(request.id);
         let mut keys = Vec::new();
         if request.keys {
-            // Return exactly the keys that the permission check covered.
+            // Read the lease's keys once, for both the permission check and the response. The
+            // response then cannot contain a key that was not checked.
             let view = fresh_view(&self.node, false).await?;
             keys = keys_of(&self.node, &view, lease).await?;
             permits(&view, caller.as_ref(), Need::Read, &keys)?;

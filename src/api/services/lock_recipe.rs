@@ -1,14 +1,13 @@
 //! Building blocks of the Lock and Election services. Each contender puts a key under a prefix and
 //! attaches it to a lease, and the oldest key wins.
 //!
-//! These services are clients that run inside the server: they call the node as a client's request
-//! would, with the caller's permissions. They use the same keys as etcd's client library
-//! (`<name>/<lease in hex>`), so locks taken through the service and through the library exclude
-//! each other.
+//! These services act as clients inside the server: they send ordinary requests to the node, with
+//! the caller's permissions. They use the same keys as etcd's client library (`<name>/<lease in
+//! hex>`), so locks taken through the service and through the library exclude each other.
 //!
-//! etcd runs these services through an internal client that loses error codes, so errors arrive as
-//! `Unknown` with their text. `unknown` reproduces that, whereas a plain `?` on an `ApiError` keeps
-//! its code.
+//! In etcd, errors from these services lose their gRPC code and reach the client as `Unknown`. To
+//! match that, convert an `ApiError` with the function `unknown`. A plain `?` keeps the error's
+//! code.
 
 use super::common::{header, unexpected};
 use crate::api::errors::row;
@@ -160,8 +159,8 @@ pub struct LeaseTxn {
     pub lease: LeaseId,
     pub reply: TxnReply,
     pub revision: i64,
-    /// A guard that revokes the lease, if the lease is new. Call `Undo::disarm` once the request has
-    /// succeeded.
+    /// Set if a lease was granted for this request. Dropping the guard revokes that lease, so call
+    /// `Undo::disarm` once the request has succeeded.
     pub new_lease: Option<Undo>,
 }
 
@@ -175,7 +174,8 @@ impl Undo {
     fn new(recipe: &Recipe, undo: Command) -> Undo {
         Undo { recipe: recipe.clone(), undo: Some(undo) }
     }
-    /// Returns a guard that deletes `key`, which a client put to queue for a lock or an election.
+    /// Returns a guard that undoes a put: dropping it deletes `key`. The key is a client's entry in
+    /// the queue for a lock or an election.
     pub fn put(recipe: &Recipe, key: Bytes) -> Undo {
         Undo::new(recipe, delete(key))
     }

@@ -106,8 +106,8 @@ impl Maintenance for MaintenanceService {
         &self,
         _: Request<pb::DefragmentRequest>,
     ) -> Result<Response<pb::DefragmentResponse>, Status> {
-        // A named keyspace needs no defragmentation: pages that it frees are immediately available
-        // to all keyspaces, and its size counts only its data.
+        // For a named keyspace, report success without doing anything. Its reported size never
+        // includes free pages, and pages that it frees are immediately available to all keyspaces.
         if !self.node.is_default() || self.node.defragment().await? {
             return Ok(Response::new(pb::DefragmentResponse { header: None }));
         }

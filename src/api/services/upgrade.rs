@@ -44,9 +44,9 @@ impl UpgradeService {
             let required = match (member.report, member.supported) {
                 (Some(report), _) => Some(report.prepared.max(status.cluster_version)),
                 (None, Some(supported)) if supported <= status.cluster_version => Some(supported),
-                // The member has not reported which cluster version its data directory requires.
-                // The answer is still known if the cluster is at the latest version that this
-                // release supports, because no directory can require a newer one.
+                // This member has not reported the cluster version that its data directory
+                // requires. If the cluster is already at `LATEST`, assume that version, because
+                // there is no higher one. Otherwise the required version is unknown.
                 _ => Some(status.cluster_version).filter(|it| *it == ClusterVersion::LATEST),
             };
             pb::UpgradeMember {

@@ -154,8 +154,8 @@ impl Session {
         match request.request_union {
             Some(RequestUnion::CreateRequest(create)) => {
                 let create = create_from_proto(create);
-                // `hub.create` rejects a negative start revision whoever the caller is, so skip the
-                // permission check in that case.
+                // Skip the permission check if the start revision is negative. `hub.create` then
+                // rejects the request as invalid, for any user.
                 let refused = match create.start_revision {
                     ..0 => None,
                     _ => self.permits(&create.range).await.err(),
@@ -207,8 +207,8 @@ impl Session {
         })
     }
 
-    /// Queues the rejection of a create request. Clients match responses to requests by their
-    /// order, so the hub's responses to earlier requests are queued first.
+    /// Queues the response that rejects a watch create request. Clients match responses to requests
+    /// by their order, so first queue the watch hub's pending responses to earlier requests.
     fn refuse(&mut self, refused: WatchFrame) {
         loop {
             let said = self.hub.take_ready();

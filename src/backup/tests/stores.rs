@@ -99,8 +99,8 @@ fn a_copy_of_a_running_member_is_a_state_that_existed_or_is_refused() {
         let before = group_ids(2).into_iter().map(|group| old.view(id, group).revision());
         let before: Vec<i64> = before.collect();
         let checkpoints = old.member(id).state.applier.checkpoints();
-        // Each pair is the number of writes during the copy and the pause after each, in ms. The
-        // slow copies take long enough for the member to reuse freed pages.
+        // Each pair is (number of writes made during the copy, pause in ms after each write). With
+        // long pauses, the member has time to reuse freed pages while its file is being copied.
         let speeds = [(0, 0), (2, 10), (5, 10), (12, 10), (24, 700)];
         let (mut writes_left, pause_ms) = speeds[draws.below(5) as usize];
         let mut pause = || {
@@ -216,8 +216,8 @@ fn a_failed_restore_removes_only_what_it_created() {
     let id = old.ids()[0];
     let disk = image(&mut old, id);
     let before = files(&disk, WAL);
-    // An interrupted restore has left a file behind. Even so, the next restore must refuse to
-    // overwrite another member's WAL.
+    // Simulate an interrupted restore by creating `db.restoring`. The next restore may clean up
+    // after it, but must still refuse to overwrite another member's WAL.
     disk.create_dir_all(Path::new("/new/member/snap")).unwrap();
     disk.open(Path::new("/new/member/snap/db.restoring"), OpenMode::CreateNew).unwrap();
     let onto = |config: RestoreConfig| {

@@ -48,9 +48,10 @@ impl Follower<'_> {
         let mut watch = self.source.watch(anchor.revision + 1).await?;
         match self.source.hash(anchor.revision).await? {
             Some(found) if found == (anchor.hash, anchor.compact_revision) => {}
-            // HashKV results are comparable only at the same compact revision. A higher compact
-            // revision means that the server has compacted since. A lower one from etcd may be a
-            // result that etcd cached before a compaction.
+            // The results differ, but that proves nothing if their compact revisions differ too.
+            // The server may have compacted since the stored hash was computed (a higher compact
+            // revision). Or etcd may have returned a hash that it cached before a compaction (a
+            // lower one).
             Some((_, compacted))
                 if compacted > anchor.compact_revision
                     || compacted < anchor.compact_revision
@@ -147,9 +148,9 @@ impl Follower<'_> {
         loop {
             self.wait(|progress| {
                 let is_outdated = |anchor: Anchor| {
-                    // A server refuses HashKV at its compact revision once a newer revision exists.
-                    // A stored hash at or below the compact revision can then no longer be
-                    // verified, so replace it after the next write.
+                    // To verify the stored hash, the server must hash the same revision again. It
+                    // refuses to do so at or below its compact revision, unless that is its newest
+                    // revision. So replace such a hash after the next write.
                     let is_unusable = anchor.revision <= progress.compact_revision;
                     progress.revision - anchor.revision
                         > if is_unusable { 0 } else { ANCHOR_REVISIONS }
@@ -165,8 +166,9 @@ impl Follower<'_> {
             // snapshot, so no data is lost.
             let hash = self.source.hash(revision).await.ok().flatten();
             drop(permit);
-            // If `revision` is etcd's compact revision, HashKV returns a cached result that still
-            // reports the previous compact revision. Detect that case with a separate request.
+            // etcd caches the hash that it computes during a compaction. HashKV at the compact
+            // revision returns that cached result, which reports the previous compact revision. So
+            // find out separately whether `revision` is the compact revision.
             let is_compact_revision = self.source.is_compact_revision(revision).await?;
             self.update(|progress| {
                 if let Some((hash, compact_revision)) = hash {
@@ -177,8 +179,8 @@ impl Follower<'_> {
                 progress.is_anchor_due = hash.is_none() && !self.shared.options.once;
             });
             self.probe_now.notify_one();
-            // Hashing reads the whole keyspace. To limit the load on the server, pause for 20 times
-            // as long as the hash took.
+            // HashKV reads the whole keyspace. To limit the load on the server, extend the pause
+            // before the next request by 20 times the duration of this one.
             let pause = if hash.is_some() { PROBE_INTERVAL } else { DETAILS_INTERVAL * 4 };
             let throttle =
                 if self.shared.options.once { Duration::ZERO } else { (clock.now() - began) * 20 };

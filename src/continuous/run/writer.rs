@@ -47,8 +47,9 @@ impl Shared {
             let began = self.clock.now();
             let result = match heartbeat {
                 Some((object, heartbeat, covered_ms)) => {
-                    // A failed heartbeat is not retried. The next segment covers the same span of
-                    // time, so the failure only delays the advance of the newest restorable time.
+                    // Reset the write timer even if this heartbeat fails. The next heartbeat or
+                    // segment covers the same period, so a failure only makes that period
+                    // restorable later.
                     written = began;
                     let result = self.location.put(&object, compress(&heartbeat)).await;
                     result.map(|()| {
@@ -118,8 +119,8 @@ impl Shared {
             Some((journal.history.clone(), pinned.unwrap_or(u64::MAX)))
         });
         let Some((history, pinned)) = current else { return };
-        // Compute the start of the retention period. Add 2 ms, because the newest segment may have
-        // a start time 1 ms ahead of the clock.
+        // Compute the start of the retention period. A new segment can be stamped 1 ms ahead of the
+        // clock. Adding 2 ms puts even that segment's start before the result when `keep` is zero.
         let horizon_ms = (self.clock.wall_ms() + 2).saturating_sub(millis(self.options.keep));
         if let Err(error) = prune::prune(&self.location, &history, horizon_ms, pinned).await {
             self.with(|inner, _| inner.prune_failures += 1);

@@ -20,7 +20,7 @@ enum Db {
 enum WalState {
     /// No WAL; the directory may hold other files.
     None,
-    /// The WAL that was created with the store.
+    /// The WAL that belongs to the store under test.
     Own,
     /// The store's own WAL with all its batches zeroed.
     Emptied,
@@ -189,8 +189,9 @@ async fn a_wal_that_ends_before_the_store_is_refused_with_its_torn_tail_intact()
     let (fixtures, disk) = (Fixtures::new(), MemDisk::new(1));
     fixtures.crashed.put(&disk, "/data");
     assert_eq!(outcome(&disk, options(None)).await, Outcome::Data);
-    // The member has just run and stopped gracefully. Combine its new store with its WAL from
-    // before that run, torn in the second batch.
+    // The start above ended with a graceful stop, which updated the store. Pair that store with the
+    // older WAL from before the start, and zero the WAL from its second batch on, like a torn
+    // write.
     let (mut wal, mixed) = (fixtures.crashed.wal, MemDisk::new(2));
     wal[0].1[250..].fill(0);
     MemberFiles { db: disk.contents(DB).unwrap(), wal }.put(&mixed, "/data");

@@ -1,6 +1,8 @@
-//! Tests of startup on in-memory disks. The only data in each fixture is one lease, so the fixture
-//! has no keys and is at revision 1. A start that wrongly treats such a member, or one that has
-//! never run, as empty loses the lease, which the tests detect.
+//! Tests of startup on in-memory disks.
+//!
+//! The only data in each fixture is one lease. A fixture thus has no keys and is at revision 1, and
+//! some fixtures have never run, so they are easy to mistake for an empty member. A start that
+//! makes this mistake loses the lease, which the tests detect.
 
 mod decision_table;
 mod takeover;
@@ -199,7 +201,7 @@ fn io(disk: &MemDisk) -> Io {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Outcome {
-    /// The member ran, and has the lease.
+    /// The member started, and still has the test lease that the fixture was created with.
     Data,
     Empty,
     Refused(RefusalKind),
@@ -207,7 +209,8 @@ enum Outcome {
     Failed,
 }
 
-/// Starts a member and stops it again. Asserts that a failed start changes no file.
+/// Starts a member on `disk`, stops it again, and returns how the start went. If the start fails,
+/// asserts that no file was changed.
 async fn outcome(disk: &MemDisk, options: Options) -> Outcome {
     let (before, io) = (image(disk), io(disk));
     let running = match start(&io, options.clone()).await {

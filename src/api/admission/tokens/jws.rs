@@ -173,7 +173,8 @@ impl Keys {
     fn secret(hash: Hash, file: Option<&[u8]>) -> Result<Keys, String> {
         let secret =
             file.ok_or("priv-key is needed: set it to the file that contains the HMAC secret")?;
-        // HMAC pads its key with zero bytes, so a secret of zeros is the empty secret.
+        // Reject a secret of only zero bytes as well as an empty one. HMAC pads its key with zeros,
+        // so both give the same signatures.
         if secret.iter().all(|byte| *byte == 0) {
             return Err("priv-key is empty or all zero bytes, so anyone could sign tokens".into());
         }

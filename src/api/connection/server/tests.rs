@@ -185,7 +185,8 @@ async fn a_busy_connection_yields() {
     }
 }
 
-/// A timer for which the given duration has already elapsed, and which never advances further.
+/// A fake timer that is stopped at the given elapsed time. A sleep up to that long finishes at
+/// once, and a longer sleep never finishes.
 struct Elapsed(Duration);
 
 /// A sleep that either has finished already or never finishes.

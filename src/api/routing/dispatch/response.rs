@@ -81,8 +81,8 @@ pub struct ResponseFuture {
 }
 
 impl ResponseFuture {
-    /// Wraps a response that is not tracked as an RPC: plain HTTP, or a request that is still being
-    /// routed.
+    /// Wraps a response future without adding RPC metrics or a deadline. This is for plain HTTP
+    /// requests, and for gRPC requests that have not been routed to their keyspace yet.
     pub(super) fn of(
         page: impl Future<Output = http::Response<TonicBody>> + Send + 'static,
     ) -> ResponseFuture {
@@ -207,8 +207,8 @@ impl CountedBody {
                 end => return Poll::Ready(end),
             };
             let paced = self.call.as_ref().filter(|call| RPCS[call.rpc].is_rate_limited());
-            // Do not delay small responses, such as those to writes. A write has already passed the
-            // rate limit before it ran.
+            // Exempt small frames from the byte rate limit. These include the responses to writes,
+            // and a write was already rate-limited before it ran.
             let paced =
                 paced.filter(|_| frame.data_ref().is_some_and(|data| data.len() > UNPACED_BYTES));
             let wait = paced.zip(frame.data_ref()).and_then(|(call, data)| {
@@ -253,9 +253,10 @@ impl Body for CountedBody {
             Poll::Ready(frame) => frame,
             Poll::Pending => {
                 std::task::ready!(poll_deadline(&mut this.deadline, cx));
-                // The deadline has expired. A streaming response sends whole messages, so it can
-                // end with trailers. A unary response may be in the middle of its message, so reset
-                // the stream instead.
+                // The client's deadline has expired. Normally, end the response with an error in
+                // the trailers. But if a unary response has started, part of its message may have
+                // been sent, so reset the stream instead. Streaming responses are never cut off
+                // within a message.
                 let is_unary = |call: &Call| RPCS[call.rpc].kind == rpc_table::Kind::Unary;
                 match this.has_started && this.call.as_ref().is_some_and(is_unary) {
                     true => Some(Err(deadline::exceeded_mid_message())),

@@ -24,7 +24,8 @@ use tokio::sync::mpsc;
 use tonic::body::Body as TonicBody;
 use tonic::codegen::{Body, StdError, http};
 
-/// A cache for routing requests to keyspaces, valid for one version of the root group's state.
+/// A cache of where each keyspace is served. It is derived from the cluster state `root`, and is
+/// reset whenever that state changes.
 #[derive(Default)]
 pub(super) struct RouteCache {
     root: Arc<ClusterState>,
@@ -159,9 +160,10 @@ impl Front {
         })
     }
 
-    /// Waits, then routes the request again. If `evicted` is set, it waits for that group to be
-    /// loaded into memory. Otherwise it waits for a read barrier, which reveals a keyspace that was
-    /// just created through another member.
+    /// Routes a request for a keyspace that cannot be served yet, after a wait. If the keyspace is
+    /// evicted, `evicted` is its group, and this waits until the group is loaded into memory.
+    /// Otherwise the lookup of `name` failed, and this waits for a read barrier, in case the
+    /// keyspace was just created through another member.
     fn route_after_wait<B>(
         &self,
         name: String,
@@ -278,8 +280,9 @@ impl Services {
         }
     }
 
-    /// Returns the user that the client certificate identifies. One CA may sign the certificates of
-    /// all keyspaces, so a named keyspace accepts only a common name of the form `user@keyspace`.
+    /// Returns the user name from the client certificate. In a named keyspace, the common name must
+    /// have the form `user@keyspace`. One CA may sign the certificates for all keyspaces, so a
+    /// plain user name would be valid in all of them.
     fn certificate(&self, via: &ConnectionInfo) -> Option<CertificateName> {
         let common_name = via.certificate.as_ref()?;
         let Some(keyspace) = &self.keyspace else { return Some(common_name.clone()) };

@@ -77,8 +77,9 @@ impl Services {
         }
     }
 
-    /// Runs the checks that precede every service, such as for unknown methods, learners and a
-    /// required leader. Returns the RPC's index in `RPCS`.
+    /// Checks whether this member can accept the RPC. For example, it rejects an unknown method, an
+    /// RPC that a learner does not serve, and a request that requires a leader while there is none.
+    /// Returns the RPC's index in `RPCS`.
     fn admit(
         &self,
         rpc: Option<usize>,
@@ -121,8 +122,8 @@ impl Services {
                 .await
             {
                 Ok(Some(user)) => drop(request.extensions_mut().insert(user)),
-                // An anonymous request is rejected later, so it does not count against the rate
-                // limit.
+                // The request has no credentials and will be rejected later. Do not let it use up
+                // the keyspace's rate limit.
                 Ok(None) => is_paced = false,
                 Err(status) => return status.into_http(),
             }

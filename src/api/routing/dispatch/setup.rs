@@ -26,7 +26,7 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Creates a setup whose remaining fields have their default values.
+    /// Creates a setup with the default HTTP options, no keyspace domain and no tracing.
     pub fn new(
         options: Arc<AuthOptions>,
         counters: Arc<Counters>,

@@ -21,7 +21,8 @@ use std::time::Duration;
 use tonic::codegen::BoxStream;
 use tonic::{Request, Status};
 
-/// How often a stream polls for new revisions while its keyspace is closed to clients.
+/// How often a `Follow` stream polls for new revisions while its keyspace is suspended or marked as
+/// deleted, and so cannot be watched.
 const CLOSED_POLL: Duration = Duration::from_millis(100);
 const BATCH_RECORDS: usize = 1_000;
 const BATCH_BYTES: usize = 1 << 20;
@@ -59,8 +60,8 @@ impl KeyspacesService {
             && params.unless_applied == stats.applied.0
             && !stats.leader.is_none()
         {
-            // Respond without a read barrier, so that an idle keyspace can stay quiesced and
-            // evicted.
+            // Nothing has been applied since the caller's last poll. Skip the read barrier, which
+            // would wake an idle keyspace or load it back into memory.
             return Ok(pb::KeyspaceProbeResponse {
                 cluster_id,
                 unchanged: true,
@@ -69,8 +70,9 @@ impl KeyspacesService {
         }
         let local_replica = self.local_replica(group).await?;
         local_replica.read_barrier_in_any_phase().await?;
-        // Read the applied index before the view, so that the view is at least as new. Check
-        // `has_state` last, to detect that the replica was removed meanwhile.
+        // Read the applied index first, so that `view` includes at least that index. Check
+        // `has_state` last, because `view` is empty if the replica has just been removed from this
+        // member.
         let (applied_index, view) = (local_replica.status().applied_index, local_replica.view());
         if !local_replica.has_state() {
             return Err(ApiError::KeyspaceElsewhere.into());
@@ -175,11 +177,12 @@ fn add_details(
     Ok(response)
 }
 
-/// Streams all revisions of a keyspace, starting at `next`.
+/// The state of a `Follow` stream, which sends every revision of a keyspace from revision `next`
+/// on.
 ///
-/// While the keyspace is served, the revisions come from a watcher, which receives each one before
-/// a compaction can remove it. Suspending the keyspace ends its watchers, so the remaining
-/// revisions are then read from its history.
+/// Normally the revisions come from a watcher, which receives each one before a compaction can
+/// remove it. A suspended keyspace has no watchers, so its remaining revisions are read from its
+/// MVCC history.
 struct Feed {
     node: NodeHandle,
     next: i64,

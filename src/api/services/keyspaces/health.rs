@@ -1,8 +1,9 @@
 //! The health of each keyspace, as one member sees it.
 //!
-//! Health is derived from the catalogue, this member's peer connections, and the leader that a
-//! replica last published. None of these touches a Raft group, so a quiesced or evicted keyspace
-//! stays that way, and a member without a replica can report too.
+//! Health is derived from the list of keyspaces (the catalogue), this member's peer connections,
+//! and the last leader that a replica reported. No request goes to a keyspace's Raft group. A
+//! health check therefore does not wake a quiesced keyspace or load an evicted one, and it also
+//! works on a member without a replica.
 
 use crate::api::proto::quorate as pb;
 use crate::api::proto::quorate::KeyspaceState as State;
@@ -158,7 +159,8 @@ pub(in crate::api) fn metrics(page: &mut Page, node: &NodeHandle) {
         true => groups.range(..),
         false => groups.range(node.group()..=node.group()),
     };
-    // An operator gives up on a keyspace by deleting it, so deletion must end its alerts.
+    // Omit deleted keyspaces, so that an operator can end the alerts for a lost keyspace by
+    // deleting it.
     let states = visible
         .filter(|(_, it)| it.keyspace.phase != Phase::Deleted)
         .map(|(group, it)| (it.keyspace.name.as_str(), observer.health(node, *group).state()));
@@ -174,8 +176,8 @@ fn write_metrics(page: &mut Page, mut keyspaces: Vec<(&str, State)>, with_counts
         }
     }
     keyspaces.retain(|(_, state)| *state != State::Healthy);
-    // Every member sorts in the same order, so all members report the same keyspaces.
-    // `LABELLED_MAX` thus limits the keyspaces that are reported across the whole cluster.
+    // Sort worst first, then by name, so that all members pick the same `LABELLED_MAX` keyspaces to
+    // report. The limit then also holds for the metrics of all members together.
     keyspaces.sort_unstable_by_key(|(name, state)| (Reverse(*state), *name));
     let help = format!(
         "1 for each unhealthy keyspace. At most {LABELLED_MAX} keyspaces are reported, worst first."
@@ -199,8 +201,9 @@ mod tests {
         digits.bytes().map(|digit| NodeId(u64::from(digit - b'0'))).collect()
     }
 
-    /// Returns the view of member 1 of five. Keyspace `k<n>` is on `hosts[n]`, or on every member
-    /// if that is empty.
+    /// Returns an `Observer` for member 1 of a five-member cluster. Member IDs are given as strings
+    /// of digits. Keyspace `k<n>` is on the members in `hosts[n]`, or on all if that string is
+    /// empty.
     fn observer(hosts: &[&str], reachable: &str) -> Observer {
         let voters = ids("12345");
         let mut root =
@@ -236,7 +239,8 @@ mod tests {
             // member, then this member itself.
             ("", "12", Some(3), State::NoQuorum),
             ("", "12", Some(1), State::NoQuorum),
-            // Only this member is cut off from the others: the leader still has its quorum.
+            // This member reaches only member 2, but that is the leader. A live leader implies a
+            // quorum.
             ("", "12", Some(2), State::UnderReplicated),
             ("234", "1234", None, State::Healthy),
             ("234", "123", None, State::UnderReplicated),

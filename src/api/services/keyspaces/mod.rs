@@ -66,9 +66,10 @@ impl KeyspacesService {
         }
         let destroy =
             |only_in| self.node.propose_cluster(ClusterCommand::DestroyGroup { group, only_in });
-        // A partly restored keyspace is not worth keeping, so destroy it at once instead of marking
-        // it as deleted. The restore may finish before the command is applied, so the command takes
-        // effect only if the phase is still `Loading`.
+        // A keyspace that is still being restored (`Loading`) is not worth keeping, so destroy it
+        // at once instead of marking it as deleted. The restore may finish before the destroy
+        // command is applied. The command therefore has no effect unless the phase is still
+        // `Loading`.
         if only_loading || self.phase(group) == Phase::Loading {
             match destroy(Some(Phase::Loading)).await {
                 Err(ApiError::KeyspaceNotFound) if !only_loading => {}
@@ -114,8 +115,8 @@ impl KeyspacesService {
             health: Some(observer.health(&self.node, group)),
             ..pb::Keyspace::default()
         };
-        // A replica that is catching up may be behind what this member reported earlier, so its
-        // statistics are omitted.
+        // Omit the statistics while the local replica is catching up. They could be older than
+        // those that this member has already reported.
         let stats = self
             .node
             .stats(group)
@@ -308,8 +309,8 @@ impl Keyspaces for KeyspacesService {
             _ if listed.load.is_none() => return Err(ApiError::BadPiece.into()),
             Phase::Loading => drop(local_replica.propose(Command::Load(Box::new(piece))).await?),
             Phase::Deleted => return Err(ApiError::KeyspaceNotFound.into()),
-            // The restore has already finished: a response was lost, or another client uploaded the
-            // same chunks first.
+            // The restore has already finished, so ignore this chunk. Either the client is retrying
+            // after a lost response, or another client uploaded the same chunks first.
             Phase::Serving | Phase::Suspended => {}
         }
         if is_last {

@@ -37,16 +37,17 @@ impl KeyspacesService {
         let catalogue = &observer.root.catalogue;
         let wanted = catalogue.groups.iter().filter(|(group, listed)| {
             let is_named = name.is_empty() || listed.keyspace.name == *name;
-            // For a forwarded request, omit the keyspaces that are replicated on every member. The
-            // forwarding member has its own statistics for those.
+            // If another member forwarded this request, it wants only the statistics that it lacks.
+            // So omit the keyspaces that have a replica on every member.
             is_named && (!is_relayed(request) || catalogue.placement(**group).is_some())
         });
         let mut keyspaces: BTreeMap<GroupId, pb::Keyspace> = wanted
             .filter_map(|(group, _)| Some((*group, self.describe_from(&observer, *group).ok()?)))
             .collect();
         if keyspaces.is_empty() && !name.is_empty() {
-            // If the read barrier failed, this member's catalogue may be stale and the keyspace may
-            // exist. Report a timeout then, unless the client accepts stale data.
+            // No keyspace has this name locally. If the read barrier failed, the local list may
+            // just be stale. So report a timeout instead of "not found", unless the client asked
+            // for a serializable read.
             let is_certain = linearizable || *serializable;
             return Err(if is_certain { ApiError::KeyspaceNotFound } else { ApiError::Timeout });
         }
@@ -93,7 +94,8 @@ impl KeyspacesService {
         }
     }
 
-    /// Queries all hosts concurrently, and returns the reports that arrive within `HOST_TIMEOUT`.
+    /// Asks the members in `hosts` concurrently for the status of the keyspaces that they host.
+    /// Returns the responses that arrive within `HOST_TIMEOUT`.
     async fn ask_hosts(
         &self,
         hosts: Members,

@@ -47,7 +47,8 @@ struct Chunker {
     /// The response header, which is sent with the last chunk and is `None` afterwards.
     header: Option<pb::ResponseHeader>,
     /// The permit that counts this stream against the limit on concurrent long reads. It is
-    /// acquired once a chunk needs more than one time slice, and released on suspension.
+    /// acquired once a chunk takes more than one time slice to read. It is released if the stream
+    /// is suspended because the client has stopped reading.
     permit: Option<ReadPermit>,
     /// The entries collected for the next chunk.
     kvs: Vec<KeyValue>,
@@ -92,7 +93,8 @@ pub fn stream(node: &NodeHandle, read: RangeRead) -> BoxStream<pb::RangeStreamRe
     suspendable_chunk_stream(node, (Some(read), chunker), ResponseTimeouts::ANSWER, suspend, next)
 }
 
-/// The paused read, which is `None` after the last chunk, and the stream's other state.
+/// Everything that a range stream keeps between two chunks. The paused read is `None` after the
+/// last chunk.
 type State = (Option<Paused>, Chunker);
 
 /// Suspends a stream that has made no progress, instead of ending it. A slow client may still be

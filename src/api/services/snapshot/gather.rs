@@ -73,8 +73,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
     let mut found = BTreeMap::new();
     let mut pending: Vec<GroupId> = root.catalogue.groups.keys().copied().collect();
     while !pending.is_empty() {
-        // Fetch remote keyspaces first. Taking a view of a local keyspace keeps its pages from
-        // being reused until the snapshot ends, so that is done as late as possible.
+        // Fetch the keyspaces on other members first, and the local ones last. Once a local
+        // keyspace's read-only view is taken, the store cannot reuse its pages until the snapshot
+        // ends.
         let (local, remote): (Vec<_>, Vec<_>) =
             std::mem::take(&mut pending).into_iter().partition(|it| node.host_of(*it).is_none());
         for groups in remote.chunks(1).chain(local.chunks(BARRIERS_MAX)) {
@@ -91,9 +92,9 @@ pub async fn gather(node: &NodeHandle, fetcher: Fetcher) -> Result<Image, Status
             node.sleep_until(node.now() + RETRY_PAUSE).await;
         }
     }
-    // Refresh this member's list of keyspaces, to notice any that were destroyed meanwhile. Other
-    // members are asked for a keyspace by name, so they may have sent a new keyspace that reuses
-    // the name.
+    // Refresh this member's list of keyspaces, so that any that were destroyed meanwhile are left
+    // out below. Remote keyspaces are fetched by name, so the data fetched for a destroyed keyspace
+    // may really belong to a new keyspace of the same name.
     if gathering.is_confirmed && found.values().any(|it| !matches!(it, Source::Confirmed(_))) {
         gathering.confirm_default().await;
     }
@@ -132,7 +133,8 @@ impl Gathering<'_> {
         voters.iter().filter(|id| self.node.reaches(**id)).count() > voters.len() / 2
     }
 
-    /// Returns whether this member reaches a majority of the group's voters and knows its leader.
+    /// Returns whether this member can reach a majority of the group's voters, and also knows who
+    /// the group's leader is.
     fn has_quorum(&self, group: GroupId) -> bool {
         self.reaches_majority(group)
             && self.node.stats(group).is_some_and(|stats| !stats.leader.is_none())
@@ -213,9 +215,9 @@ impl Gathering<'_> {
         match local {
             Some(Ok(view)) => return Some(Source::Confirmed(view)),
             Some(Err(why)) => {
-                // The local read barrier failed. A barrier on another replica needs the same
-                // quorum, so it will probably fail too. Try the others only if a majority is
-                // reachable and the local replica cannot be used without a barrier.
+                // The local read barrier failed. Another member's barrier needs the same quorum, so
+                // it will probably fail too. Skip the other members if the local replica's possibly
+                // stale data can be used instead, or if no majority is reachable.
                 if self.fallback(group, listed).await.is_some() || !self.reaches_majority(group) {
                     others.clear();
                 }
@@ -223,8 +225,8 @@ impl Gathering<'_> {
             }
             None => {}
         }
-        // Another member can export this keyspace only if both the keyspace and the default
-        // keyspace have a quorum. Otherwise use the short timeout.
+        // To export this keyspace, another member needs a quorum for both it and the default
+        // keyspace. Use the long timeout only if both seem to have one.
         let timeout = self.timeout(self.is_confirmed && self.reaches_majority(group));
         let began = node.now();
         for member in others {
@@ -249,8 +251,9 @@ impl Gathering<'_> {
         })
     }
 
-    /// Returns a possibly stale view of the local replica, for use when the group has lost its
-    /// quorum. Returns `None` if the group has a quorum, or if the replica is still catching up.
+    /// Returns the local replica's data without a read barrier, so possibly stale. This is the last
+    /// resort when the group has lost its quorum. Returns `None` if the group has a quorum, or if
+    /// the replica is still catching up.
     async fn fallback(&self, group: GroupId, listed: &CatalogueEntry) -> Option<KeyspaceView> {
         let is_usable = self.node.is_group_current(group) && !self.has_quorum(group);
         let replica = self.node.load(group).await.filter(|_| is_usable)?;
@@ -259,7 +262,8 @@ impl Gathering<'_> {
 }
 
 fn complete_view(replica: &NodeHandle, listed: &CatalogueEntry) -> Option<KeyspaceView> {
-    // Take the view before checking `has_state`, because a removed replica's view is empty.
+    // A replica that was removed from this member gives an empty view. Check `has_state` after
+    // taking the view, so that a removal just before the view is detected.
     let view = replica.view();
     (replica.has_state() && view.is_fully_restored(listed.load.is_some())).then_some(view)
 }

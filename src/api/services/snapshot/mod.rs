@@ -1,10 +1,10 @@
-//! `Maintenance.Snapshot` and `Keyspaces.Export`: streams a backup of the cluster (`gather`) or of
-//! one keyspace, generating the file as the client reads it.
+//! `Maintenance.Snapshot` and `Keyspaces.Export`, which stream a snapshot of the whole cluster or
+//! of one keyspace. The file is generated as the client reads it.
 //!
-//! A snapshot blocks no other request: it pins a view, and reads the view's pages on the long-read
-//! worker. Pinned pages cannot be reused, so the store file grows with the writes made during the
-//! download. If it grows by more than `GROWTH_BYTES_MAX`, the snapshot fails, because a failed
-//! backup is better than a full disk.
+//! A snapshot blocks no other request, because it is read from a read-only view of the store on the
+//! long-read worker. The store cannot reuse that view's pages until the download ends, so writes
+//! made meanwhile grow the store file. If the file grows by more than `GROWTH_BYTES_MAX`, the
+//! snapshot fails, because a failed backup is better than a full disk.
 
 mod gather;
 mod remote;
@@ -29,7 +29,8 @@ use tonic::{Response, Status};
 /// Maximum number of names in `MISSING_HEADER`, because clients limit the size of headers. The
 /// snapshot file lists all missing keyspaces.
 const MISSING_NAMES_MAX: usize = 50;
-/// Maximum number of bytes by which the store file may grow while a snapshot pins it.
+/// Maximum growth of the store file's unused space during a snapshot download, in bytes. That space
+/// grows because pages that the snapshot reads cannot be reused.
 const GROWTH_BYTES_MAX: u64 = 1 << 30;
 
 /// The state of a snapshot stream between two messages.
@@ -68,8 +69,9 @@ async fn with_timeout<T>(
     }
 }
 
-/// Streams a snapshot of the single keyspace `of`. The request arrived in the keyspace of `node`,
-/// and counts against that keyspace's limit on concurrent long reads.
+/// Streams a snapshot of one keyspace, whose handle is `of`. `node` is the handle of the keyspace
+/// that the client is connected to. The snapshot counts against `node`'s limit on concurrent long
+/// reads.
 pub async fn stream(
     node: &NodeHandle,
     of: &NodeHandle,

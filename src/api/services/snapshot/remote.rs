@@ -1,9 +1,12 @@
-//! Fetches a keyspace from another member with `Keyspaces.Export`, through the peer tunnel.
+//! Fetches a keyspace from another member with `Keyspaces.Export`, over a connection between the
+//! peer ports.
 //!
-//! The request names the user that this member authenticated, in the header that otherwise forwards
-//! a client certificate's name. The other member checks that user's permissions again. The client's
-//! token is not forwarded, for two reasons: it may expire while earlier keyspaces are fetched, and
-//! a member forgets simple tokens when it restarts.
+//! This member has already authenticated the client, and sends only the user's name. The name goes
+//! in the header that normally forwards a client certificate's name. The other member checks that
+//! user's permissions again.
+//!
+//! The client's token is not forwarded, for two reasons. It may expire while earlier keyspaces are
+//! fetched, and a member forgets simple tokens when it restarts.
 
 use super::spool::Spool;
 use super::with_timeout;

@@ -48,8 +48,9 @@ impl Spool {
         Spool { disk, dir: dir.into(), file: None, file_bytes: 0, memory_bytes: 0 }
     }
 
-    /// Reserves space for one export. The next call reuses the space unless the section is passed
-    /// to `keep`.
+    /// Reserves `len` bytes for one keyspace's export, in memory or in the spool file. Pass the
+    /// returned section to `keep` once the export is complete. Otherwise the next reservation
+    /// reuses its space.
     pub fn reserve(&mut self, len: u64) -> Result<Section, String> {
         let path = self.dir.join(FILE_NAME);
         if len <= MEMORY_BYTES - self.memory_bytes {
@@ -60,8 +61,8 @@ impl Spool {
         if let Some(file) = &self.file {
             file.set_len(self.file_bytes).map_err(text)?;
         }
-        // After this reservation, at least as much disk space must remain free as the spool file
-        // uses, and at least `FREE_BYTES_MIN`.
+        // Require spare disk space beyond this reservation: the spool file's new size or
+        // `FREE_BYTES_MIN`, whichever is larger.
         let end = self.file_bytes.saturating_add(len);
         let needed = len.saturating_add(end.max(FREE_BYTES_MIN));
         let free = self.disk.free_bytes(&self.dir).map_err(text)?;
@@ -78,8 +79,9 @@ impl Spool {
             Some(file) => file.clone(),
             None => self.file.insert(create(&*self.disk, &path).map_err(text)?).clone(),
         };
-        // Allocate the space before writing. After a failed write the whole file is unusable,
-        // including the exports already in it. After a failed allocation it is still usable.
+        // Allocate the disk space now, so that a full disk fails this call and not a later write. A
+        // failed write would make the whole spool file unusable, including the exports already in
+        // it.
         file.allocate(end).map_err(text)?;
         Ok(Section { path, backing: Backing::File(file, self.file_bytes), len, filled: 0 })
     }
