@@ -52,8 +52,8 @@ fn puts(c: &mut Criterion) {
     group.throughput(Throughput::Elements(1));
     let value = Bytes::from(vec![7; 300]);
 
-    // Start a fresh tree every 50,000 puts, because no checkpoint runs here. Checkpoints have their
-    // own benchmark.
+    // Start a fresh tree every 50,000 puts. No checkpoint runs here, so one tree would keep growing
+    // in memory. Checkpoints have their own benchmark.
     let appends = |count: u64, views: bool| {
         let mut spent = Duration::ZERO;
         let mut left = count;

@@ -118,8 +118,8 @@ fn ticks(c: &mut Criterion) {
     let mut effects = Effects::new();
     c.bench_function("raft/tick of a leader of 3", |b| {
         b.iter(|| {
-            // `run` also delivers the heartbeat responses, without which the leader would step
-            // down.
+            // `Cluster::run` also delivers the followers' heartbeat responses. Without them, the
+            // leader would step down.
             cluster.run(NodeId(1), Input::Tick);
             effects.drain().for_each(drop);
         });

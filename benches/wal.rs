@@ -23,8 +23,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const ENTRY_BYTES: usize = 300;
-/// Number of recent entries that a trim keeps. Trimming makes the WAL recycle segments, as it does
-/// in a running member.
+/// Number of recent entries to keep when the benchmark trims the Raft log. Trimming makes the WAL
+/// recycle segments, as it does in a running member.
 const KEPT_ENTRIES: u64 = 5_000;
 
 struct Log {

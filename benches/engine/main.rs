@@ -184,7 +184,8 @@ fn compare(options: &Options) -> Result<()> {
     println!("|---|---|---|---|---|---|---|---|---|");
     let mut rates = Vec::new();
     for &groups in &options.groups {
-        // Creating thousands of groups can take minutes, so one cluster serves all command sizes.
+        // Creating thousands of groups can take minutes, so start one cluster and measure all
+        // command sizes on it.
         let measure_sizes = |program: &Path, first_arg: &str| -> Result<Vec<Measurement>> {
             let mut cluster = Cluster::start(program, first_arg, groups, dir)?;
             options.bytes.iter().map(|&bytes| measure(&mut cluster, bytes, options)).collect()

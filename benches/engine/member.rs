@@ -37,7 +37,7 @@ impl MemoryMachine for Counter {
 
 type Groups = Arc<[Group<InMemory<Counter>>]>;
 
-/// What one client, or all clients of this member, have done.
+/// The command counts and latencies of one client, or of all clients of this member together.
 #[derive(Default)]
 struct Tally {
     acknowledged: u64,
@@ -50,8 +50,9 @@ pub fn run(args: &[String]) -> Result<()> {
     let [dir, groups, index, addresses @ ..] = args else { return Err("too few arguments".into()) };
     let (count, index): (usize, usize) = (groups.parse()?, index.parse()?);
     let urls: Vec<String> = addresses.iter().map(|address| format!("http://{address}")).collect();
-    // The clients do no I/O. With its I/O driver, a single-threaded Tokio runtime would need a
-    // system call for each response that wakes one of its tasks.
+    // Leave Tokio's I/O driver disabled, because the clients do no I/O. With that driver, a
+    // single-threaded runtime would need a system call for each response that wakes one of its
+    // tasks.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
     let node = runtime.block_on(Node::start(Config::new("bench", dir, &urls[index], &urls)))?;
     let groups = runtime.block_on(open_groups(&node, count, index == 0))?;

@@ -1,9 +1,9 @@
 //! Measures how far the store file lags behind the acknowledged writes, and the bytes written to
 //! the device per put.
 //!
-//! The lag is measured from outside the server, so it works with any build. A probe writes a key
-//! every 20 ms and records the revision and time of each response, then opens the first member's
-//! store file to read its revision.
+//! The lag is measured from outside the server, so it works with any build. Every 20 ms, a probe
+//! writes a key and records the response's revision and time. It then opens the first member's
+//! store file to see which revision the file has reached.
 
 use crate::cluster::{Cluster, Kind};
 use crate::grpc::Connection;
@@ -75,7 +75,8 @@ async fn measure(cluster: &Cluster, keys: u64, is_steady: bool, seconds: f64) ->
     let before_mb = written_mb(cluster.dir());
     let (began, puts) = (Instant::now(), Rc::new(Cell::new(0_u64)));
     let end = began + Duration::from_secs_f64(seconds);
-    // The probe that measures the lag also sends puts, so subtract them from the clients' rate.
+    // The probe that measures the store file's lag also sends puts. Lower the clients' rate by the
+    // probe's, so that the total is `STEADY_PER_SECOND`.
     let steady = f64::from(STEADY_PER_SECOND) - 1.0 / PROBE_INTERVAL.as_secs_f64();
     let clients = if is_steady { 50 } else { SATURATING_CLIENTS };
     let (mut tasks, mut connection) = (Vec::new(), probe.clone());

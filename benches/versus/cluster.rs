@@ -146,8 +146,8 @@ pub fn cpu_time(member: &Member) -> Duration {
 
 fn cpu_seconds(pid: u32) -> f64 {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    // The command name may contain spaces, so count the fields after it. utime and stime are the
-    // 12th and 13th.
+    // The command name in /proc/PID/stat may contain spaces, so count fields from the `)` that ends
+    // it. From there, the user and system CPU times are fields 12 and 13.
     let Some((_, rest)) = stat.rsplit_once(')') else { return 0.0 };
     let ticks: Vec<u64> = rest.split_whitespace().skip(11).take(2).flat_map(str::parse).collect();
     ticks.iter().sum::<u64>() as f64 / 100.0

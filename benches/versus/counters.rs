@@ -17,8 +17,9 @@ const PUTS: u64 = 60_000;
 /// Number of times that the measurement is repeated. The lowest value of each counter is reported.
 const ROUNDS: usize = 5;
 
-/// Returns the factor by which a counter may vary between runs. Most counters depend on how many
-/// puts share a sync, which depends on other load on the machine.
+/// Returns the factor by which a counter may vary between runs. Most counters need a wide margin,
+/// because they depend on how many puts share an fsync, and that varies with other load on the
+/// machine.
 fn tolerance(name: &str) -> f64 {
     if name == "log-bytes" { 1.05 } else { 1.5 }
 }

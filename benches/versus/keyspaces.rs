@@ -55,8 +55,8 @@ pub async fn run(options: &Options, count: u64) {
     let each = cluster.heap_bytes().saturating_sub(alone) as f64 / count as f64;
     println!("memory after the restart: {each:.0} B per keyspace");
     let many = count.min(1_000);
-    // A typical client has its own connection to one keyspace. The case of 10 shared connections
-    // models a proxy.
+    // Measure two cases. With `many` connections, each client has its own, which is typical. With
+    // 10, the clients share connections, as they would behind a proxy.
     for connections in [many, 10] {
         for &writers in &options.clients {
             let mut rates = [Vec::new(), Vec::new()];
@@ -148,8 +148,8 @@ async fn wait_until_idle(cluster: &Cluster, states: &[&str]) {
     tokio::time::sleep(Duration::from_secs(states.len() as u64)).await;
 }
 
-/// Kills a member that leads some keyspaces, and measures the failover and the member's restart.
-/// That member becomes the first in `cluster`.
+/// Kills a member that leads some keyspaces, and measures the failover and the member's restart. As
+/// a side effect, it rotates the members of `cluster` so that the killed one is first.
 async fn measure_failover(cluster: &mut Cluster) {
     let leaders = async |member: &Connection| {
         let all = quoratepb::KeyspaceListRequest::default();
@@ -192,7 +192,8 @@ async fn clients(
 ) -> Rc<[Connection]> {
     let mut open = Vec::new();
     for n in 0..connections as usize {
-        // Avoid plain `n % 3`, which would correlate with the member that leads keyspace `n`.
+        // Spread the connections over the three members. With plain `n % 3`, a client's member
+        // would correlate with the leader of its keyspace, and bias the result.
         open.push(connect(cluster, (n + n / 3) % 3).await);
     }
     let client = |n: u64| open[(n % connections) as usize].for_keyspace(&name(n % keyspaces));
@@ -278,7 +279,8 @@ async fn measure_noisy_neighbour(cluster: &Cluster, options: &Options) {
         let heavy_load = heavy_load(&heavy, keys);
         let p99 = bystander_p99_ms(cluster, seconds).await;
         drop(heavy_load);
-        // Wait until the keyspace's rate limits admit the status request.
+        // The heavy load has used up the keyspace's rate limits. Wait for them to refill, so that
+        // the status request is not refused.
         tokio::time::sleep(Duration::from_secs(2)).await;
         let alarms = status(&heavy).await.errors;
         println!(

@@ -12,8 +12,8 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 const OVERWRITES: u64 = 300_000;
-/// Maximum number of keys that the fill phase writes with individual puts; txns write the rest. Ten
-/// million individual puts would take 15 minutes.
+/// Maximum number of keys that the fill phase writes with one put each. The remaining keys are
+/// written in txns, because ten million individual puts would take 15 minutes.
 const FILLED_SINGLY: u64 = 1_000_000;
 /// Key length: `key-` and twelve digits.
 const KEY_BYTES: usize = 16;
@@ -21,7 +21,8 @@ const KEY_BYTES: usize = 16;
 const LISTED_MAX: i64 = 1_000_000;
 const IDLE: Duration = Duration::from_secs(20);
 
-/// Labels (including the unit) and values, in the order of measurement.
+/// The results for one server, as (label, value) pairs in the order of measurement. Each label
+/// includes the unit.
 type Figures = Vec<(&'static str, f64)>;
 
 pub async fn run(options: &Options) {
@@ -136,8 +137,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     figures.push(("written to the device, MB", disk));
     figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
 
-    // Overwrite an eighth of all keys. In a run this long, the server cannot defer its work until
-    // after the measurement.
+    // Overwrite an eighth of all keys. With this many puts, the server cannot postpone its
+    // background work until the measurement is over.
     let (begun, more) = (Instant::now(), keys / 8);
     puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
     let rate = more as f64 / begun.elapsed().as_secs_f64();

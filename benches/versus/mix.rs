@@ -69,7 +69,7 @@ struct Minute {
 
 struct Client {
     connections: Vec<Connection>,
-    /// The last seen mod revision of each object.
+    /// The mod revision of each Kubernetes object, as this client last saw it.
     objects: RefCell<Vec<i64>>,
     leases: RefCell<Vec<i64>>,
     minute: RefCell<Minute>,
@@ -161,8 +161,8 @@ impl Client {
         let steps = 60_000 / STEP.as_millis() as u64;
         for step in 0..steps {
             tokio::time::sleep_until(begun + STEP * step as u32).await;
-            // Yields one pseudo-random number for each request of `kind` that is due in this time
-            // step. The number selects the request's key.
+            // `due` returns one pseudo-random number for each request of type `kind` to send in
+            // this time step. The number selects the request's key.
             let due = |kind: u64, per_second: u64| {
                 let until = |step: u64| step * per_second * STEP.as_millis() as u64 / 1000;
                 (until(step)..until(step + 1)).map(move |n| {

@@ -8,8 +8,8 @@ use crate::loads::{self, KEY_SPACE, Load, Metrics, compact, puts, revision, wait
 use quorate::api::proto::etcdserverpb as pb;
 use std::time::{Duration, Instant};
 
-/// Number of clients. It is low, so that their writes do not refill the free space before the file
-/// shrinks.
+/// Number of concurrent clients. It is low, because many clients would refill the store file's free
+/// space before the file could shrink.
 const CLIENTS: usize = 10;
 const DELETED_AT_ONCE: u64 = 10_000;
 

@@ -1,5 +1,6 @@
-//! Methods under the names that they had in earlier releases of `quorate`, which re-exports these
-//! types. They are hidden and deprecated, and nothing in this crate uses them.
+//! Deprecated aliases for methods that have been renamed. The `quorate` crate re-exports the types
+//! that have these methods, so its users may still call the old names. The aliases are hidden, and
+//! nothing in this crate uses them.
 
 impl crate::io::LogThrottle {
     #[doc(hidden)]

@@ -56,7 +56,8 @@
 //! servers that extend the engine, as Quorate's etcd server does.
 
 #![deny(missing_docs)]
-// Doctests get the flag that build.rs sets, but not the workspace's lint settings.
+// build.rs passes `--cfg debug_assertions` to rustc, which triggers this lint. Doctests do not
+// inherit the workspace's lint settings, so allow the lint for them here.
 #![doc(test(attr(allow(explicit_builtin_cfgs_in_flags))))]
 
 pub mod apply;

@@ -63,17 +63,18 @@ pub trait StateMachine: Debug + Sized + Send + 'static {
         Ok(())
     }
 
-    /// Returns a hash of the state. Leaders compare it between replicas at the same log index, and
-    /// log an error if it differs. The default disables the comparison.
+    /// Returns a hash of the state. A group's leader compares its replicas' hashes at the same log
+    /// index, and logs an error if they differ. The default implementation disables the comparison.
     fn state_hash(&self) -> u64 {
         0
     }
 
-    /// Returns whether `command` only removes data. A member accepts such a command even when its
-    /// quota is reached or its disk is nearly full, and refuses all others with
-    /// [`Error::NoSpace`](crate::Error::NoSpace). The default marks no command.
+    /// Returns whether `command` only removes data. When a member has reached its quota or its disk
+    /// is nearly full, it accepts only such commands, and refuses all others with
+    /// [`Error::NoSpace`](crate::Error::NoSpace). The default implementation returns false.
     ///
-    /// An extension other than `()` uses `ApplyHooks::growth` instead.
+    /// If `Self::Extension` is not `()`, the engine calls `ApplyHooks::growth` instead of this
+    /// method.
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }

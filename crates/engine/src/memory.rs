@@ -37,9 +37,9 @@ pub trait MemoryMachine: Default + Send + Sync + 'static {
     /// Restores the state from the output of `save`. An error stops the member.
     fn load(bytes: &[u8]) -> Result<Self, LoadError>;
 
-    /// Returns whether `command` only removes data. A member accepts such a command even when its
-    /// quota is reached or its disk is nearly full, and refuses all others with
-    /// [`Error::NoSpace`](crate::Error::NoSpace). The default marks no command.
+    /// Returns whether `command` only removes data. When a member has reached its quota or its disk
+    /// is nearly full, it accepts only such commands, and refuses all others with
+    /// [`Error::NoSpace`](crate::Error::NoSpace). The default implementation returns false.
     fn frees_space(_command: &Self::Command) -> bool {
         false
     }

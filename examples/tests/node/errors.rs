@@ -69,7 +69,8 @@ async fn a_directory_or_peer_of_another_owner_is_refused() {
     let longer = refusal(&configs[1], |it| it.peers.push(free_url())).await;
     assert!(longer.to_string().contains("other initial members"), "{longer}");
 
-    // A data directory is refused if its cluster has the same name but different members.
+    // A member is refused if its data directory comes from a different cluster than its peers, even
+    // though both clusters have the same name.
     let lone = dir.config("lone", &urls[1], &urls[1..]);
     start(&lone).await.shutdown().await.unwrap();
     let mixed = refusal(&lone, |it| it.peers = urls.to_vec()).await;
@@ -81,8 +82,8 @@ async fn a_directory_or_peer_of_another_owner_is_refused() {
     let swapped = refusal(&configs[0], |it| it.url = urls[1].clone()).await;
     assert!(matches!(swapped, StartError::OtherMember { .. }), "{swapped}");
 
-    // Without the `cluster-name` file, the directory looks like that of Quorate's etcd-compatible
-    // server, which writes the same store and WAL.
+    // Without the `cluster-name` file, the directory looks as if Quorate's etcd-compatible server
+    // had created it, because that server uses the same store and WAL formats.
     std::fs::remove_file(configs[0].data_dir.join("member/cluster-name")).unwrap();
     assert!(matches!(refusal(&configs[0], |_| {}).await, StartError::ForeignDirectory { .. }));
     // etcd's database starts with a page header and bbolt's magic number.
@@ -133,7 +134,8 @@ async fn an_error_of_the_state_machine_stops_the_member_with_that_reason() {
     }
 }
 
-/// A command that postcard cannot decode if its field is `None`.
+/// A command that postcard can encode but not decode when `value` is `None`, because the field is
+/// then skipped.
 #[derive(Debug, Serialize, Deserialize)]
 struct Sparse {
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -36,7 +36,7 @@ async fn a_placed_group_is_served_by_its_hosts_and_named_by_the_others() {
     }
     assert_eq!(elsewhere, RequestError::NotHosted { group: "placed".into(), hosts });
 
-    // Removing a member that has a replica moves the replica to the one member that has none.
+    // Remove a member that hosts the group. Its replica moves to the only member that had none.
     let _ = settle(async || off[0].remove_member(on[0].id()).await).await;
     let moved = eventually("the replica has moved", async || off[0].group("placed").await.ok());
     assert_eq!(get(&moved.await, "key").await.unwrap(), "value");

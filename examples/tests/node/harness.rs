@@ -13,8 +13,8 @@ use std::time::{Duration, Instant};
 pub const PATIENCE: Duration = Duration::from_secs(120);
 pub const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Returns a free loopback address. On Linux, every call uses another IP address, so that no other
-/// socket takes the port while its member is down.
+/// Returns a free loopback address. On Linux, each call returns a different IP address, so that no
+/// other socket can take a member's port while that member is stopped.
 pub fn free_address() -> SocketAddr {
     static NEXT: AtomicU8 = AtomicU8::new(2);
     let [.., high, low] = std::process::id().to_be_bytes();
@@ -62,7 +62,7 @@ pub async fn start(config: &Config) -> Node<Shard> {
     Node::start(config.clone()).await.unwrap()
 }
 
-/// Starts the members, and waits until each has registered with the cluster.
+/// Starts the members, and waits until each of them sees all members as started.
 pub async fn start_all(configs: &[Config]) -> Vec<Node<Shard>> {
     let mut nodes = Vec::new();
     for config in configs {

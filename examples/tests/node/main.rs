@@ -1,5 +1,6 @@
-//! Tests `quorate_engine::Node` as an application uses it, and the examples as real processes. They
-//! share one binary, because each binary compiles the whole engine for its state machines.
+//! Tests `quorate_engine::Node` as an application uses it, and the examples as real processes. All
+//! these tests are in one binary, because each additional binary would compile the engine's generic
+//! code again.
 
 mod errors;
 mod groups;

@@ -95,12 +95,14 @@ async fn a_wiped_member_is_refused_until_it_is_added_again() {
     stop_all(nodes).await;
     std::fs::remove_dir_all(&configs[2].data_dir).unwrap();
 
-    // With its peers down, the wiped member starts, and is refused when they return.
+    // While its peers are down, the wiped member can start, because none can report that it has run
+    // before. They refuse it when they return.
     let wiped = start(&configs[2]).await;
     let nodes = [start(&configs[0]).await, start(&configs[1]).await];
     assert!(matches!(wiped.exited().await, Err(ExitError::DataLost)));
 
-    // With its peers up, the wiped member does not start at all.
+    // While its peers are up, they report that the wiped member has run before, so it does not
+    // start at all.
     std::fs::remove_dir_all(&configs[2].data_dir).unwrap();
     let refused = Node::<Shard>::start(configs[2].clone()).await.unwrap_err();
     assert!(matches!(refused, StartError::DataLost { .. }), "{refused}");

@@ -94,8 +94,8 @@ fn the_sharded_store_survives_kills() {
     let mut store = Service::start("sharded-kv", env!("CARGO_BIN_EXE_sharded-kv"));
     let put = |store: &Service, member, key| {
         let previous = store.ask(member, &format!("put key-{key} number {key}"));
-        // If `ask` retried a put that had already been applied, the reported previous value is the
-        // value just written.
+        // The key is new, so it normally has no previous value. But `ask` may retry a put that was
+        // already applied, and then the previous value is the one that this put wrote.
         assert!(previous == "none" || previous == format!("value number {key}"), "{previous}");
     };
     (0..60).for_each(|key| put(&store, key % 3, key));

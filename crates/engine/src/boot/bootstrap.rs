@@ -6,10 +6,10 @@
 //! 3  db.bootstrapping is renamed to db: the member exists, and may vote and accept writes
 //! ```
 //!
-//! The name `db.bootstrapping` is the proof that a bootstrap did not complete, and the only thing
-//! that allows a start to remove files. The contents of a store prove nothing: an empty store may
-//! have acknowledged writes in a WAL whose volume is not mounted, and a restored one has never run
-//! but holds all the data.
+//! The name `db.bootstrapping` is the proof that a bootstrap did not complete, and a starting
+//! member removes files only if it finds that name. A store's contents cannot show that it is safe
+//! to remove. An empty store may have acknowledged writes in a WAL whose volume is not mounted. A
+//! store restored from a backup has never run, but holds all the data.
 //!
 //! The caller generates a new incarnation (the data directory's random ID) for every attempt. That
 //! is safe because an incomplete bootstrap never published its incarnation to the cluster.
@@ -26,9 +26,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// Size of the WAL's first segment. It is small to keep the first start fast: before any client is
-/// served, this segment is filled with zeros and then copied by WAL recovery. The next segment is
-/// prepared while the member serves.
+/// Size of the WAL's first segment. Before a new member serves any client, this segment is filled
+/// with zeros and then copied by WAL recovery, so a small one keeps the first start fast. The next
+/// segment is prepared while the member serves.
 const FIRST_SEGMENT_BYTES: u64 = 1 << 20;
 
 /// Returns the store file's temporary path during a bootstrap.

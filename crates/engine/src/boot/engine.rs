@@ -1,5 +1,6 @@
-//! The synchronous part of a member: the core and its workers. The simulator runs each step as a
-//! separate event, and the async runtime moves the parts to separate threads.
+//! The synchronous part of a member: the core and its WAL, apply and store workers. The simulator
+//! runs each step of these four as a separate event. The async runtime moves them to separate
+//! threads.
 
 use crate::StateMachine;
 use crate::core::Core;

@@ -3,11 +3,11 @@
 //! The member must be stopped. Its WAL is used as well as its store, because the store alone ends
 //! at the last checkpoint.
 //!
-//! The commit index in the WAL lags, so acknowledged writes may follow it; `Tail::Kept` includes
-//! them. That also includes entries that were never committed. Their clients got no response, and
-//! the lost members may have committed other entries in their place. `Tail::Committed` leaves them
-//! out, as etcd does. If the other members are really gone, nothing can contradict the kept
-//! entries, and `Tail::Kept` loses less data.
+//! The commit index in the WAL lags behind the real one, so the entries after it may be of two
+//! kinds. Some are acknowledged writes. Others were never committed: their clients got no response,
+//! and the lost members may have committed other entries in their place. `Tail::Kept` applies both
+//! kinds. `Tail::Committed` discards both, as etcd does. If the other members are really gone,
+//! nothing can contradict the kept entries, and `Tail::Kept` loses less data.
 //!
 //! There are two ways to recover:
 //!
@@ -26,7 +26,8 @@ use crate::types::{GroupId, HardState};
 use quorate_storage::wal::{Batch, Record};
 use std::sync::Arc;
 
-/// What to do with entries that this member does not know to be committed.
+/// What disaster recovery does with the tail of a Raft log: the entries after the commit index in
+/// the WAL, which may or may not have been committed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tail {
     /// Keep the entries, which may include acknowledged writes.
@@ -48,12 +49,12 @@ pub fn caught_up<M: StateMachine>(
 ) -> Result<Engine<M>, BootError> {
     config.bootstrap = Bootstrap::Never;
     let mut member = boot(disk, config)?;
-    // Apply the groups in ascending order of ID. That puts the root group first, whose log may
-    // create and destroy the others.
+    // Apply the groups in ascending order of ID, which puts the root group first. Its log must come
+    // first, because it may create and destroy the other groups.
     let mut next = Some(GroupId::ROOT);
     while let Some(group) = next {
-        // Read from the WAL directly and bypass the Raft replica, which must not decide or send
-        // anything.
+        // Read the entries directly from the WAL. Do not run the Raft replica, because it must not
+        // decide or send anything during this offline recovery.
         let (hard, last) = member.core.logged(group).unwrap_or_default();
         let end = if tail == Tail::Kept { last } else { hard.commit };
         while let Some(meta) = member.state.applier.meta(group) {
@@ -74,8 +75,8 @@ pub fn caught_up<M: StateMachine>(
 /// Makes this member the only member of its cluster. It is idempotent.
 ///
 /// A crash leaves either the old or the new membership, because the change takes effect with one
-/// checkpoint. The WAL records written after that checkpoint give each Raft log its new start; if a
-/// crash loses them, `boot` writes the new starts.
+/// checkpoint. After that checkpoint, this function writes each Raft log's new start index to the
+/// WAL. If a crash prevents that, the next `boot` writes them.
 pub fn stand_alone<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
@@ -87,16 +88,16 @@ pub fn stand_alone<M: StateMachine>(
     if !member.state.applier.root().members.contains_key(&node) {
         return Err(BootError::NotAMember { path, node });
     }
-    // Any membership changes that `caught_up` applied are overridden by `Applier::stand_alone`
-    // below.
+    // `caught_up` may have applied membership changes from the log. They have no lasting effect,
+    // because `Applier::stand_alone` below replaces the membership.
     log_dropped_groups(&member.state.applier);
     let starts = member.state.applier.stand_alone(node)?;
     let done = member.state.applier.begin_checkpoint()?.run()?;
     member.state.applier.finish_checkpoint(&done)?;
     let mut records = Vec::new();
     for (group, index, term) in starts {
-        // The term must not decrease. Keep the vote too, because this member may have voted in that
-        // term.
+        // Keep the group's hard state from the WAL. Its term must not decrease, and this member
+        // must remember any vote that it cast in that term.
         let had = member.core.logged(group).map(|(hard, _)| hard);
         let hard = had.unwrap_or(HardState { term, ..HardState::default() });
         let hard = HardState { commit: index, ..hard };

@@ -8,7 +8,8 @@
 //! ```
 //!
 //! Everything is read and checked before anything is written, so a refused start changes nothing. A
-//! file named `db` is never removed: `bootstrap` says how an incomplete bootstrap is recognized.
+//! store file named `db` is never removed. An incomplete bootstrap leaves its store under another
+//! name (see `bootstrap`).
 //!
 //! ## Recovery
 //!
@@ -58,8 +59,8 @@ use std::sync::Arc;
 
 /// Path, relative to the data directory, of the file that records the last `wal_dir`.
 const WAL_DIR_FILE: &str = "member/wal-dir";
-/// Path, relative to the data directory, of the file that marks the directory of a `Node`. It holds
-/// the cluster's ID and name.
+/// Path, relative to the data directory, of the file that holds the cluster's ID and name. Its
+/// presence shows that a `Node` created the directory.
 pub const CLUSTER_NAME_FILE: &str = "member/cluster-name";
 
 /// The settings for opening a data directory.
@@ -133,16 +134,16 @@ impl<M: StateMachine> BootConfig<M> {
 #[derive(Clone, Debug)]
 pub enum Bootstrap {
     /// Bootstrap an initial member of a new cluster. All initial members must be given the same
-    /// values, because these form the state that every Raft log starts from. `groups` are the
-    /// groups to create besides the root group.
+    /// `members` and `groups`, because these form the state that every Raft log starts from.
     New {
         /// The initial members.
         members: Vec<MemberRow>,
         /// The groups to create besides the root group.
         groups: Vec<GroupId>,
     },
-    /// Bootstrap a member that was added to a running cluster. It has no state and does not vote
-    /// until a leader sends it a snapshot. It learns of non-root groups from the catalogue.
+    /// Bootstrap a member that was added to a running cluster. The member has no state and does not
+    /// vote until a leader sends it a snapshot. It learns of the non-root groups from the root
+    /// group's catalogue.
     Join,
     /// Never bootstrap: an empty data directory is an error.
     Never,
@@ -160,7 +161,7 @@ pub enum BootError {
     /// The data directory holds no member, and bootstrapping is not allowed.
     #[error("{path} contains no member data")]
     NoData {
-        /// The path that was searched.
+        /// The path at which the member's data was expected.
         path: PathBuf,
     },
     /// The directory belongs to another cluster.
@@ -169,7 +170,7 @@ pub enum BootError {
          {expected}; check that --data-dir and --wal-dir name this member's directories"
     )]
     OtherCluster {
-        /// The directory or file that was opened.
+        /// The directory or file that belongs to the other cluster.
         path: PathBuf,
         /// The configured cluster.
         expected: ClusterId,
@@ -182,7 +183,7 @@ pub enum BootError {
          check that --data-dir and --wal-dir name this member's directories"
     )]
     OtherMember {
-        /// The directory or file that was opened.
+        /// The directory or file that belongs to the other member.
         path: PathBuf,
         /// The configured member.
         expected: NodeId,
@@ -255,8 +256,8 @@ pub enum BootError {
         /// The location of the incomplete data.
         path: PathBuf,
     },
-    /// The WAL exists, but the store has lost every checkpoint except the empty one that it was
-    /// created with.
+    /// The WAL exists, but the store is empty: it has lost every checkpoint written since the file
+    /// was created.
     #[error(
         "{path}: the store file is damaged: its newest meta page (header) is lost. The WAL alone \
          is not enough to rebuild the file. To recover, {}",
@@ -278,9 +279,9 @@ pub enum BootError {
     },
 }
 
-/// Returns a data directory's identity (its cluster, member and directory IDs), and the membership
-/// and catalogue in its last checkpoint. The membership and catalogue are empty if the member had
-/// not joined yet. Returns `None` if the directory was not completely bootstrapped.
+/// Returns a data directory's identity (its cluster, member and directory IDs), and the cluster
+/// state in its last checkpoint. That state is empty if the member had not joined yet. Returns
+/// `None` if the directory was not completely bootstrapped.
 pub fn whose(
     disk: &Arc<dyn Disk>,
     data_dir: &Path,
@@ -323,7 +324,8 @@ pub fn boot<M: StateMachine>(
         Some(lock) => lock,
         None => {
             // Examine the directory before creating the lock file, so that a refused start does not
-            // leave that file behind. The result is discarded because it was read without the lock.
+            // leave that file behind. Only an error matters here: the directory is examined again
+            // below, under the lock.
             examine(&disk, &config)?;
             disk.create_dir_all(&config.data_dir.join("member"))?;
             disk.lock(&config.data_dir.join("member/lock"))?
@@ -339,18 +341,18 @@ pub fn boot<M: StateMachine>(
     recovery.run(disk, config, lock)
 }
 
-/// What `check` has found in a WAL that a start would accept.
+/// The result of `check`: a summary of a WAL that has passed all checks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct WalReport {
     /// Number of segment files.
     pub segments: usize,
-    /// The invalid tail that a start would discard, if any.
+    /// The incomplete or invalid data at the end of the WAL, if any. `boot` would discard it.
     pub torn_tail: Option<TornTail>,
 }
 
 /// Runs the checks of `boot` on an existing member, with the same errors, and changes nothing. The
-/// caller holds the lock.
+/// caller must hold the data directory's lock.
 pub fn check<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,
@@ -464,10 +466,10 @@ struct Recovery {
     wal: Scan,
     /// The replicas of the groups in the store.
     replicas: Vec<(GroupId, quorate_raft::Boot)>,
-    /// The Raft logs in the WAL whose groups are not in the store's checkpoint: they were created
-    /// after it, or were destroyed or moved away.
+    /// The Raft logs in the WAL whose groups are not in the store's checkpoint. Such a group was
+    /// created after the checkpoint, was destroyed, or has moved to other members.
     orphans: BTreeMap<GroupId, GroupLog>,
-    /// Records for recovery to append to the WAL, because a crash kept them from being written.
+    /// WAL records that a crash kept from being written. Recovery appends them.
     repair_records: Vec<Record>,
 }
 
@@ -490,8 +492,8 @@ impl Recovery {
         if ours.incarnation != theirs.incarnation {
             return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
         }
-        // Bootstrap renames the store to `db` only after syncing the WAL's first batch. That store
-        // exists, so an empty WAL means that data was lost.
+        // The store exists under its final name, `db`. Bootstrap gives it that name only after
+        // syncing the WAL's first batch, so an empty WAL means that data was lost.
         if logs.is_empty() {
             return Err(BootError::LogMissing { path: wal_path });
         }
@@ -505,10 +507,10 @@ impl Recovery {
             let meta = GroupMeta::decode(&bytes, &path)?;
             let mut log = match logs.remove(&group) {
                 Some(log) => log,
-                // The WAL has no log for the group: it was checkpointed just after its creation or
-                // a snapshot install, before any of its log was synced. Starting a new log is safe,
-                // because a replica that has synced nothing has neither voted nor acknowledged
-                // entries.
+                // The group is in the store but has no log in the WAL. The checkpoint was taken
+                // just after the group was created or installed a snapshot, before any of its log
+                // was synced. Starting a new log is safe, because a replica that has synced nothing
+                // has neither voted nor acknowledged entries.
                 None if meta.is_as_installed() => {
                     let (hard, (index, term)) = (HardState::default(), meta.installed);
                     repair_records.push(Record::HardState { group, hard });
@@ -522,14 +524,15 @@ impl Recovery {
             replicas.push((group, boot));
         }
         // The remaining logs belong to groups that are not in the store's checkpoint. A log is
-        // trimmed only after its group was checkpointed, so a trimmed log here means that the store
-        // does not match the WAL, unless the group was destroyed or moved away.
+        // trimmed only after its group was checkpointed, so these logs should be untrimmed. A
+        // trimmed one is valid only if its group was destroyed or has moved off this member.
+        // Otherwise the store does not match the WAL.
         let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
         for (&group, log) in &logs {
             let has_moved = root.catalogue.placement(group).is_some_and(|it| {
-                // By the log position `cleared`, this member had been removed from the group. A log
-                // that starts later belongs to a new replica, created when the group moved back
-                // here.
+                // This member's old replica had left the group by the log position `cleared`. A log
+                // that starts after `cleared` is not the old replica's: it belongs to a new one,
+                // created when the group moved back to this member.
                 it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
             });
             if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
@@ -557,8 +560,8 @@ impl Recovery {
         }
         let store = Store::open(disk.clone(), &path, config.store)?;
         config.core.incarnation = store.identity().incarnation;
-        // Open the applier before modifying the WAL: opening it reads store pages, and fails if
-        // they are damaged.
+        // Opening the applier reads store pages, and fails if they are damaged. Do that before
+        // modifying the WAL, so that such a failure leaves the WAL unchanged.
         let mut applier = Applier::open(
             store.clone(),
             path,
@@ -608,9 +611,9 @@ impl Recovery {
     }
 }
 
-/// Returns whether this is an initial member of a new or restored cluster that has no log entries
-/// yet. Such a member has no earlier release to roll back to, so it can raise its store format for
-/// the newest cluster version at once.
+/// Returns whether this is an initial member of a new or restored cluster, and has no log entries
+/// yet. Such a member has no earlier release to roll back to, so it can switch to the newest store
+/// format at once.
 fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
     !root.members.is_empty()
         && root.members.values().all(|member| member.incarnation.is_none())
@@ -626,13 +629,15 @@ fn record_wal_dir<M: StateMachine>(
     let absolute = config.wal_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
     let path = config.data_dir.join(WAL_DIR_FILE);
     match side_file::set(disk, &path, absolute.as_deref().and_then(Path::to_str)) {
-        // A member must be able to start on a full disk, so that data can be deleted.
+        // Ignore a full disk. The member must still start, so that data can be deleted to free
+        // space.
         Err(error) if error.is_no_space() => Ok(()),
         result => result,
     }
 }
 
-/// Returns the part of a replica's boot state that comes from the WAL.
+/// Converts a group's log, as read from the WAL, into a replica's boot state. The fields that come
+/// from the store keep their defaults.
 fn logged(log: GroupLog) -> quorate_raft::Boot {
     let GroupLog { hard, start, last, terms, tail } = log;
     quorate_raft::Boot { hard, start, last, terms, tail, ..quorate_raft::Boot::default() }
@@ -654,8 +659,9 @@ fn reconcile(
         if meta.installed != (applied, meta.term) {
             return Err(BootError::LogLost { group, applied, log_last: log.last });
         }
-        // The installed snapshot replaces the whole log: it covers the entries up to its index, and
-        // any later entries continue a history that was not committed.
+        // The store holds an installed snapshot that the log does not match, so discard the whole
+        // log. The snapshot covers the entries up to its index, and any later entries belong to a
+        // history that was never committed.
         let (hard, start) = (log.hard, (applied, meta.term));
         *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
         repair_records.push(Record::LogStart { group, index: applied, term: meta.term });

@@ -28,8 +28,8 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     for (group, kind) in old.trees() {
         trees.push(new.copy(&old.tree(group, kind))?);
     }
-    // Checkpoint twice, so that the store has all the data even if it falls back to the older meta
-    // page.
+    // The store has two meta pages, and falls back to the older one if the newer is damaged.
+    // Checkpoint twice, so that both describe all the data.
     for _ in 0..2 {
         let views = trees.iter().map(|tree| (tree.group(), tree.kind(), tree.view())).collect();
         let done = new.begin_checkpoint(views, old.group_metas()).run()?;

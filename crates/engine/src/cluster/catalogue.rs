@@ -5,10 +5,11 @@
 //! reused, so a late message, an old log or an old checkpoint of a destroyed group cannot be
 //! mistaken for that of a newer group.
 //!
-//! A group is created with a set of initial voters, at a fixed log position. An initial voter
-//! starts at that position whenever it learns of the group, which is safe because it cannot have
-//! voted in the group before. Any other member starts with an empty replica, which the group's
-//! leader fills. So does a member that gets a replica back after it had moved away (`placement`).
+//! A group is created with a set of initial voters, and its log starts at a fixed index and term.
+//! An initial voter starts its replica there, however late it learns of the group. That is safe
+//! because it cannot have voted in the group before. Any other member starts with an empty replica,
+//! which the group's leader fills. An initial voter also starts empty if the group moves away from
+//! it and later moves back (see `placement`).
 
 use super::row;
 use crate::codec::group::{decode_group, decode_load, encode_group, encode_load};
@@ -30,10 +31,11 @@ pub struct CatalogueEntry {
     /// The group's initial voters. Groups with the same voters share the set, because there may be
     /// thousands.
     pub born: Arc<BTreeSet<NodeId>>,
-    /// The group's name and settings. The field's name is part of the released interface.
+    /// The group's name and settings. The field is called `keyspace` because that name is part of
+    /// the released API.
     pub keyspace: GroupInfo,
-    /// Identifies the backup, if the group was created to restore one. Such a group has data, so an
-    /// empty replica of it is known to be lagging.
+    /// Identifies the backup, if the group was created to restore one. A restored group has data,
+    /// so a replica that is still empty must be lagging.
     pub load: Option<LoadId>,
     /// Where the replicas are. `None` means on every member.
     pub placement: Option<Box<Placement>>,
@@ -86,9 +88,9 @@ impl Catalogue {
         Catalogue { groups, newest, ..Catalogue::default() }
     }
 
-    /// Limits a group in a new cluster's catalogue to `copies` replicas. The group starts on all of
-    /// its initial voters. The placement planner then removes surplus replicas, or adds missing
-    /// ones when members join.
+    /// Sets the replica count of a group to `copies`, in the catalogue of a new cluster. The group
+    /// still starts with a replica on each of its initial voters. The placement planner later
+    /// removes surplus replicas, or adds missing ones when members join.
     pub fn place_on_initial_voters(&mut self, group: GroupId, copies: u64) {
         let Some(listed) = self.groups.get_mut(&group).map(Arc::make_mut) else { return };
         let voters = &*listed.born;
@@ -135,8 +137,8 @@ impl Catalogue {
         self.groups.get(&group).map(|listed| listed.keyspace.phase).unwrap_or_default()
     }
 
-    /// Wraps a set of initial voters in an `Arc`, reusing the newest group's `Arc` if the sets are
-    /// equal.
+    /// Wraps `born`, a group's initial voters, in an `Arc`. To save memory, it reuses the `Arc` of
+    /// the most recently created group if that group has the same initial voters.
     pub(super) fn shared(&self, born: BTreeSet<NodeId>) -> Arc<BTreeSet<NodeId>> {
         let newest = self.groups.values().next_back().filter(|listed| *listed.born == born);
         newest.map_or_else(|| Arc::new(born), |listed| listed.born.clone())
@@ -148,7 +150,7 @@ impl Catalogue {
             GROUP => {
                 let born =
                     decode_members(&mut reader).map_err(|_| "a Raft group without voters")?;
-                // Legacy records end here, without a name.
+                // A record in the legacy format ends after the voters, and has no name or settings.
                 let info = match reader.remaining() {
                     0 => unnamed(GroupId(id)),
                     _ => decode_group(&mut reader).map_err(|error| error.what)?,
@@ -215,7 +217,7 @@ impl Catalogue {
     }
 }
 
-/// Returns the default settings for a group that was created without a name. They name it
+/// Returns the settings of a group that was created without a name: the defaults, with the name
 /// `group-<id>`.
 pub fn unnamed(group: GroupId) -> GroupInfo {
     GroupInfo { name: format!("group-{}", group.0), ..GroupInfo::default() }

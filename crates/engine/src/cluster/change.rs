@@ -1,9 +1,9 @@
 //! Membership changes, and their encoding as the context of the root group's configuration changes.
 //!
 //! A change of several members at once goes through a joint configuration (Raft thesis, section
-//! 4.3). From the entry that enters it to the entry that leaves it, both the old and the new voters
-//! must reach a quorum. Additions and promotions take effect with the first entry. A removed member
-//! stays until the second, because its vote is still needed.
+//! 4.3). One log entry enters that configuration, and a second one leaves it. In between, decisions
+//! need a quorum of both the old and the new voters. Additions and promotions take effect with the
+//! first entry. A removed member stays until the second entry, because its vote is still needed.
 
 use crate::codec::member::{decode_member, encode_member};
 use crate::codec::reader::Reader;
@@ -12,7 +12,8 @@ use crate::types::{ConfChange, ConfChangeKind, Member, NodeId, RequestId};
 use bytes::{Bytes, BytesMut};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of members in one joint change. It is sized for manual changes by an operator.
+/// Maximum number of members in one joint change. It is enough for the changes that an operator
+/// makes by hand.
 pub const JOINT_CHANGES_MAX: usize = 32;
 
 /// A membership change, carried in the context of a configuration change of the root group.
@@ -42,9 +43,9 @@ pub enum RootChange {
     },
     /// Leaves a joint configuration that was entered without `auto_leave`.
     LeaveJoint,
-    /// The first step of a removal. The inner change is the removal itself, and this step only
-    /// marks the affected members as departing. Once they have left all non-root groups, the leader
-    /// proposes the inner change.
+    /// The first of the two steps of a removal. It only marks the members to remove as departing.
+    /// Once they have left all non-root groups, the leader proposes the second step, which is the
+    /// wrapped change.
     Depart(Box<RootChange>),
 }
 
@@ -104,8 +105,9 @@ impl RootChange {
             RootChange::Promote(id) => vec![(ConfChangeKind::AddVoter, *id)],
             RootChange::Demote(id) => vec![(ConfChangeKind::AddLearner, *id)],
             RootChange::Remove(id) => vec![(ConfChangeKind::Remove, *id)],
-            // `UpdatePeerUrls` and `Depart` leave Raft's configuration as it is, so they emit a
-            // no-op step that restates the member's current role.
+            // `UpdatePeerUrls` and `Depart` must not alter Raft's configuration. Each therefore
+            // returns a no-op, which gives a member the role (voter or learner) that it already
+            // has.
             RootChange::UpdatePeerUrls { id, .. } => vec![current_role(id)],
             RootChange::Depart(change) => {
                 change.removes().first().map(current_role).into_iter().collect()

@@ -20,7 +20,8 @@ pub enum MembershipChange {
         peer_urls: Vec<String>,
         /// Whether the member joins as a learner.
         learner: bool,
-        /// The time of the request, in seconds since the Unix epoch.
+        /// The time of the request, in seconds since the Unix epoch. It is hashed into the new
+        /// member's ID.
         unix_seconds: u64,
     },
     /// Removes a member. Its ID can never be used again.
@@ -57,9 +58,9 @@ pub enum MembershipChange {
     LeaveJoint,
 }
 
-/// Computes a member ID as etcd does: the first 8 bytes of the SHA-1 of the sorted peer URLs and
-/// the token. Members added at run time use an empty token, followed by the time in decimal
-/// seconds.
+/// Computes a member ID as etcd does: the first 8 bytes of the SHA-1 of the sorted peer URLs, the
+/// cluster token and, if given, `unix_seconds` in decimal. A member that is added to a running
+/// cluster uses an empty token and the time of its addition.
 pub fn member_id(peer_urls: &[String], token: &str, unix_seconds: Option<u64>) -> NodeId {
     let mut urls: Vec<&String> = peer_urls.iter().collect();
     urls.sort();
@@ -165,8 +166,9 @@ pub fn check_change(
                 // Removals and demotions are validated below, as part of the whole change.
                 MembershipChange::Remove { id } => Ok(RootChange::Remove(id)),
                 MembershipChange::Demote { id } => Ok(RootChange::Demote(id)),
-                // Run the quorum checks only on the whole joint change, because one step of
-                // replacing a member may fail them on its own.
+                // Check each step without the quorum checks (`strict: false`). Those run below on
+                // the whole joint change, because a safe replacement of a member may contain a step
+                // that is unsafe on its own.
                 other => check_change(root, other, &Health { strict: false, ..health.clone() }),
             };
             let changes = changes.into_iter().map(plain).collect::<Result<Vec<_>, _>>()?;
@@ -208,8 +210,8 @@ fn quorum(voters: usize) -> usize {
 fn check_add_voter(root: &ClusterState) -> Result<(), Error> {
     let voters = root.voters().count();
     let started = root.voters().filter(|member| is_started(member)).count();
-    // Always allow a one-member cluster to add a second voter. The quorum check would otherwise
-    // always fail, because the new member has not started.
+    // Always allow a one-member cluster to add a second voter. A quorum of two needs both, and the
+    // new member cannot have started yet, so the check below would always fail.
     if started == 1 && voters == 1 {
         return Ok(());
     }
@@ -234,8 +236,8 @@ pub(crate) fn check_learners(
 fn check_connected(root: &ClusterState, health: &Health) -> Result<(), Error> {
     let connected = root.voters().filter(|m| health.connected.contains(&m.id)).count();
     let voters = root.voters().count();
-    // The connected voters must be a quorum of the enlarged cluster. As an exception, growing from
-    // one voter to two needs only the existing voter.
+    // The connected voters must form a quorum of the cluster after one voter is added. The `min` is
+    // for growing from one voter to two, where the one existing voter has to be enough.
     let needed = quorum(voters + 1).min(voters);
     if connected < needed { Err(Error::Unhealthy) } else { Ok(()) }
 }
@@ -250,12 +252,12 @@ fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), 
     if left == 0 || started < quorum(left) {
         return Err(Error::NotEnoughStarted);
     }
-    // Check the connected quorum only if the member to remove is up. If it is down, the quorum does
-    // not depend on it.
+    // Check that the remaining connected voters form a quorum. Skip this if the member to remove is
+    // down, because the cluster is already running without it.
     if health.up.contains(&id) {
         let active = root.voters().filter(|m| health.connected.contains(&m.id)).count();
-        // Subtract the removed member from `active`. To be safe, do so even if it reconnected too
-        // recently to be counted in `active`.
+        // `active` normally includes the member to remove, so subtract 1. If that member
+        // reconnected too recently to be included, this undercounts, which is the safe side.
         if active.saturating_sub(1) < quorum(left) {
             return Err(Error::Unhealthy);
         }
@@ -264,7 +266,7 @@ fn check_remove(root: &ClusterState, id: NodeId, health: &Health) -> Result<(), 
 }
 
 /// Checks that the connected members form a quorum of both the old and the new voters. Members that
-/// the change adds cannot be connected yet.
+/// the change adds are not connected yet, so they do not count toward either quorum.
 fn check_joint(root: &ClusterState, change: &RootChange, health: &Health) -> Result<(), Error> {
     let RootChange::Joint { changes, .. } = change else { return Ok(()) };
     let before: BTreeSet<NodeId> = root.voters().map(|member| member.id).collect();
@@ -295,8 +297,9 @@ fn check_promote(root: &ClusterState) -> Result<(), Error> {
 /// Checks that a learner's match index is at least 90% of the leader's last index.
 fn check_in_sync(member: &Member, health: &Health) -> Result<(), Error> {
     let known = health.matched.iter().find(|(peer, _)| *peer == member.id);
-    // `matched` omits the leader, which has the whole log. So a missing voter is the leader itself,
-    // and a missing learner counts as having no entries.
+    // Choose the match index for a member that is not in `health.matched`. A voter that is not in
+    // it is the leader, which has the whole log. A learner that is not in it counts as having no
+    // entries.
     let own = if member.is_learner { 0 } else { health.leader_matched };
     let matched = known.map_or(own, |&(_, matched)| matched);
     let enough = u128::from(matched) * 10 >= u128::from(health.leader_matched) * 9;
@@ -422,7 +425,8 @@ mod tests {
             Err(Error::MemberNotFound),
             "a plain change makes no learner of a voter"
         );
-        // The last voter can be replaced only by a voter that is connected.
+        // The only voter cannot be swapped for a new member, because the new member is not
+        // connected yet.
         let lone = root(&[1]);
         let swap = joint(vec![add, remove.clone()], &lone);
         assert_eq!(swap, Err(Error::Unhealthy), "nobody has heard of the new one");

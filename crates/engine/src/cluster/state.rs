@@ -41,16 +41,16 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Member>,
     /// IDs of removed members, which can never be used again. Disjoint from `members`.
     pub removed: BTreeSet<NodeId>,
-    /// The membership change in progress, if any, with the request that waits for it. It is either
-    /// a removal whose members are still leaving the non-root groups or, while the root group's
-    /// configuration is joint, the joint change.
+    /// The unfinished membership change, if any, with the request that waits for it. This is a
+    /// removal whose members are still leaving the non-root groups, or a joint change whose joint
+    /// configuration has not ended yet.
     pub departing: Option<(RequestId, RootChange)>,
     /// The non-root groups.
     pub catalogue: Catalogue,
     /// The target version of a requested downgrade, or empty if there is none.
     pub downgrade: String,
-    /// The cluster version. The root group's tree has no record for version 1, so that release 0.1,
-    /// which does not know such a record, can read the tree.
+    /// The cluster version. Version 1 is stored as the absence of a version record in the root
+    /// group's tree, because release 0.1 could not read a tree with such a record.
     pub version: ClusterVersion,
 }
 
@@ -67,7 +67,8 @@ impl ClusterState {
         self.members.values().filter(|member| !member.is_learner)
     }
 
-    /// For messages: the names of these members, or their IDs where no name is known.
+    /// Returns a comma-separated list of these members' names, for messages. A member without a
+    /// known name appears as its ID.
     pub fn names_of(&self, ids: &BTreeSet<NodeId>) -> String {
         let name = |id: &NodeId| match self.members.get(id) {
             Some(member) if !member.name.is_empty() => member.name.clone(),
@@ -97,8 +98,9 @@ impl ClusterState {
                 if self.departing.is_some() || matches!(**change, RootChange::Depart(_)) {
                     return Err(Error::Unhealthy);
                 }
-                // At least one current voter must stay, because the non-root groups drop the
-                // departing members before any voter that the change adds has joined.
+                // At least one current voter must stay. Voters that this change adds do not count,
+                // because the non-root groups drop the departing members before the new voters
+                // join.
                 let leaving = change.removes();
                 if self.voters().all(|member| leaving.contains(&member.id)) {
                     return Err(Error::NotEnoughStarted);
@@ -123,8 +125,8 @@ impl ClusterState {
         };
         match change {
             RootChange::Add(member) => {
-                // IDs are never reused. Like etcd, report a removed ID as "not found" even when
-                // adding it.
+                // The ID of a removed member is never reused. Like etcd, report an attempt to add
+                // it again as "member not found".
                 if self.removed.contains(&id) {
                     return Err(Error::MemberNotFound);
                 }
@@ -201,8 +203,9 @@ impl ClusterState {
         Ok(())
     }
 
-    /// Checks a committed configuration change against the membership. Returns whether it changes
-    /// Raft's configuration too, which a URL update or a `Depart` does not.
+    /// Checks a committed membership change, and the Raft configuration change `conf` that carries
+    /// it, against the current membership. Returns whether Raft's configuration changes, which is
+    /// false for `UpdatePeerUrls` and `Depart`.
     pub fn verdict(&self, conf: &ConfChange, change: &RootChange) -> Result<bool, Error> {
         self.check(change)?;
         let joint = matches!(change, RootChange::Joint { .. });
@@ -359,9 +362,10 @@ impl ClusterState {
         version: ClusterVersion,
         prepared: &[NodeId],
     ) -> Result<Result<(), Error>, StorageError> {
-        // Check the member list before the version. A member that was added after the entry was
-        // proposed may not support the version. It must refuse the command here, as all other
-        // members do, instead of stopping with the error below.
+        // Check that every member has prepared before checking that this release supports the
+        // version. A member that was added after the entry was proposed has not prepared, and may
+        // not support the version. In this order it refuses the command like all other members,
+        // instead of stopping with `UnknownEntry` below.
         if self.members.keys().any(|id| !prepared.contains(id)) {
             return Ok(Err(Error::Unhealthy));
         }

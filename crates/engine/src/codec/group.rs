@@ -2,7 +2,7 @@
 //!
 //! `name | quota varint | phase u8 | count and limits, varints`
 //!
-//! Legacy records without limits end after the phase.
+//! Records in the legacy format have no limits, and end after the phase byte.
 
 use super::reader::{DecodeError, Reader};
 use super::varint::{put_bytes, put_varint};
@@ -33,8 +33,8 @@ pub fn decode_group(r: &mut Reader<'_>) -> Result<GroupInfo, DecodeError> {
     })
 }
 
-/// Appends the optional ID of the backup that a group is restored from: 0 for `None`, 1 for
-/// `LoadId(0)`, or 2 followed by the ID.
+/// Appends the optional ID of the backup that a group is restored from. The first byte is 0 for
+/// `None`, 1 for `LoadId(0)`, and 2 for any other ID, which then follows as a varint.
 pub fn encode_load(load: Option<LoadId>, out: &mut BytesMut) {
     out.put_u8(load.map_or(0, |id| 1 + u8::from(id.0 > 0)));
     load.iter().filter(|id| id.0 > 0).for_each(|id| put_varint(out, id.0));

@@ -42,8 +42,8 @@ fn weight(r: &mut Reader<'_>) -> Result<u16, DecodeError> {
     r.varint("weight")?.try_into().map_err(|_| r.error("a weight of 16 bits"))
 }
 
-/// Appends a placement. It must be the last item in its buffer, because the final field, `weight`,
-/// is omitted when it is 0.
+/// Appends a placement. Nothing may follow it in the buffer: its last field, `weight`, is omitted
+/// when it is 0, so a decoder would read any following bytes as the weight.
 pub fn encode_placement(placement: &Placement, out: &mut BytesMut) {
     put_varint(out, placement.copies);
     [&placement.pins, &placement.homes, &placement.target]

@@ -4,8 +4,9 @@
 //! | format 1 | origin 8 | sequence number (varint) | tag 1 | body |
 //! ```
 //!
-//! Tag 0 is followed by a state machine's command in the postcard format. An extension may encode
-//! its commands itself, with other format numbers or with tags that cluster commands do not use.
+//! The numbers in the diagram are sizes in bytes. If the tag is 0, the body is a state machine's
+//! command in the postcard format. An extension may encode its commands itself, with other format
+//! numbers or with tags that cluster commands do not use.
 
 use super::Reader;
 use super::group::decode_load_id;

@@ -1,7 +1,7 @@
 //! Encoding of Raft's configurations, entries and messages.
 //!
-//! Nothing is framed here: one transport frame carries many messages, and WAL records have their
-//! own framing.
+//! These encodings include no frame header (length and checksum). The transport puts many messages
+//! in one frame, and the WAL frames its own records.
 
 use super::reader::{DecodeError, Reader};
 use super::varint::{put_bool, put_bytes, put_bytes_list, put_varint, varint_len};

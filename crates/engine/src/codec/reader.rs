@@ -14,8 +14,9 @@ pub struct DecodeError {
     pub offset: usize,
 }
 
-/// Maximum number of list elements to allocate before decoding any. Decoded elements can be much
-/// larger than encoded ones, so even a count that fits the buffer could allocate too much.
+/// Maximum number of elements to reserve capacity for before decoding a list. An element can be
+/// much larger in memory than encoded, so even a count that the input is long enough for could
+/// allocate too much.
 const RESERVE_MAX: usize = 1024;
 
 /// Reads a buffer from front to back. A failed read of a primitive value does not advance the
@@ -108,8 +109,8 @@ impl<'a> Reader<'a> {
         self.varint(what).map(unzigzag)
     }
 
-    /// Reads a one-byte enum tag. `known` describes the valid tags, for the error if no variant
-    /// matches.
+    /// Reads a one-byte tag and returns the enum variant with that number. If there is none, the
+    /// error reports `known`, a description of the valid tags.
     pub fn variant<T: Numbered>(
         &mut self,
         what: &'static str,

@@ -22,7 +22,8 @@ impl Mono {
 
 impl Add<Duration> for Mono {
     type Output = Mono;
-    /// Saturates at about 584 years, which serves as "never".
+    /// Adds a duration. The sum saturates at `u64::MAX` nanoseconds (about 584 years), which serves
+    /// as "never".
     fn add(self, duration: Duration) -> Mono {
         Mono(self.0.saturating_add(u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)))
     }
@@ -39,8 +40,8 @@ impl Sub<Mono> for Mono {
 pub trait Clock: Send + Sync {
     /// Returns the current monotonic time.
     fn now(&self) -> Mono;
-    /// Returns milliseconds since the Unix epoch. For display only, because it may jump in either
-    /// direction.
+    /// Returns the wall-clock time in milliseconds since the Unix epoch. Use it only for display,
+    /// because the wall clock may jump in either direction.
     fn wall_ms(&self) -> u64;
     /// Returns a future that completes at `at`, or immediately if `at` has passed.
     fn sleep_until(&self, at: Mono) -> BoxFuture<()>;

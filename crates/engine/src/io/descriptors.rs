@@ -9,11 +9,11 @@ use super::net::Origin;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering::Relaxed};
 
-/// Descriptors reserved for files, outbound connections and thread wake-ups. etcd reserves the same
-/// number.
+/// Number of file descriptors reserved for files, outbound connections and waking threads. etcd
+/// reserves the same number.
 const RESERVE: usize = 150;
-/// Inbound peer connections get one in this many of the descriptors left after `RESERVE`, up to
-/// `PEERS_MAX`.
+/// Inbound peer connections may use 1/`PEERS_SHARE` of the file descriptors that remain after
+/// `RESERVE`, but no more than `PEERS_MAX`.
 const PEERS_SHARE: usize = 8;
 const PEERS_MAX: usize = 2048;
 
@@ -77,8 +77,8 @@ impl ConnectionLimit {
         }
     }
 
-    /// Admits one more connection. Returns `None` if the limit is reached, and the caller must then
-    /// close the connection. Refusals are logged with a rate limit.
+    /// Returns a permit for one more connection, or `None` if the limit is reached. After `None`,
+    /// the caller must close the connection. Refusals are logged with a rate limit.
     pub fn try_acquire(&'static self, from: Origin) -> Option<ConnectionPermit> {
         let permit = ConnectionPermit(self);
         let max = self.max.load(Relaxed);

@@ -1,4 +1,5 @@
-//! A bounded set of `LogThrottle`s, for log lines that any remote party could trigger in bulk.
+//! Rate limiting for log lines that any remote party could trigger in bulk. Each kind of line has
+//! its own `LogThrottle`, up to a fixed number of kinds.
 #![allow(clippy::disallowed_methods, reason = "log output is rate-limited in real time")]
 
 use super::{LogThrottle, Mono};

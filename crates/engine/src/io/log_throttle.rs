@@ -94,7 +94,8 @@ mod tests {
         let expected =
             [(0, 0), (5, 49), (15, 99), (35, 199), (75, 399), (135, 599), (195, 599), (255, 599)];
         assert_eq!(logged, expected.map(|(second, count)| (second, (count > 0).then_some(count))));
-        // The backoff restarts after a reset, and after a long time without the event.
+        // The interval returns to its minimum after a `reset`, and after a long time without the
+        // event.
         assert_eq!(seldom.record(at(300_000)), None);
         seldom.reset();
         assert_eq!(seldom.record(at(300_100)), Some(LogPermit { left_out: None }));

@@ -1,8 +1,8 @@
 //! Returns freed memory to the operating system.
 //!
-//! The allocator releases memory only while a thread allocates heavily. Without this module, an
-//! idle member would stay at its peak memory use after a burst, such as a start with thousands of
-//! groups.
+//! By itself, the allocator returns a thread's freed memory only while that thread is allocating
+//! heavily. Without this module, a member that goes idle after a burst (such as starting thousands
+//! of groups) would stay at its peak memory use.
 
 #![allow(
     clippy::disallowed_methods,
@@ -32,8 +32,9 @@ pub fn release_freed() {
     }
 }
 
-/// Sets the function that makes the program's allocator release the calling thread's freed memory.
-/// Only the first call has an effect. Without one, `release_freed` does nothing.
+/// Sets the function that `release_freed` calls. It must make the program's allocator return the
+/// calling thread's freed memory to the operating system. The function can be set only once, and
+/// until then `release_freed` does nothing.
 pub fn set_release_hook(release: fn()) {
     let _ = RELEASE.set(release);
 }

@@ -4,8 +4,9 @@
 //! Waking the future takes one system call, or none if it is already awake, and timers need no
 //! timer wheel. A runtime that supports sockets costs more: it needs an event descriptor and a
 //! poll, and often two wake-ups per timer. The price is that the future can wait only for wakers
-//! and `alarm`, not for sockets, and the thread runs no other tasks. An alarm polls the top-level
-//! future without calling a waker, so a combinator that polls only its woken children misses it.
+//! and for timers set with `alarm`, not for sockets, and the thread runs no other tasks. When a
+//! timer expires, the executor polls the top-level future but calls no waker. A combinator that
+//! polls only its woken children therefore misses the timer.
 
 #![allow(
     clippy::disallowed_methods,
@@ -29,8 +30,8 @@ thread_local! {
 
 struct Sleeper {
     thread: Thread,
-    /// Set by the waker. The thread's park token is not enough, because other code that parks
-    /// during a poll could consume it.
+    /// Whether the waker has been called. The thread's park token cannot replace this flag, because
+    /// code that parks the thread during a poll could consume the token.
     is_woken: AtomicBool,
 }
 
@@ -76,8 +77,8 @@ pub fn is_here() -> bool {
     ALARM.get().is_some()
 }
 
-/// Returns `Ready` if `at` has passed, and otherwise schedules a poll for that time. Panics outside
-/// `run`.
+/// Returns `Ready` if the time `at` has passed. Otherwise makes `run` poll its future again at that
+/// time. Panics if the current thread is not inside `run`.
 pub fn alarm(at: Instant) -> Poll<()> {
     let earliest = ALARM.get().expect("alarms belong to the future that `run` was given");
     if Instant::now() >= at {

@@ -39,7 +39,7 @@ pub struct Select<'a, A, B> {
     pub takes_part: bool,
     /// The future of this branch.
     pub first: Pin<&'a mut A>,
-    /// The remaining branches.
+    /// The future for all branches after this one.
     pub rest: B,
 }
 

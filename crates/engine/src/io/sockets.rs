@@ -28,14 +28,15 @@ use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 /// Length of the accept queue. It is large enough that a thousand clients connecting at once do not
 /// run into a retransmission timeout.
 const BACKLOG: i32 = 4096;
-/// TCP keepalive settings: the idle time before the first probe, the interval between probes, and
-/// the number of unanswered probes that drops the connection. Linux waits for `USER_TIMEOUT`
-/// instead of counting probes.
+/// TCP keepalive settings, in this and the next two constants: the idle time before the first
+/// probe, the interval between probes, and the number of unanswered probes that drops the
+/// connection. Linux ignores that number, and drops the connection after `USER_TIMEOUT`.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(20);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 const KEEPALIVE_PROBES: u32 = 3;
-/// How long sent data may stay unacknowledged (TCP_USER_TIMEOUT). No keepalives are sent while data
-/// is in flight. A peer that reads nothing for this long is dropped too.
+/// How long sent data may stay unacknowledged before the connection is dropped (TCP_USER_TIMEOUT).
+/// Keepalives do not cover this case, because none are sent while data is in flight. The timeout
+/// also drops a peer that reads nothing for this long.
 const USER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An address to listen on or dial, without its scheme.
@@ -198,7 +199,7 @@ impl Acceptor {
     }
 }
 
-/// Enables TCP_NODELAY, keepalives and the user timeout. Errors are ignored, because the socket
+/// Sets TCP_NODELAY, TCP keepalives and TCP_USER_TIMEOUT. Errors are ignored, because the socket
 /// also works without these options.
 fn prepare(socket: &TcpStream) {
     let _ = socket.set_nodelay(true);

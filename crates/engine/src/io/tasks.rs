@@ -72,7 +72,8 @@ impl TaskHandle {
     pub async fn finished(&self) {
         loop {
             let notified = self.shared.on_finish.notified();
-            // `notified` is created before this check, so that a finish in between is not missed.
+            // `notified` was created before this check, so it fires even if the task finishes
+            // between the check and the `await`.
             if self.is_finished() {
                 return;
             }

@@ -41,8 +41,9 @@ pub fn io(shared: Handle) -> Io {
     }
 }
 
-/// Runs the shared tasks on this thread until `main` completes. It is not generic, so that the
-/// executor's loop is compiled and optimised in this crate.
+/// Runs `main` and the runtime's other tasks on this thread until `main` completes. This function
+/// is not generic, so that Tokio's executor loop is compiled and optimised in this crate and not in
+/// the caller's.
 pub fn block_on(runtime: &Runtime, main: Pin<&mut dyn Future<Output = ()>>) {
     runtime.block_on(main);
 }
@@ -72,8 +73,8 @@ impl Clock for TokioClock {
 
     fn sleep_until(&self, at: Mono) -> BoxFuture<()> {
         let at = self.start + Duration::from_nanos(at.0);
-        // Choose between `parked::alarm` and Tokio's timer inside the future, because the choice
-        // depends on which thread polls it.
+        // A dedicated thread uses `parked::alarm`, and any other thread uses Tokio's timer. Choose
+        // inside the future, because only then is the polling thread known.
         Box::pin(async move {
             if parked::is_here() {
                 poll_fn(|_| parked::alarm(at)).await;
@@ -108,9 +109,9 @@ impl Tasks for TokioTasks {
             TaskKind::Dedicated => {
                 let run = move || {
                     if catch_unwind(AssertUnwindSafe(|| parked::run(task))).is_err() {
-                        // A panic means that an invariant is broken, and other tasks depend on this
-                        // one. Stop the process, as after a failed write, and let its supervisor
-                        // restart it.
+                        // A panic means that an invariant is broken, and other tasks depend on the
+                        // task that panicked. Abort the process, so that its supervisor restarts
+                        // it. A failed disk write also stops the process.
                         tracing::error!(task = name, "a thread panicked; aborting the process");
                         std::process::abort();
                     }
@@ -215,8 +216,8 @@ mod tests {
     use std::sync::mpsc;
     use std::time::Duration;
 
-    /// The test reruns itself in a child process, where the environment variable `PANIC` makes the
-    /// task panic.
+    /// Runs this test again in a child process, with the environment variable `PANIC` set. There a
+    /// task panics, which must end the child.
     #[tokio::test]
     async fn a_dedicated_task_that_panics_ends_the_process() {
         let (_, module) = module_path!().split_once("::").expect("the crate's name is first");

@@ -11,15 +11,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 const CLUSTER_NAME_BYTES_MAX: usize = 255;
-/// The largest `Config::command_bytes_max`, which leaves ample space in a peer frame.
+/// The upper bound for `Config::command_bytes_max`. A command of this size fits easily in a peer
+/// frame.
 const COMMAND_BYTES_MAX: usize = 16 << 20;
 const CACHE_BYTES_MIN: usize = 1 << 20;
 /// Minimum number of heartbeat intervals in the election timeout, so that one late heartbeat does
 /// not cause an election.
 const ELECTION_HEARTBEATS_MIN: u32 = 5;
 const ELECTION_TIMEOUT_MAX: Duration = Duration::from_secs(50);
-/// Number of election timeouts for which a peer must have been connected to count as healthy for
-/// membership changes.
+/// How long a peer must have been connected, in election timeouts, before the checks on membership
+/// changes count it as healthy.
 const HEALTHY_ELECTIONS: u64 = 5;
 
 /// The settings of one member. Create them with [`Config::new`], then change any field.
@@ -53,9 +54,9 @@ pub struct Config {
     pub command_bytes_max: usize,
     /// The memory for caching B+tree pages, shared by all groups; at least 1 MiB. Default: 256 MiB.
     pub cache_bytes: usize,
-    /// The size of the store at which this member refuses commands with
-    /// [`Error::NoSpace`](crate::Error::NoSpace), except those that
-    /// [`StateMachine::frees_space`] marks. Default: no quota.
+    /// The store size in bytes at which this member starts refusing commands with
+    /// [`Error::NoSpace`](crate::Error::NoSpace). Commands for which [`StateMachine::frees_space`]
+    /// returns true are still accepted. Default: no quota.
     pub quota_bytes: Option<u64>,
     /// The idle time after which a named group's state is evicted from memory. Default: 5 s.
     pub evict_after: Duration,
@@ -63,8 +64,9 @@ pub struct Config {
     /// This applies to groups from [`Node::create_placed_group`](crate::Node::create_placed_group).
     /// Default: 5 minutes.
     pub replace_after: Duration,
-    /// Whether the cluster version is raised automatically once every member has supported a newer
-    /// one for 24 hours. See [`Node::finalize_upgrade`](crate::Node::finalize_upgrade). Default: true.
+    /// Whether to raise the cluster version automatically once all members have supported a newer
+    /// version for 24 hours. [`Node::finalize_upgrade`](crate::Node::finalize_upgrade) raises it
+    /// manually. Default: true.
     pub auto_finalize_upgrade: bool,
 }
 

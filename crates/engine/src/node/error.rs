@@ -43,8 +43,9 @@ pub enum StartError {
         /// The data directory.
         data_dir: PathBuf,
     },
-    /// The data directory is empty, but the cluster reports that this member has run before. It
-    /// must not vote, because it has forgotten its votes and the writes that it acknowledged.
+    /// The data directory is empty, but the cluster reports that this member has run before. The
+    /// member must not start, because it has forgotten its votes and the writes that it
+    /// acknowledged.
     #[error(
         "{data_dir} is empty, but the member at {url} has run before. Start the member with its \
          original data directory. If the directory is lost, {REPLACE}"
@@ -55,7 +56,8 @@ pub enum StartError {
         /// The member's peer URL.
         url: String,
     },
-    /// The cluster could not be reached, or does not expect this member.
+    /// This member could not join: the cluster is unreachable, or does not expect a member at this
+    /// URL.
     #[error("cannot join the cluster: {0}")]
     Join(String),
     /// The peer port could not be opened.
@@ -80,8 +82,9 @@ impl From<BootError> for StartError {
     }
 }
 
-/// Describes a `BootError` in terms of `Config`. Its own `Display` names command-line flags that an
-/// application does not have, so `StartError` does not return it as its source either.
+/// Returns a message for a `BootError` that refers to the fields of `Config`. The error's own
+/// message names command-line flags, which an application does not have. For the same reason,
+/// `StartError` does not return the `BootError` as its source.
 fn describe(error: &BootError) -> String {
     const CHECK: &str = "check that `Config::data_dir` is this member's directory";
     match error {
@@ -155,7 +158,8 @@ pub enum RequestError {
         if *has_leader { "it is applying the leader's log" } else { "it knows of no leader" }
     )]
     CatchingUp {
-        /// The name of the group that is behind: the requested one, or the default group.
+        /// The name of the group that has not caught up. It is either the requested group or the
+        /// default group, because requests wait for both.
         group: String,
         /// Whether this member knows a leader of that group. If not, a quorum may be down.
         has_leader: bool,
@@ -210,7 +214,8 @@ pub enum ExitError {
     /// The cluster has removed this member.
     #[error("this member has been removed from the cluster")]
     Removed,
-    /// The cluster knows this member with another data directory, so its disk was wiped or replaced.
+    /// The cluster has registered a different data directory for this member, which means that the
+    /// member's disk was wiped or replaced.
     #[error(
         "the cluster has registered another data directory for this member, so the member's disk \
          was wiped or replaced. Use the original directory. If that is lost, {REPLACE}"
@@ -224,7 +229,7 @@ pub enum ExitError {
     OutdatedCopy {
         /// The last log index that this member had acknowledged.
         acked: LogIndex,
-        /// The last log index in the data directory.
+        /// The last index of the Raft log in the outdated data directory.
         last: LogIndex,
     },
     /// The disk failed, a file is damaged, or the state machine returned an error.

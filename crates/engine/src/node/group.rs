@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio::sync::oneshot;
 
-/// Number of leader changes after which a linearizable read fails instead of starting again.
+/// Number of times that a linearizable read is retried after a leader change, before it fails.
 const READ_RETRIES: usize = 3;
 
 /// A handle to this member's replica of one group, from [`Node::group`](crate::Node::group).
@@ -70,8 +70,8 @@ where
     /// Returns a view of this member's applied state, which may lack any number of recent commands.
     ///
     /// The view is never older than one that this member returned earlier, even before a crash. To
-    /// ensure that, a replica that is new or has crashed must first catch up, which needs a quorum.
-    /// Later calls need no quorum.
+    /// ensure that, the call waits for a new or crashed replica to catch up, which needs a quorum.
+    /// Once the replica has caught up, calls need no quorum.
     pub async fn stale_read(&self) -> Result<M::View, RequestError> {
         self.wait_current().await?;
         Ok(self.load().await?.view())
@@ -96,8 +96,8 @@ where
         self.check_hosted()?;
         let shared = &self.member.shared;
         // A sole voter has applied every command that it acknowledged, so it can skip the
-        // read-index round. The root group always runs the round: its callers also read the
-        // membership and catalogue, which the core may publish later than the state machine's view.
+        // read-index request. The root group never skips it, because callers also read that group's
+        // membership and catalogue. The core may update those later than the state machine's view.
         if self.id != GroupId::ROOT
             && shared.is_current(self.id)
             && shared.slot(self.id).is_some_and(|it| it.status.alone.load(Ordering::Acquire))
@@ -115,8 +115,8 @@ where
         }
     }
 
-    /// Waits, for a few seconds at most, until this replica has caught up with every state that
-    /// this member served before, including before a restart.
+    /// Waits, for a few seconds at most, until this replica is at least as recent as any state that
+    /// this member has served, even before a restart.
     pub(super) async fn wait_current(&self) -> Result<(), RequestError> {
         self.check_hosted()?;
         let (shared, id) = (&self.member.shared, self.id);
@@ -137,7 +137,8 @@ where
         }
     }
 
-    /// Returns the group's published state, loading the group if it is evicted.
+    /// Returns the group's state as the runtime shares it with readers. Loads the group first if it
+    /// was evicted from memory.
     pub(super) async fn load(&self) -> Result<Arc<GroupSlot<Logger<M>>>, RequestError> {
         let slot = self.member.shared.load(self.id).await;
         // Check after loading, because the group may have left this member while it was being

@@ -10,8 +10,9 @@
 //! These checks only give early and clear errors. Safety does not depend on them: if no peer
 //! answers here, the handshake later refuses a wiped member or one of another cluster.
 //!
-//! The file `member/cluster-name` holds the cluster's ID and name. The etcd server uses the same
-//! store and WAL formats for another state machine, and its directories lack that file.
+//! The file `member/cluster-name` holds the cluster's ID and name. Quorate's etcd-compatible server
+//! uses the same store and WAL formats, but another state machine. It does not write that file,
+//! which is how its directories are recognized and refused.
 
 use super::config::Urls;
 use super::{Config, StartError};
@@ -27,8 +28,8 @@ use crate::types::{ClusterId, Member, NodeId, StorageError, Url};
 use futures_util::future::join_all;
 use std::time::Duration;
 
-/// Number of times that a joining member requests the member list. It retries because its peers may
-/// not have applied its addition yet.
+/// Number of times that a joining member requests the member list. One request may not be enough,
+/// because the peers may not have applied the change that adds this member yet.
 const JOIN_ATTEMPTS: u32 = 5;
 const JOIN_RETRY_DELAY: Duration = Duration::from_millis(300);
 /// The magic number of etcd's database (bbolt), which follows a page header of 16 bytes.
@@ -42,7 +43,7 @@ pub(super) struct Identity {
     pub bootstrap: Bootstrap,
 }
 
-/// Returns the member's identity. Writes nothing.
+/// Determines which member of which cluster this process is. Writes nothing to disk.
 pub(super) async fn identify(
     io: &Io,
     config: &Config,
@@ -73,8 +74,8 @@ pub(super) fn record_name(
     let dir = &config.data_dir;
     disk.create_dir_all(&dir.join("member"))?;
     let _lock = disk.lock(&dir.join("member/lock"))?;
-    // A store here means an existing member that has lost its WAL, not a new member. Leave the
-    // cluster-name file unchanged; `boot` will refuse the directory.
+    // If a store exists, this is not a new member but an existing one that has lost its WAL. Leave
+    // the `cluster-name` file unchanged; `boot` will refuse the directory.
     if disk.exists(&dir.join("member/snap/db"))? {
         return Ok(());
     }
@@ -85,9 +86,9 @@ pub(super) fn record_name(
     )
 }
 
-/// Returns the server version to send in handshakes and member lists. It ends with a hash of the
-/// cluster's name (a `Fingerprint`), so that a joining member can check the name although the
-/// protocol has no field for it.
+/// Returns the server version to send in handshakes and member lists. The peer protocol has no
+/// field for the cluster's name, so the version ends with a hash of that name (a `Fingerprint`). A
+/// joining member uses the hash to check that it has reached the right cluster.
 pub(super) fn server_version(config: &Config) -> String {
     fingerprint(config).append_to(QUORATE_VERSION)
 }
@@ -138,8 +139,8 @@ fn check_name(disk: &dyn Disk, config: &Config, cluster: ClusterId) -> Result<()
     }
 }
 
-/// Fails if the configured URL belongs to another member. Any other change of URL is allowed,
-/// because this member may have moved.
+/// Fails if the configured URL is registered for a member other than `node`. A URL that is
+/// registered for no member is allowed, because this member may have moved.
 fn check_url(
     config: &Config,
     urls: &Urls,
@@ -173,7 +174,8 @@ async fn check_peers(
     if initial_cluster(config, urls) == stored {
         return Ok(());
     }
-    // Ignore peers that do not answer, because their cluster is unknown.
+    // Ignore the peers that do not answer, because they give no evidence of which cluster they are
+    // in.
     let (answers, _) = ask_peers(io, urls).await;
     match answers.first() {
         Some((url, other)) if answers.iter().all(|(_, roster)| roster.cluster != stored) => {
@@ -220,8 +222,9 @@ async fn identify_new(io: &Io, config: &Config, urls: &Urls) -> Result<Identity,
     }
 }
 
-/// Decides from the peers' member lists whether a process with an empty data directory joins the
-/// cluster, bootstraps an initial member or is refused.
+/// Decides what a process with an empty data directory does: join the cluster, bootstrap an initial
+/// member, or fail. `answers` holds the peers' member lists, and `failures` the errors for the
+/// peers that sent none.
 fn decide(
     config: &Config,
     urls: &Urls,
@@ -254,12 +257,13 @@ fn decide(
             )));
         }
     }
-    // Some lists may be outdated, so a member has started if any list says so.
+    // Some peers' member lists may be outdated, so treat a member as started if any list shows it
+    // as started.
     let listed = || answers.iter().flat_map(|(_, it)| &it.members).filter(|it| is_at(it, own));
     let has_started = |id| listed().any(|member| member.id == id && !member.name.is_empty());
     let unstarted = listed().map(|member| member.id).filter(|id| !has_started(*id));
-    // If this URL is listed both for an initial member and for one added later, prefer the added
-    // one.
+    // The member lists may show two unstarted members at this URL: an initial member, and one that
+    // was added later. Prefer the added one.
     match unstarted.max_by_key(|id| *id != initial.node) {
         Some(node) if node != initial.node => {
             Ok(Identity { cluster: first.cluster, node, bootstrap: Bootstrap::Join })

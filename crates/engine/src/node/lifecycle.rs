@@ -109,9 +109,10 @@ fn run<M: StateMachine>(config: &Config, started: Started<M>) {
 
 /// Identifies the member, opens its data directory and starts it.
 ///
-/// The peer port is bound before anything is written, so that a wrong address leaves no data
-/// behind. But it is bound only after `identify`, which asks the peers for their member lists.
-/// Otherwise members that start together would wait on each other's bound but silent ports.
+/// The peer port is bound after `identify`, which asks the peers for their member lists. If it were
+/// bound first, members that start together would connect to each other and wait for replies that
+/// none can send yet. The port is bound before anything is written, so that a wrong address leaves
+/// no data behind.
 async fn open<M: StateMachine>(
     mut io: Io,
     config: &Config,

@@ -90,7 +90,8 @@ fn log_event(event: &Event, name: &dyn Fn(GroupId) -> String) {
             "dropped a forwarded command that this member cannot decode; the sender may run a \
              newer version of the application"
         ),
-        // Nothing to log: alarms are stored only by a state machine that has an extension.
+        // Nothing to log: these events occur only if the state machine has an extension that stores
+        // alarms.
         Event::AlarmRaised { .. } | Event::AlarmDisarmed { .. } => {}
         Event::Raft(group, note) => debug!(group = name(*group), "{note}"),
         Event::HashMismatch(group, found) => error!(

@@ -50,15 +50,16 @@ where
         self.change_membership(MembershipChange::Remove { id }).await.map(drop)
     }
 
-    /// Changes the URL at which the other members reach a member that moves with its data directory.
+    /// Changes a member's peer URL. Use it when the member moves to a new address and keeps its
+    /// data directory.
     pub async fn set_member_url(&self, id: NodeId, url: &str) -> Result<(), RequestError> {
         let peer_urls = self.peer_urls(url)?;
         self.change_membership(MembershipChange::UpdatePeerUrls { id, peer_urls }).await.map(drop)
     }
 
     /// Raises the cluster version to the newest that this release of the engine supports, and
-    /// returns it. Every member must be running such a release. Afterwards, no member can be rolled
-    /// back to a release that lacks the version.
+    /// returns that version. Every member must be running a release that supports it. Afterwards,
+    /// no member can be rolled back to a release that does not.
     pub async fn finalize_upgrade(&self) -> Result<ClusterVersion, RequestError> {
         match self.root.request(|token| Action::FinalizeUpgrade { token }).await? {
             AnswerOf::Upgrade(status) => Ok(status.cluster_version),
@@ -68,9 +69,9 @@ where
 
     async fn add(&self, url: &str, learner: bool) -> Result<NodeId, RequestError> {
         let peer_urls = self.peer_urls(url)?;
-        // Pass a random number instead of the time; the value is only hashed into the new member's
-        // ID. With the real time, adding, removing and adding the same URL within one second would
-        // reproduce the removed ID.
+        // `unix_seconds` is used only as input to the hash that becomes the new member's ID, so
+        // pass a random number. With the real time, a URL that is added, removed and added again
+        // within one second would get the removed member's ID.
         let unix_seconds = self.root.member.shared.io.entropy.u64();
         let added =
             self.change_membership(MembershipChange::Add { peer_urls, learner, unix_seconds });
@@ -98,8 +99,8 @@ where
     }
 }
 
-/// Returns a copy of `member` without its secret incarnation, which an application can safely log
-/// or send to its clients.
+/// Returns a copy of `member` that an application can safely log or send to its clients. The copy
+/// lacks the incarnation, the secret ID of the member's data directory.
 pub(super) fn without_secret(member: &Member) -> Member {
     Member { incarnation: None, ..member.clone() }
 }

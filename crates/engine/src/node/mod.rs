@@ -99,8 +99,9 @@ where
         self.propose_cluster(ClusterCommand::CreateGroup { name, quota_bytes: 0 }).await
     }
 
-    /// Like [`create_group`](Self::create_group), but keeps only `replicas` replicas. The engine
-    /// chooses their hosts, and moves them when members are added, removed or lost.
+    /// Like [`create_group`](Self::create_group), but the group has replicas on only `replicas`
+    /// members. The engine chooses those members, and moves the replicas when members are added,
+    /// removed or lost.
     pub async fn create_placed_group(&self, name: &str, replicas: u64) -> Result<(), RequestError> {
         let (name, shared) = (unreserved(name)?.to_string(), &self.root.member.shared);
         let peers = shared.streams.get().map(|streams| streams.now()).unwrap_or_default();
@@ -119,8 +120,8 @@ where
         self.root.wait_current().await?;
         let id = match member.cluster_state().catalogue.find(name) {
             Some(id) => id,
-            // The local catalogue may not have a group that was just created, so retry with a
-            // linearizable lookup.
+            // This member may not have applied the group's creation yet, so look the name up again
+            // with a linearizable read.
             None => self.find_group(name).await?,
         };
         let group = Group::new(member.clone(), id, name);

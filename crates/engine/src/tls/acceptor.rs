@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
-/// Whether `seen` starts a TLS handshake record of version 1.0 to 1.3. Returns `None` if more bytes
-/// are needed.
+/// Whether `seen`, the first bytes of a connection, start a TLS handshake record of version 1.0 to
+/// 1.3. Returns `None` if more bytes are needed.
 ///
 /// A plain-text peer connection never matches. It starts with the length of its hello frame, and
-/// these bytes would be a length above the limit for that frame.
+/// the start of a TLS record, read as a length, exceeds the limit for that frame.
 fn is_handshake(seen: &[u8]) -> Option<bool> {
     match seen {
         [0x16, 0x03, minor, ..] => Some((1..=4).contains(minor)),
@@ -118,7 +118,8 @@ impl PortAcceptor {
         }
     }
 
-    /// Logs that a connection without a certificate was rejected, with rate limiting.
+    /// Writes a rate-limited log line about a rejected connection. The line has no certificate
+    /// details.
     pub fn reject(&self, from: Origin, error: &str) {
         reject(&self.lines, self.port, from, &CertificateSummary::default(), error);
     }

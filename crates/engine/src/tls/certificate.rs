@@ -88,7 +88,8 @@ pub enum RejectReason {
     NotAllowed,
 }
 
-/// Describes a name mismatch, to follow the words "certificate is valid for".
+/// Returns the end of the message "certificate is valid for ...", for a certificate that covers the
+/// names in `covers` but not the host `wanted`.
 fn covered(wanted: &str, covers: &[String]) -> String {
     match covers {
         [] => {

@@ -1,4 +1,5 @@
-//! Runs TLS handshakes for a member's client ports or peer ports, and logs those that fail.
+//! Runs the TLS handshakes on a member's client ports or peer ports, and logs the failed
+//! handshakes.
 #![allow(clippy::disallowed_methods, reason = "the linger timeout uses the real clock")]
 
 use super::TlsOptions;
@@ -56,9 +57,9 @@ impl TlsContext {
         TlsContext::open_with_reverse_dns(options, port, None)
     }
 
-    /// Like `open`, with an optional reverse DNS client. With one, a connecting peer's certificate
-    /// may match any of the PTR names of its IP address, not only the one that the C library
-    /// returns.
+    /// Like `open`, but takes an optional reverse DNS client, for checking a connecting peer's
+    /// certificate against the peer's IP address. The client finds all PTR names of that address,
+    /// whereas the C library returns only one.
     pub fn open_with_reverse_dns(
         options: &TlsOptions,
         port: Port,
@@ -148,7 +149,8 @@ impl TlsContext {
             return None;
         }
         let stream = Stream::Secure(Box::new(Peekable::new(Secure::from(stream))));
-        // As in etcd, the common name identifies a user only with `client_cert_auth`.
+        // As in etcd, the certificate's common name identifies a user only on a client port, and
+        // only if the option `client_cert_auth` is set.
         let names = self.port == Port::Clients && self.options.client_cert_auth;
         let common_name = summary.filter(|_| names).map(|summary| summary.common_name);
         Some(AcceptedConnection { stream, common_name, server_name })
@@ -230,8 +232,8 @@ impl TlsContext {
     }
 }
 
-/// Logs a rejected connection. `lines` rate-limits messages that have the same IP address,
-/// certificate serial number and error.
+/// Logs a rejected connection. The rate limiter `lines` suppresses repeats, meaning lines with the
+/// same IP address, certificate serial number and error.
 pub fn reject(
     lines: &LogLimiter,
     port: Port,

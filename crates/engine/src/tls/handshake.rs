@@ -99,8 +99,8 @@ impl SupportedKxGroup for Secp521r1 {
     fn start(&self) -> Result<Box<dyn ActiveKeyExchange>, Error> {
         let mut bytes = [0; Curve::P521.bytes()];
         SystemRandom::new().fill(&mut bytes).map_err(|_| Error::FailedToGetRandomBytes)?;
-        // Mask the random bytes to 521 bits. The chance that the result is out of range for a
-        // secret key is below 2^-260.
+        // The 66 random bytes have 528 bits, so clear the top 7 to leave 521. The chance that the
+        // result is out of range for a secret key is below 2^-260.
         bytes[0] &= 1;
         let secret = p521::SecretKey::from_slice(&bytes);
         let secret = secret.map_err(|_| Error::FailedToGetRandomBytes)?;

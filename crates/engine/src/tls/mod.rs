@@ -51,8 +51,8 @@ pub struct TlsOptions {
     pub client_cert_file: Option<PathBuf>,
     /// PEM file with the private key for `client_cert_file`.
     pub client_key_file: Option<PathBuf>,
-    /// PEM file with the trusted CAs. Setting it also makes client certificates mandatory. Defaults
-    /// to the system's trust store.
+    /// PEM file with the trusted CAs. Without it, the system's trust store is used. Setting it also
+    /// makes client certificates mandatory.
     pub trusted_ca_file: Option<PathBuf>,
     /// Certificate revocation list, in PEM or DER format.
     pub crl_file: Option<PathBuf>,
@@ -84,8 +84,9 @@ impl TlsOptions {
         self.auto || self.cert_file.is_some()
     }
 
-    /// Returns these options with `auto` resolved to a self-signed certificate for `hosts`, which
-    /// is generated in `dir` unless a valid one is there. An explicit `cert_file` overrides `auto`.
+    /// Returns a copy of these options with the certificate files filled in, if `auto` is set. The
+    /// files hold a self-signed certificate for `hosts`, and are generated in `dir` unless valid
+    /// ones exist there. If `cert_file` is already set, `auto` is ignored.
     pub fn resolve(&self, dir: &Path, hosts: &[String]) -> Result<TlsOptions, String> {
         let mut options = self.clone();
         if self.auto && self.cert_file.is_some() {

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! A connection reaches the transport only after its TLS handshake and a complete first frame, so
-//! slow clients cost the transport nothing. The number of pending connections is limited per
-//! address and in total, so that members can still connect.
+//! slow clients cost the transport nothing. The number of connections that have not got that far is
+//! limited per IP address and in total, so that slow clients cannot keep members from connecting.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -34,9 +34,9 @@ use tokio::task::JoinSet;
 
 /// Timeout for the TLS handshake, and then again for the first frame.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of connections that have not yet sent their first frame, in total and (below) per
-/// IP address. Each member opens two connections to this one, and several members may share an
-/// address.
+/// Maximum number of accepted connections that have not yet sent their first frame. The next
+/// constant is the limit per IP address. It must allow for two connections from each member, and
+/// for several members that share an address.
 const PENDING_MAX: usize = 256;
 const PENDING_PER_IP_MAX: usize = 32;
 
@@ -176,7 +176,8 @@ impl Listener for PeerListener {
 struct Admission {
     door: PortAcceptor,
     http_channel: Option<HttpSender>,
-    /// Number of pending connections per IP address. All Unix sockets share the key `None`.
+    /// For each IP address, the number of connections that have not yet sent their first frame. All
+    /// Unix sockets share the key `None`.
     pending: Mutex<BTreeMap<Option<IpAddr>, usize>>,
 }
 
@@ -207,7 +208,8 @@ impl Admission {
     }
 }
 
-/// A connection that has not yet sent its first frame. It counts towards the limits until dropped.
+/// A connection that has not yet sent its first frame. It counts toward `PENDING_MAX` and
+/// `PENDING_PER_IP_MAX` until this value is dropped.
 struct Pending {
     admission: Arc<Admission>,
     ip: Option<IpAddr>,
@@ -233,7 +235,8 @@ impl Pending {
         match tokio::time::timeout(HANDSHAKE_TIMEOUT, read_preamble(&mut guest.stream)).await {
             Ok(Preamble::Frame) => Some(connection(guest.stream, from.to_string())),
             Ok(Preamble::Http) => {
-                // Close the connection if there is no API server or its queue is full.
+                // Pass the connection to the API server. If there is no API server or its queue is
+                // full, the connection is dropped, which closes it.
                 if let Some(http_channel) = &self.admission.http_channel {
                     let _ = http_channel.try_send(guest);
                 }

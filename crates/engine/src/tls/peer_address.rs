@@ -1,8 +1,9 @@
-//! etcd's check that a peer's certificate covers the address that the peer connects from.
+//! etcd's check that a peer's certificate covers the IP address that the peer connects from.
 //!
-//! A certificate without names covers every address. Otherwise it must list the address, or a name
-//! that resolves to it, or match one of the address's reverse names. An address can have several:
-//! a Kubernetes pod has one for each headless Service that selects it.
+//! A certificate without subject alternative names covers every address. Any other certificate must
+//! list the address, a name that resolves to the address, or a name that matches one of the
+//! address's reverse DNS names. An address can have several reverse names: a Kubernetes pod has one
+//! for each headless Service that selects it.
 #![allow(clippy::disallowed_methods, reason = "names are looked up by the operating system")]
 
 use super::certificate::{CertificateSummary, RejectReason};
@@ -10,8 +11,8 @@ use crate::io::BoxFuture;
 use std::net::{IpAddr, ToSocketAddrs as _};
 use tokio::task::JoinSet;
 
-/// Returns all PTR records of an address, or none if the lookup fails. The C library returns only
-/// one, so the program supplies a DNS client.
+/// A reverse DNS lookup that returns all PTR records of an address, or none if it fails. The
+/// program supplies this function, because the C library returns only one record.
 pub type ReverseDns = fn(IpAddr) -> BoxFuture<Vec<String>>;
 
 pub async fn check(

@@ -23,8 +23,8 @@ impl<S: AsyncRead + Unpin> Peekable<S> {
         Peekable { seen: BytesMut::new(), stream }
     }
 
-    /// Waits for more bytes, and returns all bytes that have been peeked but not yet read. At the
-    /// end of the stream, the result is no longer than before.
+    /// Waits for more bytes, and returns all bytes that have been peeked but not yet read. If the
+    /// stream has ended, the result has the same length as before the call.
     pub async fn peek(&mut self) -> io::Result<&[u8]> {
         self.seen.reserve(PEEK_BYTES);
         self.stream.read_buf(&mut self.seen).await?;
@@ -90,7 +90,8 @@ pub enum Stream {
     Plain(Peekable<Socket>),
     /// A TLS connection whose handshake is complete.
     Secure(Box<Peekable<Secure>>),
-    /// An in-memory stream that is tunnelled through another connection.
+    /// An in-memory stream whose bytes travel through a tunnel from another member, which relays
+    /// its clients' requests.
     Inside(Peekable<DuplexStream>),
 }
 
@@ -126,7 +127,8 @@ impl AsyncRead for Stream {
             Stream::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Inside(stream) => Pin::new(stream).poll_read(cx, buf),
             Stream::Secure(stream) => match ready!(Pin::new(&mut **stream).poll_read(cx, buf)) {
-                // Treat a missing close_notify as EOF. Frames and requests carry their own lengths.
+                // Treat a close without TLS's close_notify as a normal EOF. Truncation is still
+                // detected, because frames and requests carry their own lengths.
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
                 other => Poll::Ready(other.map_err(with_go_wording)),
             },
@@ -187,7 +189,8 @@ pub struct AcceptedConnection {
     pub server_name: Option<String>,
 }
 
-/// Rewrites a rustls error in plain words, using Go's wording where etcd operators know it.
+/// Rewrites a rustls error in plain words. For errors that operators know from etcd, it uses the
+/// wording of Go's TLS library.
 pub fn with_go_wording(error: io::Error) -> io::Error {
     use rustls::AlertDescription as Alert;
     let inner = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());

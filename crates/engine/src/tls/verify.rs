@@ -23,7 +23,7 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 /// Maximum size of an RSA key in a presented chain, as in Go. With larger keys, an unauthenticated
 /// client could waste CPU time.
 const PRESENTED_RSA_BITS_MAX: usize = 8192;
-/// The cache of accepted chains is emptied when it has this many entries.
+/// Maximum number of entries in the cache of accepted certificate chains. A full cache is emptied.
 const ACCEPTED_MAX: usize = 1024;
 
 /// A rejected certificate and the reason for rejecting it.
@@ -44,7 +44,8 @@ impl Rejection {
 #[derive(Debug)]
 struct Accepted {
     leaf: Arc<Certificate>,
-    /// The period in which every certificate of the path is valid.
+    /// The period in which all certificates from the leaf to the trusted CA are valid, in seconds
+    /// since the Unix epoch.
     period: RangeInclusive<i64>,
 }
 
@@ -56,13 +57,13 @@ pub struct Rules {
     /// The subjects of the trusted CAs. They are sent to a client to help it choose its
     /// certificate.
     hints: Vec<DistinguishedName>,
-    /// Cache of accepted chains, keyed by a hash of the usage and the chain. It makes the full
-    /// check of a resumed session cheap.
+    /// Cache of accepted certificate chains, keyed by a hash of the chain and its role (client or
+    /// server). A resumed session's chain is verified again, and the cache makes that cheap.
     accepted: Mutex<BTreeMap<Vec<u8>, Accepted>>,
 }
 
 impl Rules {
-    /// Creates the rules from the options and the loaded files.
+    /// Creates the rules for verifying certificates, from the TLS options and the parsed TLS files.
     pub fn new(options: &TlsOptions, material: Material) -> Rules {
         let trusted = material.trusted.iter().flatten();
         let hints = trusted.map(|it| it.subject.der.clone().into()).collect();
@@ -167,7 +168,8 @@ impl Verifier {
         self.leaf.get()
     }
 
-    /// The refusal, if the handshake failed because of the other end's certificate.
+    /// Returns the rejected certificate and the reason, if this end has rejected the other end's
+    /// certificate.
     pub fn refused(&self) -> Option<&Rejection> {
         self.refused.get().map(|refused| &**refused)
     }
@@ -190,7 +192,8 @@ impl Verifier {
             RejectReason::UnknownAuthority
             | RejectReason::IssuerKeyMismatch { .. }
             | RejectReason::Issuer { .. } => CertificateError::UnknownIssuer,
-            // This produces the alert "bad certificate", which is what Go sends.
+            // For any other reason, send the TLS alert "bad certificate", as Go does.
+            // `NotValidForName` is used only because rustls maps it to that alert.
             _ => CertificateError::NotValidForName,
         }))
     }
@@ -202,7 +205,8 @@ impl Verifier {
         certificate: &[u8],
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        // rustls verifies the chain before the signature, so the leaf has been recorded.
+        // rustls verifies the certificate chain before the handshake signature, so `record` has
+        // already saved the leaf certificate.
         let leaf = self.leaf().filter(|leaf| leaf.der == certificate);
         let leaf = leaf.ok_or(CertificateError::ApplicationVerificationFailure)?;
         let key = leaf.public_key.as_ref().map_err(|_| CertificateError::BadEncoding)?;
@@ -269,8 +273,8 @@ impl ServerCertVerifier for Verifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         let verdict = if self.rules.options.auto {
-            // With `auto`, every member has a self-signed certificate, which cannot be verified.
-            // Only check that the certificate parses and has a usable key.
+            // With `TlsOptions::auto`, every member has a self-signed certificate, so there is no
+            // CA to verify it against. Only check that the certificate parses and has a usable key.
             let leaf = Certificate::parse(end_entity);
             let usable = leaf.and_then(|leaf| leaf.public_key.clone().map(|_| Arc::new(leaf)));
             usable.map_err(|error| Rejection::new(None, RejectReason::Invalid(error)))

@@ -102,8 +102,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
         }
     };
     inner.inbound().claim(number, &hello);
-    // Check the peer's data directory again, because the expected one may have changed since the
-    // handshake. `Peers::recheck_inbound` handles later changes, now that the stream is registered.
+    // Check the peer's data directory ID again, because the `PeerBook` may have changed since the
+    // handshake. The stream is now registered, so `Peers::recheck_inbound` covers any later change.
     if ctx.book().expected(hello.from).is_some_and(|expected| expected != hello.directory) {
         return;
     }
@@ -114,7 +114,8 @@ async fn serve(inner: &Inner, number: u64, connection: Connection) {
     let met = || PeerEvent::Met { peer: hello.from, peer_urls: hello.peer_urls.clone() };
     match &known {
         Some(peer) => {
-            // The peer may have moved. Trust its URLs only if it has proved its identity.
+            // If the outbound stream to the peer is down, the peer may have moved. Report the URLs
+            // from its hello, but only if it has proved its identity.
             if !peer.up.load(Relaxed) && ctx.book().published(hello.from).is_some() {
                 (ctx.sink)(met());
             }
@@ -177,8 +178,8 @@ async fn run_handshake(
     };
     if let Verdict::Refuse(refusal) = verdict {
         if let Refusal::NotMet { id } = refusal {
-            // A new member is accepted only after this member has dialed it. It seems to have
-            // started, so dial it now.
+            // A new member is accepted only after this member has dialed it. Its connection
+            // suggests that it is running, so dial it now instead of waiting for the backoff.
             if let Some(peer) = inner.peer(id) {
                 peer.dial_now();
             }
@@ -250,8 +251,8 @@ async fn read(
             Ok(payload) => payload,
             Err(error) => return error,
         };
-        // Look the peer up for each frame, because it may have been added after the stream was
-        // accepted.
+        // Look the peer up again for each frame, because `set_peer` may have added it after this
+        // stream was accepted.
         if let Some(peer) = inner.peer(hello.from) {
             let len = (payload.len() + FRAME_HEADER_BYTES) as u64;
             peer.counters.received_bytes.fetch_add(len, Relaxed);

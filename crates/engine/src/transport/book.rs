@@ -1,5 +1,5 @@
 //! The peers that this member accepts, and the peers that have refused it. This module does no I/O,
-//! so the simulator's `members` tier runs it too.
+//! so the simulator can run it without the rest of the transport.
 //!
 //! `PeerBook` records only members of the cluster, so an unknown peer cannot add anything to it.
 //! It holds no addresses to dial. `handshake` consults it to decide whether to accept a peer.
@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 struct Known {
     /// The random ID of the peer's data directory, if the peer has published it in the root group.
     published: Option<Incarnation>,
-    /// The hash of the peer's data directory ID, as seen when the peer was first dialed. It
-    /// identifies the peer until the peer publishes that ID in the root group.
+    /// The hash of the peer's data directory ID, as the peer sent it when this member first dialed
+    /// it. The hash identifies the peer until the peer publishes the ID itself in the root group.
     pinned: Option<DirectoryMark>,
 }
 
@@ -30,7 +30,7 @@ pub struct Release {
 }
 
 impl Release {
-    /// Returns the release of this build.
+    /// Returns the release that this member runs.
     pub fn own() -> Release {
         Release { name: QUORATE_VERSION.to_string(), supported: ClusterVersion::LATEST }
     }
@@ -49,7 +49,8 @@ pub struct PeerBook {
     admits_unknown: bool,
     /// The member list to send to members that are about to join.
     roster: Vec<Member>,
-    /// Peers that have refused this member as removed or wiped, and have not accepted it since.
+    /// Peers that have refused this member because it was removed or its disk was wiped, and that
+    /// have not accepted it since.
     refused_by: BTreeSet<NodeId>,
     cluster_version: ClusterVersion,
     /// The release of each member, as of the last handshake in which this member dialed it.
@@ -57,14 +58,14 @@ pub struct PeerBook {
 }
 
 impl PeerBook {
-    /// Creates a book that knows no peers.
+    /// Creates a `PeerBook` that knows no peers.
     pub fn new() -> PeerBook {
         PeerBook::default()
     }
 
-    /// Adds or updates a member, and clears any record that it was removed. `published` is its data
-    /// directory's ID, if the member has published one. That ID replaces the hash that `pin`
-    /// recorded.
+    /// Adds or updates a member, and clears any record that it was removed. `published` is the ID
+    /// of the member's data directory, if the member has published it. From then on, that ID
+    /// identifies the member, instead of the hash that `pin` recorded.
     pub fn add(&mut self, id: NodeId, published: Option<Incarnation>) {
         self.removed.remove(&id);
         let known = self.known.entry(id).or_default();
@@ -82,8 +83,8 @@ impl PeerBook {
         self.removed.insert(id);
     }
 
-    /// Forgets all peers for which `is_member` is false. Use it when a newer membership replaces a
-    /// member list that was only fetched from another member.
+    /// Forgets all peers for which `is_member` is false. A joining member starts with a member list
+    /// fetched from a peer, and calls this once it has a newer membership.
     pub fn retain(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.known.retain(|id, _| is_member(*id));
         self.refused_by.retain(|id| is_member(*id));
@@ -99,7 +100,8 @@ impl PeerBook {
         self.cluster_version
     }
 
-    /// Records the release of a member that has replied at its own peer URL.
+    /// Records which release a member runs. `hello` must be the member's reply to being dialed at
+    /// its peer URL.
     pub fn note_release(&mut self, hello: &Hello) {
         let is_of_name = |c: &char| c.is_ascii_alphanumeric() || matches!(c, '.' | '-');
         let name = hello.server_version.chars().take_while(is_of_name).take(RELEASE_NAME_MAX);
@@ -111,8 +113,8 @@ impl PeerBook {
         self.releases.get(&id)
     }
 
-    /// Sets whether to accept, without proof, IDs that are neither members nor removed. A joining
-    /// member needs this if it could not fetch the member list.
+    /// Sets whether to accept unknown peers without proof of identity. Removed members are still
+    /// refused. A joining member needs this if it could not fetch the member list.
     pub fn admit_unknown(&mut self, admit: bool) {
         self.admits_unknown = admit;
     }
@@ -155,8 +157,9 @@ impl PeerBook {
         known.published.map(DirectoryMark::of).or(known.pinned)
     }
 
-    /// Records the data directory of a member that has replied at its own peer URL, so that later
-    /// connections must present the same one. Does nothing if its directory is already known.
+    /// Records the data directory that a member presented when it was dialed at its peer URL. Later
+    /// connections from that member must present the same directory. Does nothing if the member's
+    /// directory is already known.
     pub fn pin(&mut self, id: NodeId, directory: DirectoryMark) {
         if let Some(known) = self.known.get_mut(&id)
             && known.published.is_none()
@@ -165,9 +168,9 @@ impl PeerBook {
         }
     }
 
-    /// Records that `peer` has refused this member, `me`, as removed or wiped. Returns true once a
-    /// majority of the other members have done so. A single peer may be mistaken or an impostor,
-    /// but a majority shows that the cluster has agreed.
+    /// Records that `peer` has refused this member, `me`, because it was removed or its disk was
+    /// wiped. Returns true once a majority of the other members have refused it. A single peer may
+    /// be mistaken or an impostor, but a majority shows that the cluster has agreed.
     pub fn refused_by(&mut self, me: NodeId, peer: NodeId) -> bool {
         if self.is_known(peer) {
             self.refused_by.insert(peer);

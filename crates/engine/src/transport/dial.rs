@@ -18,13 +18,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-/// A stream must last this long to reset the backoff.
+/// The redial backoff is reset only after a stream has stayed connected for this long.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
 const WARN_UNREACHABLE_AFTER: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(2);
-/// Minimum delay between two dial attempts. An inbound connection from the peer cuts the backoff
-/// short, but not below this, because anyone can claim to be the peer.
+/// Minimum delay between two dial attempts. An inbound connection from the peer shortens the
+/// backoff, but only down to this delay. Otherwise anyone who claims to be the peer could make this
+/// member dial without pause.
 const REDIAL_DELAY_MIN: Duration = Duration::from_millis(10);
 /// Interval between pings on an outbound stream.
 pub const PING_EVERY: Duration = Duration::from_secs(1);
@@ -42,7 +43,8 @@ impl Backoff {
         self.next = BACKOFF_MIN;
     }
 
-    /// Returns a random delay between half and all of the current step, and doubles the step.
+    /// Returns the next delay, a random value between half of `self.next` and all of it. Then
+    /// doubles `self.next`, up to `BACKOFF_MAX`.
     fn step(&mut self) -> Duration {
         let nanos = u64::try_from(self.next.as_nanos()).expect("back-off is seconds at most");
         self.next = (self.next * 2).min(BACKOFF_MAX);
@@ -55,8 +57,8 @@ pub(super) enum DialError {
     Refused,
 }
 
-/// Logs rate-limited warnings about an unreachable peer, with the cause and the duration. It
-/// ignores the first second, in which the peer may still be starting.
+/// Logs rate-limited warnings that say why a peer is unreachable, and for how long it has been.
+/// Nothing is logged in the first second, because the peer may still be starting.
 struct UnreachableWarning {
     since: Mono,
     throttle: LogThrottle,
@@ -147,8 +149,9 @@ pub async fn run(ctx: Arc<Context>, peer: Arc<Peer>, kind: StreamKind) {
     }
 }
 
-/// Waits until `at` for the next attempt, and reports dropped messages in the meantime. Returns
-/// true if it ended early, because the address changed or the peer showed that it is alive.
+/// Waits until `at`, the time of the next dial attempt, and reports dropped messages in the
+/// meantime. Returns true if the wait was cut short, because the peer's address changed or the peer
+/// is known to be alive.
 async fn wait(ctx: &Context, peer: &Peer, kind: StreamKind, at: Mono) -> bool {
     let stream_queue = peer.stream_queue(kind);
     let soonest = ctx.io.clock.now() + REDIAL_DELAY_MIN;
@@ -227,14 +230,14 @@ async fn run_handshake(
         ctx.book().note_release(&reply.hello);
     }
     if verdict == Verdict::Accept {
-        // The peer replied at its address in the membership, which identifies it. So record its
-        // data directory, even if the peer refuses this member.
+        // The reply came from the peer's registered address, so it really is from that member.
+        // Record its data directory, even if the peer refuses this member.
         ctx.book().pin(peer.id, reply.hello.directory);
     }
     let (by, refusal) = match (verdict, reply.verdict) {
-        // Both sides refuse. In a restored cluster, a member that was wiped or removed also has a
-        // different initial state, which is only a symptom. Report the peer's refusal, which names
-        // the real cause.
+        // Each side has refused the other. In a restored cluster, a member that was wiped or
+        // removed also has a different initial state, so this member's refusal is only a symptom.
+        // Report the peer's refusal, which names the real cause.
         (
             Verdict::Refuse(Refusal::InitialStateMismatch { .. }),
             Verdict::Refuse(
@@ -357,8 +360,8 @@ async fn write_messages(
     let (mut items, mut buf) = (Vec::new(), BytesMut::new());
     let mut next_ping = clock.now();
     let mut last_used = next_ping;
-    // Report the messages that were dropped before this stream connected, so that they are not
-    // logged later as an overload.
+    // Report the messages that were dropped before this stream connected. Otherwise the loop below
+    // would find them and log a false warning that the stream is overloaded.
     report_lost(ctx, peer, kind);
     let overloaded = LogThrottle::new();
     loop {

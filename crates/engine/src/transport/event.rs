@@ -17,8 +17,8 @@ pub enum PeerEvent {
     Frame {
         /// The authenticated sender.
         from: NodeId,
-        /// Raft messages from `from` to this member, or a node message. It is never a ping or a
-        /// pong.
+        /// Either Raft messages that `from` addressed to this member, or a non-Raft message
+        /// (`PeerFrame::Node`). It is never a ping or a pong.
         frame: PeerFrame,
     },
     /// The outbound message stream to a peer is connected, and both sides have accepted each other.
@@ -33,7 +33,8 @@ pub enum PeerEvent {
     },
     /// A handshake ended in a refusal.
     Refused {
-        /// The member that was dialed, or the ID that the dialer claimed.
+        /// The other side's member ID. On an inbound connection, this is only the ID that the
+        /// dialer claimed.
         peer: NodeId,
         /// The cluster ID that the other side sent.
         remote_cluster: ClusterId,
@@ -62,9 +63,11 @@ pub enum PeerEvent {
         /// The intended recipient.
         peer: NodeId,
     },
-    /// A member has connected to this one, but this one has no outbound stream to it. Either the
-    /// member has moved from its address in the membership, or it was never passed to `set_peer`
-    /// but has proved that it belongs to the cluster. Call `set_peer` before replying to it.
+    /// A member has connected to this one, but there is no outbound stream to that member. Call
+    /// `set_peer` with `peer_urls` before replying to it.
+    ///
+    /// Either the member has moved from its registered address, or it has never been passed to
+    /// `set_peer` but has proved that it belongs to the cluster.
     Met {
         /// The member that connected.
         peer: NodeId,

@@ -1,8 +1,8 @@
 //! The payload of a frame between two members. `codec::frame` adds the length and checksum.
 //!
-//! A payload is `tag | contents`. The contents are Raft messages up to the end of the frame, opaque
-//! bytes from the node layer, or a timestamp to echo. Messages of all groups share a frame, so that
-//! a thousand idle groups cost one packet.
+//! A payload is `tag | contents`. The contents are Raft messages up to the end of the frame, an
+//! opaque non-Raft message, or the timestamps of a ping or pong. Messages of all groups share a
+//! frame, so that a thousand idle groups cost one packet.
 
 use super::handshake::{
     Hello, HelloReply, decode_hello, decode_hello_reply, encode_hello, encode_hello_reply,
@@ -18,8 +18,8 @@ const RAFT: u8 = 1;
 const NODE: u8 = 2;
 const PING: u8 = 3;
 const PONG: u8 = 4;
-/// Tags of the handshake frames, which appear only at the start of a stream. The tag is the first
-/// check that distinguishes a peer from another client, such as a browser.
+/// Tags of the handshake frames, which appear only at the start of a stream. Checking the tag is
+/// the first step in distinguishing a peer from other clients, such as a browser.
 const HELLO: u8 = 0x51;
 const HELLO_REPLY: u8 = 0x52;
 /// Tags of the member list request and its reply, which use a connection of their own.
@@ -36,7 +36,8 @@ pub enum PeerFrame {
     /// An encoded message between members that is not a Raft message. The transport does not
     /// interpret it.
     Node(Bytes),
-    /// The sender's monotonic time, to be echoed. Pings are internal to the transport.
+    /// A ping, with the sender's monotonic time for the pong to echo. Pings are internal to the
+    /// transport.
     Ping(u64),
     /// The reply to a ping.
     Pong {
@@ -52,7 +53,8 @@ pub enum PeerFrame {
 pub enum Greeting {
     /// The dialer's introduction. It is sent twice, the second time with proofs of identity.
     Hello(Hello),
-    /// The acceptor's challenge, which asks the dialer to repeat its hello with proofs of identity.
+    /// The acceptor's answer to the dialer's first hello. It asks the dialer to send the hello
+    /// again, with proofs of identity.
     Again {
         /// The acceptor's nonce, which the proofs must cover.
         nonce: u64,
@@ -64,7 +66,7 @@ pub enum Greeting {
         /// The newest cluster version that the sender supports.
         protocol_version: u32,
     },
-    /// The reply to `Question`.
+    /// The member list, in reply to a `Question`.
     Roster(Roster),
 }
 
@@ -156,8 +158,8 @@ pub fn decode_greeting(payload: &Bytes) -> Result<Greeting, DecodeError> {
     Ok(greeting)
 }
 
-/// Returns whether a message may overtake queued entries. Such messages are small, and elections,
-/// commits or reads wait for them.
+/// Returns whether a message is urgent, and may be sent ahead of the appends in the send queue.
+/// Urgent messages are small, and delaying them would delay an election, a commit or a read.
 ///
 /// Appends never overtake each other, even empty ones, because the follower would reject an append
 /// that arrives before its predecessor. `Committed` does not overtake appends either, because the
@@ -187,7 +189,7 @@ pub fn message_cost(message: &Message) -> usize {
 /// One member's description of its cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Roster {
-    /// The cluster version, which a joining member must support.
+    /// The current cluster version. A joining member's release must support it.
     pub protocol_version: u32,
     /// The release of the member that replied.
     pub server_version: String,

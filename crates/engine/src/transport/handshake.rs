@@ -1,5 +1,5 @@
 //! The peer handshake, which decides whether two members may exchange messages. This module does no
-//! I/O, so the simulator's `members` tier runs it too.
+//! I/O, so the simulator can run it without the rest of the transport.
 //!
 //! The dialer sends `Hello`. The acceptor checks it and answers with `HelloReply`, which holds its
 //! own identity and its verdict. The dialer then checks the acceptor by the same rules. Frames flow
@@ -29,9 +29,10 @@
 //! | a member that has not published one | it has the directory that was seen when it was dialed at its peer URL |
 //! | an unknown member | it proves that it knows *this* member's incarnation, so it has read the cluster's log and this member is lagging |
 //!
-//! Any other peer is refused and leaves no state behind, and refusals count only if they come from
-//! members (`PeerBook::refused_by`). Only TLS protects against an attacker who reads or alters
-//! streams, or who listens at the address of a member that has never started.
+//! Any other peer is refused and leaves no state behind. In turn, this member concludes that it was
+//! removed or wiped only if known members refuse it (`PeerBook::refused_by`). Only TLS protects
+//! against an attacker who reads or alters streams, or who listens at the address of a member that
+//! has never started.
 
 pub use super::book::PeerBook;
 use super::hello::keyed;
@@ -46,7 +47,8 @@ use bytes::{BufMut, BytesMut};
 
 /// The newest cluster version that this build supports.
 pub const PROTOCOL_VERSION: u32 = ClusterVersion::LATEST.0;
-/// The oldest version that this build still understands.
+/// The oldest cluster version that this build can work with. A peer that supports only older ones
+/// is refused.
 pub const PROTOCOL_VERSION_MIN: u32 = 1;
 
 /// The acceptor's reply to a hello.
@@ -74,7 +76,7 @@ pub struct LocalIdentity {
 }
 
 impl LocalIdentity {
-    /// Creates a hello without proofs.
+    /// Creates this member's hello to the member `to`. `with_proofs` adds the proofs of identity.
     pub fn hello(&self, to: NodeId, kind: StreamKind, nonce: u64) -> Hello {
         Hello {
             protocol_version: PROTOCOL_VERSION,
@@ -90,7 +92,8 @@ impl LocalIdentity {
         }
     }
 
-    /// Adds this member's proofs to `hello`. `peer_nonce` is the other side's nonce.
+    /// Adds this member's proofs of identity to `hello`. `peer_nonce` is the nonce that the other
+    /// side chose for this stream.
     pub fn with_proofs(&self, book: &PeerBook, side: Side, peer_nonce: u64, hello: Hello) -> Hello {
         let yours = book.published(hello.to);
         let proofs = Proofs {
@@ -162,7 +165,7 @@ pub enum Refusal {
     WrongMember {
         /// The member that the dialer meant to reach.
         wanted: NodeId,
-        /// The member that it reached instead.
+        /// The member that the dialer actually reached.
         local: NodeId,
     },
     /// The other side claims the ID 0, or the local member's own ID.
@@ -197,7 +200,7 @@ pub enum Refusal {
         id: NodeId,
         /// The hash of the data directory ID that is known for that member.
         expected: DirectoryMark,
-        /// The hash of the data directory ID that the other side sent.
+        /// The hash that the other side sent for its data directory's ID.
         found: DirectoryMark,
     },
     /// The other side claims a member's ID, but did not prove that it knows the secret ID of that
@@ -210,8 +213,8 @@ pub enum Refusal {
         /// The claimed ID.
         id: NodeId,
     },
-    /// The other side is a new member whose data directory is not registered yet. It is accepted
-    /// only after the refusing side has dialed it at its peer URL.
+    /// The other side is a new member that has not published its data directory's ID, so it cannot
+    /// prove its identity. The refusing side accepts it only after dialing it at its peer URL.
     #[error(
         "member {id} is new. Each existing member refuses it until that member has connected to it \
          once. If this persists, check the new member's peer URL"
@@ -220,7 +223,7 @@ pub enum Refusal {
         /// The new member.
         id: NodeId,
     },
-    /// The same cluster ID, but the two members did not start from the same data.
+    /// The two members have the same cluster ID, but did not start from the same data.
     #[error(
         "initial state mismatch: this member and member {id} started from different data (data \
          fingerprints {local} and {remote}). They were restored from different snapshots or with \
@@ -230,15 +233,16 @@ pub enum Refusal {
     InitialStateMismatch {
         /// The other side's member ID.
         id: NodeId,
-        /// The fingerprint of the refusing side's initial state.
+        /// The hash of the data that the refusing side started from.
         local: Fingerprint,
-        /// The fingerprint of the other side's initial state.
+        /// The hash of the data that the other side started from.
         remote: Fingerprint,
     },
 }
 
-/// Runs the checks that need no proofs. The cluster ID comes first, because a wrong one explains
-/// any other mismatch, and operators search for that error.
+/// Runs the checks on a hello that need no proofs of identity. The cluster ID is checked first,
+/// because a wrong one explains any other mismatch, and "cluster ID mismatch" is the error that
+/// operators search for.
 pub fn precheck_hello(local: &LocalIdentity, hello: &Hello) -> Verdict {
     Verdict::Refuse(if hello.cluster != local.cluster {
         Refusal::ClusterIdMismatch { local: local.cluster, remote: hello.cluster }
@@ -302,10 +306,11 @@ fn initial_state_mismatch(local: &LocalIdentity, hello: &Hello) -> Option<Refusa
     (local != remote).then_some(Refusal::InitialStateMismatch { id: hello.from, local, remote })
 }
 
-/// Decides whether the dialer accepts a reply. The reply must come from the dialed member, with
-/// proofs of identity that cover the dialer's `nonce`. A member that has not published its data
-/// directory's ID cannot prove it, and is trusted because it was dialed at its address in the
-/// membership.
+/// Decides whether the dialer accepts a reply. The reply must come from the dialed member, and its
+/// proofs of identity must cover the dialer's `nonce`.
+///
+/// A member that has not yet published its data directory's ID has no proof that others can check.
+/// It is accepted because it answered at its registered peer URL.
 pub fn check_reply(
     local: &LocalIdentity,
     book: &PeerBook,
@@ -338,8 +343,9 @@ pub fn encode_hello_reply(reply: &HelloReply, out: &mut BytesMut) {
                 (7, vec![id.0, expected.0, found.0])
             }
             Refusal::Unproven { id } => (8, vec![id.0]),
-            // `InitialStateMismatch` needs no tag of its own, and is sent as `NotMet`. The dialer
-            // detects the mismatch itself, from the fingerprint in this reply's hello.
+            // `InitialStateMismatch` is sent with the tag of `NotMet`. It needs no tag of its own,
+            // because the dialer detects the mismatch itself, by comparing the `Fingerprint` in
+            // this reply's hello with its own.
             Refusal::NotMet { id } | Refusal::InitialStateMismatch { id, .. } => (9, vec![id.0]),
         },
     };
@@ -414,8 +420,8 @@ mod tests {
         book
     }
 
-    /// Returns the hello of member `from` with the incarnation `dir`. `knows_us` says whether it
-    /// knows the local member's incarnation.
+    /// Returns a hello from the member `from`, whose data directory has the ID `dir`. `knows_us`
+    /// says whether that member knows the ID of the local member's data directory.
     fn hello_from(side: Side, from: NodeId, dir: Incarnation, knows_us: bool) -> Hello {
         let speaker = identity(from, dir);
         let book = book(US, knows_us.then_some(Incarnation(11)));

@@ -11,11 +11,12 @@ use std::fmt;
 /// The purpose of a stream between two members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum StreamKind {
-    /// Raft messages, and the other messages between members that are not bulk data.
+    /// Raft messages, and all other messages between members except bulk data such as snapshots.
     Messages,
     /// Snapshots and other transfers that are not latency-sensitive.
     Bulk,
-    /// Relayed client requests and their responses, as unframed bytes (`tunnel`).
+    /// Client requests that one member relays to another, and their responses. The bytes are not
+    /// framed (see `tunnel`).
     Tunnel,
 }
 
@@ -39,8 +40,8 @@ impl fmt::Display for DirectoryMark {
 
 /// A hash that identifies the initial state from which a member's Raft logs start.
 ///
-/// It is sent as build metadata in the server version, as in `0.1.0+state.0123456789abcdef`.
-/// Releases that do not know about fingerprints ignore that suffix.
+/// It is sent as a suffix of the server version string (semver build metadata), as in
+/// `0.1.0+state.0123456789abcdef`. Releases that do not know about fingerprints ignore that suffix.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fingerprint(pub u64);
 
@@ -52,7 +53,8 @@ impl Fingerprint {
         u64::from_str_radix(text, 16).ok().filter(|_| text.len() == 16).map(Fingerprint)
     }
 
-    /// The fingerprint in a peer's server version, if it has one.
+    /// Extracts the fingerprint from a peer's server version string. Returns `None` if the string
+    /// has none.
     pub fn in_version(server_version: &str) -> Option<Fingerprint> {
         Fingerprint::parse(server_version.split_once(Fingerprint::IN_VERSION)?.1)
     }
@@ -69,14 +71,16 @@ impl fmt::Display for Fingerprint {
     }
 }
 
-/// Keyed hashes that prove knowledge of a data directory's secret ID (its incarnation). They are
-/// valid for one stream only. 0 means no proof.
+/// A hello's proofs of identity. Each is a keyed hash which shows that the sender knows a data
+/// directory's secret ID (its incarnation). A proof is valid for one stream only, and 0 means no
+/// proof.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Proofs {
     /// Proves that the sender knows the secret ID of its own data directory.
     pub own: u64,
-    /// Proves that the sender knows the receiver's secret data directory ID. That ID is published
-    /// only in the root group's log, so the sender must have read that log.
+    /// Proves that the sender knows the secret ID of the receiver's data directory. That ID is
+    /// published only in the root group's log, so this shows that the sender has read the cluster's
+    /// log.
     pub yours: u64,
 }
 
@@ -93,20 +97,23 @@ pub struct Hello {
     pub to: NodeId,
     /// The hash of the ID of the sender's data directory.
     pub directory: DirectoryMark,
-    /// A random number for this stream, which the other side's proofs must cover.
+    /// A random number that the sender chose for this stream. The other side must hash it into its
+    /// proofs of identity, so that old proofs cannot be replayed.
     pub nonce: u64,
     /// The sender's proofs of identity. They are empty in the dialer's first hello.
     pub proofs: Proofs,
     /// The purpose of the stream.
     pub kind: StreamKind,
-    /// The sender's release, possibly followed by a hash of its initial state (`Fingerprint`).
+    /// The version number of the sender's release, optionally followed by a hash of the data that
+    /// the sender started from (`Fingerprint`).
     pub server_version: String,
-    /// The sender's peer URLs. They let a lagging member dial a member that it does not know yet.
+    /// The sender's peer URLs. A receiver that has not yet applied the sender's addition to the
+    /// cluster uses them to dial the sender.
     pub peer_urls: Vec<String>,
 }
 
-/// Hashes `about`, keyed with a data directory's secret ID. The result cannot be computed without
-/// that ID, and does not reveal it.
+/// Returns a keyed hash of the numbers in `about`. The key is `secret`, a data directory's ID. The
+/// hash cannot be computed without that ID, and does not reveal it.
 pub(super) fn keyed(secret: Incarnation, about: &[u64]) -> u64 {
     let mut hash = Sha1::new();
     hash.update(secret.0.to_le_bytes());

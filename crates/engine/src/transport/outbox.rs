@@ -1,8 +1,8 @@
 //! The bounded send queue for one peer, with two priorities.
 //!
-//! `push` runs on the core's thread and only moves values; the writer task encodes them. A closed
-//! outbox (during backoff, without a connection) drops messages immediately, because they would be
-//! stale seconds later and Raft sends newer ones.
+//! `push` runs on the core's thread and only moves values; the writer task encodes them. While the
+//! dialer is backing off without a connection, the outbox is closed and drops messages immediately.
+//! They would be stale by the time that it reconnects, and Raft sends newer ones.
 
 use super::frame::{PeerFrame, encode_peer_frame, is_urgent, message_cost};
 use crate::codec::frame::{begin_frame, end_frame};
@@ -75,7 +75,8 @@ impl Outbox {
             PeerFrame::Node(bytes) => {
                 dropped += queue.push(Item::Node(bytes), false, self.bytes_max);
             }
-            // The writer task sends its own pings.
+            // Pings and pongs are never queued here, because the tasks that own the stream write
+            // them directly.
             PeerFrame::Ping(_) | PeerFrame::Pong { .. } => return 0,
         }
         queue.lost |= dropped > 0;
@@ -89,8 +90,8 @@ impl Outbox {
         self.queue().open = true;
     }
 
-    /// Drops all queued messages, and any that are pushed until `open`. Returns the number that
-    /// were queued.
+    /// Drops all queued messages, and returns their number. Messages that are pushed later are
+    /// dropped too, until `open` is called.
     pub fn close(&self) -> u64 {
         let mut queue = self.queue();
         let dropped = (queue.urgent.len() + queue.normal.len()) as u64;

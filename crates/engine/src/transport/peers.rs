@@ -20,8 +20,8 @@ use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Maximum member list requests answered per second, in total and per host. A joining member sends
-/// only one or two.
+/// Maximum number of member list requests answered per second. The next constant is the limit per
+/// host. A joining member sends only one or two requests.
 const ROSTER_REQUESTS_MAX: u32 = 100;
 const ROSTER_REQUESTS_PER_HOST_MAX: u32 = 20;
 
@@ -64,8 +64,9 @@ impl fmt::Debug for Peers {
 }
 
 impl Peers {
-    /// Listens on each of `listen_addrs` (`host:port`). No peer is dialed before `set_peer`. `book`
-    /// is shared with the node, which updates it as the membership changes.
+    /// Starts the transport, listening on each of `listen_addrs` (`host:port`). A peer is dialed
+    /// only once it is passed to `set_peer`. The caller shares `book`, and updates it as the
+    /// membership changes.
     pub async fn start(
         io: Io,
         local: LocalIdentity,
@@ -137,8 +138,9 @@ impl Peers {
         lock(&self.inner.local_addrs).clone()
     }
 
-    /// Keeps a stream connected to the peer at one of `addrs` (`host:port`). A later call replaces
-    /// the addresses, and ends the current streams unless it only appends addresses.
+    /// Keeps a stream connected to the peer at one of `addrs` (`host:port`). Calling this again
+    /// replaces the peer's addresses. That ends the current streams, unless the new list only
+    /// appends to the old one.
     pub fn set_peer(&self, id: NodeId, addrs: Vec<String>) {
         let mut peers = lock(&self.inner.peers);
         if self.inner.stopped.load(Relaxed) || id == self.inner.ctx.local.node {
@@ -147,7 +149,7 @@ impl Peers {
         if let Some(peer) = peers.get(&id) {
             let mut current = lock(&peer.addrs);
             if addrs.starts_with(&current) {
-                // The old addresses are still valid, so keep the current streams.
+                // The new list only appends addresses, so keep the current streams.
                 *current = addrs;
                 peer.dial_now();
             } else {
@@ -166,7 +168,8 @@ impl Peers {
             up: AtomicBool::new(false),
             tasks: Mutex::default(),
         });
-        // Open the outboxes now, so that messages sent before the tasks first run are queued.
+        // Open the send queues before spawning the dial tasks. A closed queue would drop the
+        // messages that are sent before those tasks first run.
         peer.messages.outbox.open();
         peer.bulk.outbox.open();
         let spawn = |name, kind| {
@@ -190,8 +193,8 @@ impl Peers {
         self.inner.inbound().cancel(|of, _| of == id);
     }
 
-    /// Ends the inbound streams whose data directory differs from the one that the `PeerBook`
-    /// expects. Call it after changing the book.
+    /// Ends each inbound stream whose peer presented a different data directory than the `PeerBook`
+    /// now expects. Call it after changing the `PeerBook`.
     pub fn recheck_inbound(&self) {
         let book = self.inner.ctx.book().clone();
         let should_cancel = |id, found| book.expected(id).is_some_and(|expected| expected != found);

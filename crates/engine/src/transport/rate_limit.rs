@@ -1,6 +1,6 @@
 //! Rate limiting for work that remote parties trigger, such as answering member list requests and
-//! writing log lines. It limits the events per time window, in total and per name, and counts the
-//! refused ones.
+//! writing log lines. Each event has a name, such as the remote host. The limiter bounds the events
+//! per time window, both in total and per name, and counts the events that it refuses.
 //!
 //! Its memory is bounded: on reaching `NAMES_MAX` names, it forgets all of them.
 
@@ -11,7 +11,8 @@ use std::time::Duration;
 
 const NAMES_MAX: usize = 1024;
 
-/// A fixed-window rate limiter with a total limit and a limit per name.
+/// A fixed-window rate limiter. It limits the events in total, and the events per name (such as a
+/// remote host).
 #[derive(Debug)]
 pub struct RateLimiter {
     span: Duration,
@@ -29,14 +30,15 @@ struct State {
 }
 
 impl RateLimiter {
-    /// Creates a limiter that allows `total` events per `span`, and at most `each` of them for one
-    /// name.
+    /// Creates a limiter for time windows of length `span`. Each window allows `total` events, of
+    /// which at most `each` may have the same name.
     pub fn new(span: Duration, total: u32, each: u32) -> RateLimiter {
         RateLimiter { span, total, each, state: Mutex::default() }
     }
 
-    /// Returns `None` if this event exceeds a limit. Otherwise returns the number of events refused
-    /// since the last allowed one.
+    /// Asks to allow one event for `name`. Returns `None` if the total limit or the limit for
+    /// `name` is reached. Otherwise returns how many events were refused since the last allowed
+    /// one.
     pub fn take(&self, now: Mono, name: &str) -> Option<u64> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         if state.since.is_none_or(|since| now.since(since) >= self.span) {

@@ -1,5 +1,5 @@
-//! The member list request. It is the only request answered without a handshake, because only
-//! members can pass the handshake, and the caller is about to become one.
+//! The member list request. It is the only request answered without a handshake. Its sender is
+//! still joining the cluster, so it could not pass the handshake, which admits only members.
 //!
 //! ```text
 //!   joining member (no data yet)            any member

@@ -116,8 +116,9 @@ impl Inbound {
     /// Registers a new stream and returns its number, or `None` if the limit is reached or the
     /// transport has stopped.
     pub fn add(&mut self, cancel: Arc<Notify>) -> Option<u64> {
-        // Tunnels (streams that relay clients) do not count toward the stream limit, up to a much
-        // higher one. A peer opens one per thread, and they must not crowd out the Raft streams.
+        // Tunnels (streams that relay clients) must not crowd out the Raft streams, and a peer
+        // opens one per thread. So up to `8 * PEER_INBOUND_MAX` tunnels are not counted toward the
+        // limit on inbound streams.
         let is_tunnel = |it: &&InboundStream| matches!(it.from, Some((_, StreamKind::Tunnel, _)));
         let tunnels =
             self.streams.values().filter(is_tunnel).count().min(8 * limits::PEER_INBOUND_MAX);
@@ -129,12 +130,13 @@ impl Inbound {
         Some(self.next)
     }
 
-    /// Assigns a stream to the peer that sent `hello`. Cancels that peer's older streams of the
-    /// same kind, because the peer dials again only after giving up on them.
+    /// Records that the inbound stream `number` belongs to the peer that sent `hello`. Cancels that
+    /// peer's older streams of the same kind, because a peer dials again only after giving up on
+    /// them.
     pub fn claim(&mut self, number: u64, hello: &Hello) {
         let of = (hello.from, hello.kind);
-        // A new tunnel cancels nothing, because a peer keeps one tunnel open for each of its
-        // threads.
+        // Tunnels are the exception: a new one does not replace older ones, because a peer keeps a
+        // tunnel open for each of its threads.
         for (other, stream) in self.streams.iter().filter(|_| hello.kind != StreamKind::Tunnel) {
             if *other != number && stream.from.is_some_and(|(id, kind, _)| (id, kind) == of) {
                 stream.cancel.notify_one();

@@ -368,7 +368,8 @@ async fn an_unknown_peer_is_refused_and_disconnected() {
     let mut connection = b.io.net.dial(b.addr()).await.unwrap();
     let hello = identity(CLUSTER, NodeId(0x99)).hello(B, StreamKind::Messages, 7);
     let bytes = wire::greeting_bytes(&frame::Greeting::Hello(hello));
-    // Send both hellos at once: a dialer without proofs does not need the acceptor's nonce.
+    // Send the first and the second hello at once. This dialer sends no proofs of identity, so it
+    // need not wait for the acceptor's nonce.
     connection.writer.write_all(bytes.clone()).await.unwrap();
     connection.writer.write_all(bytes).await.unwrap();
     let mut answer = drain(&b.io, connection).await;
@@ -385,7 +386,7 @@ async fn an_unknown_peer_is_refused_and_disconnected() {
 #[tokio::test]
 async fn a_joining_member_gets_the_member_list() {
     let b = Member::of(CLUSTER, B).await;
-    // The member does not know the membership yet, so the list is empty.
+    // Member B has not been given a membership yet, so it replies with an empty list.
     let roster = roster::ask(&b.io, &b.addr()).await.unwrap();
     assert_eq!((roster.cluster, roster.members.len()), (CLUSTER, 0));
     let row = |id, incarnation| crate::types::Member {

@@ -1,6 +1,6 @@
-//! A stream between two members that carries unframed bytes in both directions after the handshake.
-//! It relays clients whose member has no replica of their group. Only a member that has proved its
-//! identity can open one.
+//! A tunnel is a stream between two members that carries unframed bytes in both directions after
+//! the handshake. A member that has no replica of a group uses one to relay its clients to a member
+//! that has. Only a member that has proved its identity can open a tunnel.
 //!
 //! A tunnel does not interpret the bytes, and ends when either side closes it.
 
@@ -34,8 +34,8 @@ pub(super) fn open(ctx: Arc<Context>, peer: Arc<Peer>) -> Tunnel {
 pub(super) async fn serve(inner: &Inner, from: NodeId, stream: Stream) {
     let (near, far) = duplex(BUFFER_BYTES);
     // This member will trust what the peer says about its clients' certificates, so the peer must
-    // have proved its identity. The handshake requires that proof only from a peer that has
-    // published its data directory's ID.
+    // have proved its identity. Passing the handshake is not enough: only a peer that has published
+    // its data directory's ID had to give that proof.
     let is_proven = inner.ctx.book().published(from).is_some();
     if is_proven && inner.opened.try_send(near).is_ok() {
         carry(stream, far).await;

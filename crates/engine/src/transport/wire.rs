@@ -14,12 +14,12 @@ use std::time::Duration;
 pub const DIAL_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the whole handshake.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Minimum and maximum capacity reserved for one read. The maximum limits what an untrusted frame
-/// length can allocate.
+/// Minimum and maximum buffer capacity reserved for one read. The maximum keeps a peer from causing
+/// a large allocation just by announcing a long frame.
 const READ_BYTES_MIN: usize = 64 << 10;
 const READ_BYTES_MAX: usize = 1 << 20;
-/// Payloads up to this size are copied out of the read buffer. Otherwise an entry that stays in the
-/// Raft log would keep the whole buffer in memory.
+/// Payloads up to this size are copied out of the read buffer instead of sharing it. Otherwise a
+/// small entry would keep the whole buffer allocated for as long as the Raft log holds that entry.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
 /// Why a stream ended.
@@ -37,7 +37,7 @@ pub enum StreamError {
     /// The other end sent bytes that cannot be decoded.
     #[error("peer protocol error: {0}")]
     Garbage(#[from] DecodeError),
-    /// A Raft message named a sender or recipient other than the two ends of the stream.
+    /// A Raft message's sender or recipient did not match the two members that the stream connects.
     #[error("received a message with the wrong sender or recipient ID")]
     Forged,
     /// This end closed the stream for the given reason.
@@ -69,7 +69,8 @@ impl FrameReader {
         silence: Duration,
     ) -> Result<Bytes, StreamError> {
         loop {
-            // "HTTP" cannot start a valid frame, because as a length it exceeds every limit.
+            // Detect an HTTP response. This cannot match a valid frame, because the bytes "HTTP",
+            // read as a frame's length, exceed every size limit.
             if self.buf.starts_with(b"HTTP") {
                 return Err(StreamError::Ended(ANSWERS_IN_HTTP));
             }
@@ -109,7 +110,8 @@ impl FrameReader {
     }
 }
 
-/// Writes all bytes, or fails if that takes longer than `silence`.
+/// Writes all bytes. Fails with `StreamError::Silent` if that takes longer than the timeout
+/// `silence`.
 pub async fn write(
     half: &mut dyn WriteHalf,
     bytes: Bytes,
@@ -138,8 +140,8 @@ pub fn put_peer_frame(frame: &PeerFrame, out: &mut BytesMut) {
     end_frame(out, start);
 }
 
-/// Returns how long a stream may be silent before it counts as dead. Bulk data may sit in the
-/// buffers of a slow link for a long time.
+/// Returns how long a stream may be silent before it counts as dead. Bulk streams and tunnels get
+/// longer, because large data may wait in the buffers of a slow link for a long time.
 pub fn silence_max(kind: StreamKind) -> Duration {
     match kind {
         StreamKind::Messages => Duration::from_secs(5),

@@ -10,7 +10,7 @@ use super::{GroupId, Incarnation, NodeId, Phase};
 pub struct RequestId {
     /// A random number that the proposing process chose at startup.
     pub origin: u64,
-    /// The request's sequence number within that process.
+    /// The request's sequence number within the proposing process.
     pub seq: u64,
 }
 
@@ -26,7 +26,8 @@ pub struct Proposal<C> {
 /// A command for either the engine or the state machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Payload<C> {
-    /// A change to the cluster's own state, which only the root group applies.
+    /// A change to the cluster-wide state, such as the list of groups. Only the root group applies
+    /// these commands.
     Cluster(ClusterCommand),
     /// A command for the group's state machine.
     Machine(C),
@@ -66,7 +67,7 @@ pub enum ClusterCommand {
     },
     /// Starts serving a group that is in `Phase::Loading`. Does nothing in any other phase.
     GroupLoaded {
-        /// The group that has been filled.
+        /// The group whose restore from a backup is complete.
         group: GroupId,
     },
     /// Changes some of a group's limits.
@@ -89,8 +90,8 @@ pub enum ClusterCommand {
     DestroyGroup {
         /// The group to destroy.
         group: GroupId,
-        /// If set, the group must still be in this phase. This protects a group that was undeleted
-        /// or finished loading in the meantime.
+        /// If set, the group is destroyed only if it is still in this phase. This protects a group
+        /// that was undeleted, or whose restore finished, after the command was proposed.
         only_in: Option<Phase>,
     },
     /// Creates or moves a group that has replicas on only some members.
@@ -100,11 +101,13 @@ pub enum ClusterCommand {
         /// The version to downgrade to.
         target: String,
     },
-    /// Raises the cluster version. It is refused unless `members` includes every current member.
+    /// Raises the cluster version. The command is refused unless every current member is listed in
+    /// `members` as prepared for that version.
     SetClusterVersion {
         /// The new cluster version.
         version: ClusterVersion,
-        /// The members that have prepared for `version`, by raising their store format.
+        /// The members that have prepared for `version`, that is, have switched to its store
+        /// format.
         members: Vec<NodeId>,
     },
 }
@@ -152,7 +155,8 @@ pub enum ClusterReply {
     Group(GroupId),
 }
 
-/// A condition that restricts a group's requests until it is disarmed.
+/// The kind of an alarm. As in etcd, a raised alarm restricts a group's requests until it is
+/// disarmed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum AlarmKind {
     /// A storage quota is exceeded, or a disk is full.

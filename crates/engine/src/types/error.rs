@@ -12,7 +12,7 @@ pub enum Error {
     /// The command is larger than the request size limit.
     #[error("the command is larger than the request size limit")]
     RequestTooLarge,
-    /// The encoded command cannot be decoded again, so no member could apply it.
+    /// The command could be encoded, but the result cannot be decoded, so no member could apply it.
     #[error(
         "the command cannot be decoded after encoding; its type may use a serde attribute that \
          postcard does not support, such as `flatten`, `untagged`, `tag` or `skip_serializing_if`"
@@ -93,7 +93,8 @@ pub enum Error {
     /// This member has no replica of the group.
     #[error("this member has no replica of the requested Raft group")]
     GroupElsewhere,
-    /// The group has a replica on every member, so it cannot be placed.
+    /// The group has a replica on every member, so its replicas cannot be moved or their number
+    /// changed.
     #[error("cannot move a replica: this Raft group has a replica on every member")]
     GroupEverywhere,
     /// A group name must have 1 to 63 lowercase letters, digits and inner hyphens.
@@ -113,7 +114,7 @@ pub enum Error {
     ClusterVersionTooLow {
         /// The version that the request needs.
         needed: ClusterVersion,
-        /// The members that keep the cluster from reaching that version.
+        /// The members that prevent the cluster from upgrading to version `needed`.
         held_back_by: String,
     },
 }

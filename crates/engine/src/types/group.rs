@@ -2,7 +2,8 @@
 
 use super::Error;
 
-/// Name of the root group. The group always exists, and cannot be created, changed or deleted.
+/// Name of the root group, which applications know as the default group. It always exists, and
+/// cannot be created, changed or deleted.
 pub const ROOT_GROUP_NAME: &str = "default";
 /// Maximum length of a group name. It is that of a DNS label, so the name can be used as one.
 const NAME_BYTES_MAX: usize = 63;
@@ -17,8 +18,8 @@ pub enum Phase {
     Suspended,
     /// Like `Suspended`, but the group is destroyed after a grace period unless it is undeleted.
     Deleted,
-    /// The group is being restored from a backup and refuses requests. It then either starts
-    /// serving or is destroyed.
+    /// The group is being restored from a backup, and refuses requests. It starts serving if the
+    /// restore completes, and is destroyed otherwise.
     Loading,
 }
 
@@ -36,8 +37,8 @@ impl Phase {
 }
 
 /// Identifies the backup that a group is restored from. The client that creates the group chooses
-/// it. With 0, the backup is unknown: a retry of the create request cannot be matched to the first
-/// request, and is refused.
+/// this ID, so that a retried create request can be matched to the first one. 0 means that the
+/// backup is unknown, and then a retry is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LoadId(pub u64);
 
@@ -81,7 +82,8 @@ pub struct GroupInfo {
     /// The group's name (see `is_group_name`). It never changes, and is unique among existing
     /// groups.
     pub name: String,
-    /// Maximum size of the group in each member's store. With 0, only the member's quota applies.
+    /// Maximum bytes that the group may use in each member's store. 0 means that the group has no
+    /// quota of its own, and only the member's quota applies.
     pub quota_bytes: u64,
     /// Whether the group serves clients.
     pub phase: Phase,

@@ -5,15 +5,17 @@ pub use quorate_storage::types::limits::*;
 /// Maximum size of a peer frame. It fits an append of `APPEND_BYTES_MAX` plus the largest entry.
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 
-/// Maximum bytes of writes waiting for a leader, a commit or a checkpoint. Further writes get "too
-/// many requests".
+/// Maximum total size in bytes of the writes that are waiting for a leader, a commit or a
+/// checkpoint. Further writes fail with "too many requests".
 pub const WAITING_WRITES_BYTES_MAX: usize = 256 << 20;
 
-/// Maximum unanswered proposals between the API and the core. Further proposals get "too many
-/// requests". (etcd allows 5,000, but counts only entries that are committed and not yet applied.)
+/// Maximum number of proposals that have been submitted to the core and not yet answered. Further
+/// proposals fail with "too many requests". (etcd's limit is 5,000, but it counts only entries that
+/// are committed and not yet applied.)
 pub const PENDING_PROPOSALS_MAX: usize = 16_384;
 
-/// Maximum number of non-root groups in a cluster. Each costs a replica's state on every member.
+/// Maximum number of non-root groups in a cluster. The number is limited because each group's
+/// replica state takes resources on every member.
 pub const GROUPS_MAX: usize = 16_384;
 
 /// Target size of one chunk of a Raft snapshot, which bounds the memory used at both ends.
@@ -25,12 +27,13 @@ pub const REQUEST_BYTES_DEFAULT: usize = 1_572_864;
 /// Default storage quota, the same as etcd's.
 pub const QUOTA_BYTES_DEFAULT: u64 = 2 << 30;
 
-/// When free disk space falls below this, only requests that delete data are accepted. It is enough
-/// for two WAL segments, plus a checkpoint of the pages that those requests change.
+/// When free disk space falls below this reserve, only requests that delete data are accepted. The
+/// reserve is enough for two WAL segments, plus a checkpoint of the pages that the deletions
+/// change.
 pub const DISK_RESERVE_BYTES: u64 = 64 << 20;
 
-/// The store file is defragmented automatically once it is larger than 1.25 times the size of its
-/// contents plus this many bytes.
+/// Extra unused space allowed in the store file. The file is defragmented automatically once its
+/// size exceeds `1.25 * contents + STORE_SLACK_BYTES`.
 pub const STORE_SLACK_BYTES: u64 = 32 << 20;
 
 /// A checkpoint is due after this many bytes have been written to the WAL since the last one. At
@@ -41,20 +44,23 @@ pub const WAL_TAIL_BYTES: u64 = 64 << 20;
 /// startup takes about two seconds.
 pub const WAL_TAIL_ENTRIES: u64 = 400_000;
 
-/// Entries kept below the applied index for slow followers (etcd: 5,000).
+/// Number of applied entries that are kept when a Raft log is trimmed, so that slow followers can
+/// catch up without a snapshot. etcd also keeps 5,000.
 pub const TRIM_KEEP_ENTRIES: u64 = 5_000;
 
-/// Entry bytes kept below the applied index for slow followers.
+/// Total size in bytes of the applied entries that are kept for slow followers when a Raft log is
+/// trimmed.
 pub const TRIM_KEEP_BYTES: u64 = 64 << 20;
 
-/// Maximum bytes of messages queued for one peer: the full in-flight windows of two groups, or the
-/// traffic of many idle groups.
+/// Maximum bytes of messages queued for one peer. This is enough for two groups that each have the
+/// maximum amount of appends in flight, or for the traffic of many idle groups.
 pub const PEER_QUEUE_BYTES_MAX: usize = 32 << 20;
 
 /// Maximum number of messages queued for one peer, however small they are.
 pub const PEER_QUEUE_MESSAGES_MAX: usize = 16_384;
 
-/// Capacity, in items, that an empty queue keeps. Any more that a burst allocated is freed.
+/// Capacity, in items, that a queue keeps when it becomes empty. If a burst grew the queue beyond
+/// this, the excess is freed.
 pub const QUEUE_CAPACITY_KEPT: usize = 512;
 
 /// Maximum bytes of snapshot chunks and other bulk data queued for one peer.
@@ -73,9 +79,9 @@ pub const PEER_ROSTER_BYTES_MAX: usize = 1 << 20;
 /// Maximum open inbound peer streams, including those of unknown peers.
 pub const PEER_INBOUND_MAX: usize = 1024;
 
-/// Returns the maximum size of a group's overwrite buffer, the small B+tree that collects
-/// overwrites before they are merged into the main tree. It is limited because every checkpoint may
-/// have to write the whole buffer.
+/// Returns the maximum size in bytes of a group's overwrite buffer, given the size of the page
+/// cache. The buffer is a small B+tree that collects overwrites before they are merged into the
+/// main tree. Its size is limited because every checkpoint may have to write all of it.
 pub const fn buffer_bytes(cache_bytes: usize) -> u64 {
     cache_bytes as u64 / 8
 }

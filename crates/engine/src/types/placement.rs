@@ -25,31 +25,37 @@ pub struct Placement {
     pub target: Members,
     /// Why `target` was chosen.
     pub reason: Reason,
-    /// The members that have a replica: those that serve the group (`homes`), those that it is
-    /// moving to (`target`), and any others that may still be in its Raft configuration.
+    /// All members that have a replica: the members that serve the group (`homes`), the members
+    /// that the group is moving to (`target`), and any others that may still be in the group's Raft
+    /// configuration.
     pub holders: Members,
     /// The members that have held a replica continuously since the group was created. Their
-    /// replicas start from the group's initial state, and any other member's replica starts empty.
+    /// replicas start from the group's initial state. A replica on any other member starts empty,
+    /// and is filled by the leader.
     pub natives: Members,
-    /// Former holders that may still have the replica on disk, each with the index of the root
-    /// group's entry that removed its replica. These members cannot be chosen as targets.
+    /// Members that the group has moved away from, but that may still have the old replica on disk.
+    /// The group cannot move back to them while they are listed here. Each value is the index of
+    /// the root group's entry that removed the member's replica.
     pub left: BTreeMap<NodeId, LogIndex>,
-    /// How many times `target` has changed. It identifies the current move.
+    /// The number of times that `target` has changed. Commands use this counter to identify the
+    /// current move.
     pub moves: u64,
-    /// The term of the last leader of the group that reported `Stage::Taken` to take charge of a
-    /// move. Only that leader may change the group's configuration.
+    /// The term of the leader that is in charge of moving the group: the highest term in any
+    /// `Stage::Taken` report. Only the group's leader of that term may change the group's Raft
+    /// configuration.
     pub mover: Term,
-    /// The index and term of a committed entry in the group's log. By that entry, all members in
-    /// `left` had been removed from the group's configuration.
+    /// The index and term of a committed entry in the group's own log, as of which all members in
+    /// `left` had been removed from the group's Raft configuration.
     pub cleared: (LogIndex, Term),
-    /// The extra load that one replica puts on its member, compared with an empty group. It is
-    /// derived from the group's size and write rate (`core::weights`).
+    /// An estimate of how much more load one replica of this group puts on its member than a
+    /// replica of an empty group. `core::weights` derives it from the group's size and write rate.
     pub weight: u16,
 }
 
 impl Placement {
-    /// Returns whether `member` is giving up its replica. If so, the group cannot move back to that
-    /// member until it has deleted the replica from its disk.
+    /// Returns whether the group is moving away from `member`, or has moved away and `member` has
+    /// not yet deleted its replica from disk. While this is true, the group cannot move back to
+    /// `member`.
     pub fn is_left_by(&self, member: NodeId) -> bool {
         let stays = self.homes.contains(&member) || self.target.contains(&member);
         self.left.contains_key(&member) || self.holders.contains(&member) && !stays
@@ -65,7 +71,8 @@ impl Placement {
         self.homes != self.target || self.holders != self.target
     }
 
-    /// Whether the members that are `up` form a majority in every configuration that the group may be in.
+    /// Returns whether the members in `up` form a majority of both `homes` and `holders`. Both are
+    /// checked because the group's Raft configuration changes during a move.
     pub fn has_quorum(&self, up: &Members) -> bool {
         [&self.homes, &self.holders].iter().all(|of| of.intersection(up).count() > of.len() / 2)
     }
@@ -73,29 +80,31 @@ impl Placement {
     /// Returns whether this group prevents the members in `removed` from leaving the cluster. It
     /// does if one of them has a replica, and either of these holds:
     ///
-    /// - The group has no quorum, so it could never drop that replica.
-    /// - `removed` includes every member that serves the group, so there may be none to take over.
+    /// - The members in `up` are not a quorum, so the group cannot commit the removal of that
+    ///   replica.
+    /// - `removed` includes every member that serves the group, so no member may be left to serve
+    ///   it.
     pub fn blocks_removal(&self, removed: &Members, up: &Members) -> bool {
         !self.holders.is_disjoint(removed)
             && (!self.has_quorum(up) || self.homes.is_subset(removed))
     }
 }
 
-/// Why a group's current target was chosen.
+/// Why the members in `Placement::target` were chosen to host a group.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Reason {
     /// The group still has its initial placement.
     #[default]
     Created,
-    /// A member was unreachable for too long.
+    /// A member that hosts the group was unreachable for too long.
     Lost,
-    /// A member is being removed from the cluster.
+    /// A member that hosts the group is being removed from the cluster.
     Departs,
-    /// A member was drained.
+    /// The operator drained a member that hosts the group.
     Drained,
-    /// The number of replicas differed from the desired count.
+    /// The group had more or fewer replicas than desired.
     Copies,
-    /// The operator pinned the replicas to other members.
+    /// The operator pinned the group to members other than its current hosts.
     Pinned,
     /// The move spreads the replicas over more zones.
     Zones,
@@ -124,10 +133,12 @@ impl Reason {
 pub struct Site {
     /// The member's failure domain. If empty, the member counts as a zone of its own.
     pub zone: String,
-    /// Whether the operator has drained the member. A drained member should lead at most the root
-    /// group, and host only the groups that are replicated on every member.
+    /// Whether the operator has drained the member, that is, asked to move work off it. A drained
+    /// member should lead no group except the root group, and host only the groups that are
+    /// replicated on every member.
     pub is_drained: bool,
-    /// Whether the member has reported that it is full. A full member gets no new replicas.
+    /// Whether the member has reported that it is close to its storage quota or to a full disk.
+    /// Such a member gets no new replicas.
     pub is_full: bool,
 }
 
@@ -154,7 +165,8 @@ pub enum PlaceCommand {
         group: GroupId,
         /// The desired number of replicas.
         copies: u64,
-        /// Exactly `copies` members to hold the replicas, or empty for any.
+        /// The members to pin the replicas to. The set has exactly `copies` members, or is empty to
+        /// allow any members.
         pins: Members,
     },
     /// Updates a member's placement attributes (`Site`). A field that is `None` is left unchanged.
@@ -163,9 +175,10 @@ pub enum PlaceCommand {
         member: NodeId,
         /// The member's new failure domain.
         zone: Option<String>,
-        /// Whether the member is now drained.
+        /// The new value of `Site::is_drained`: whether the operator wants work moved off the
+        /// member.
         is_drained: Option<bool>,
-        /// Whether the member is now full.
+        /// The new value of `Site::is_full`: whether the member is low on storage space.
         is_full: Option<bool>,
     },
     /// Starts moving a group's replicas to a new set of members.
@@ -189,7 +202,7 @@ pub enum PlaceCommand {
         moves: u64,
         /// The reporting leader's term.
         term: Term,
-        /// The reporting leader's applied index.
+        /// The reporting leader's applied index in the log of the group that is moving.
         index: LogIndex,
         /// How far the move has come.
         stage: Stage,
@@ -217,11 +230,11 @@ pub enum PlaceCommand {
 /// The progress of a move, as reported by the group's leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Stage {
-    /// The group's leader has taken charge of the move. From now on, only that leader may change
-    /// the group's configuration.
+    /// The group's leader has taken charge of the move. From now on, leaders of earlier terms may
+    /// not change the group's Raft configuration.
     Taken,
     /// The members that the group is moving to have become its voters.
     Arrived,
-    /// The members that the group is moving away from have been removed from its configuration.
+    /// The group's old hosts have been removed from its Raft configuration.
     Cleared,
 }

@@ -1,11 +1,12 @@
-//! The version numbers that this build reports to users and to etcd's clients.
+//! This build's release number (`QUORATE_VERSION`), and `ClusterVersion`, which determines the
+//! commands, messages and disk formats that a cluster's members may use.
 
 /// The Quorate release.
 pub const QUORATE_VERSION: &str = env!("CARGO_PKG_VERSION");
 
-/// Determines which log commands, peer messages and disk formats a cluster may use. The members
-/// agree on it through the root group's log (`core::upgrade`). It is unrelated to
-/// `CLUSTER_VERSION`, which is reported to etcd's clients.
+/// The version that determines which log commands, peer messages and disk formats a cluster may
+/// use. The members agree on it through the root group's log (`core::upgrade`). It is unrelated to
+/// the etcd cluster version that the server reports to etcd's clients (`CLUSTER_VERSION`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ClusterVersion(pub u32);
 
@@ -17,8 +18,8 @@ impl ClusterVersion {
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
 
-    /// Returns the store format of this cluster version. A member switches to that format when it
-    /// prepares for the version, before the cluster version is raised.
+    /// Returns the store file format of this cluster version. During an upgrade, each member
+    /// switches to the new format first, and the cluster version is raised afterwards.
     pub fn store_format(self) -> u32 {
         match self {
             ClusterVersion::V1 => 4,

@@ -15,9 +15,10 @@
 //!
 //! The target (the members that the group should move to) may change at any time, and the group's
 //! leader may know only an old target. So a leader first proposes a `Taken` report, which records
-//! its term, and changes no configuration until it has seen the root group apply that report. By
-//! then it knows every target that earlier leaders knew. `Arrived` and `Cleared` reports for
-//! another term or another target are ignored.
+//! its term in the root group. The leader changes no configuration until its own member has applied
+//! that report. By then it has also applied all earlier root group entries, so it knows every
+//! target that earlier leaders knew. `Arrived` and `Cleared` reports for another term or another
+//! target are ignored.
 
 pub mod plan;
 
@@ -71,8 +72,9 @@ impl Catalogue {
     pub fn leader_among(&self, group: GroupId, voters: &[NodeId]) -> Option<NodeId> {
         let rotation = match self.placement(group) {
             None => group.0,
-            // Hash the ID of a group that is on only some members. Its voters already rotate from
-            // one group to the next, so rotating by ID too could keep choosing the same leaders.
+            // For a group that is on only some members, use a hash of the ID instead of the ID.
+            // Consecutive groups of this kind already get different voters in rotation, and a
+            // second rotation by ID could keep landing on the same members.
             Some(_) => Prng::stream(group.0, "leader").next_u64(),
         };
         let from_there =
@@ -95,7 +97,8 @@ impl Catalogue {
 }
 
 impl ClusterState {
-    /// Applies a placement command from the entry at index `at`.
+    /// Applies a placement command. `at` is the index of the command's entry in the root group's
+    /// log.
     pub(super) fn place(
         &mut self,
         tree: &mut Tree,
@@ -191,8 +194,9 @@ impl ClusterState {
         self.catalogue.store(tree, group).map(|()| Ok(ClusterReply::Done))
     }
 
-    /// Makes `member` the only host of each placed group for which `has` returns true, and destroys
-    /// the other placed groups. It is used when all other members are lost.
+    /// Reassigns the placed groups (those on only some members) after all members except `member`
+    /// are lost. `has` says whether `member` has a replica of a group. If so, `member` becomes the
+    /// group's only host, and otherwise the group is destroyed.
     pub(crate) fn keep_only_on(
         &mut self,
         tree: &mut Tree,

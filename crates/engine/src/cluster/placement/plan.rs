@@ -1,9 +1,10 @@
-//! Chooses which members host each placed group's replicas, from the root group's state and the set
-//! of unreachable members.
+//! Chooses the hosts of each placed group, that is, each group that has replicas on only some
+//! members. The inputs are the root group's state and the set of unreachable members.
 //!
-//! A replica goes to a voter that is reachable, not full and not drained. The planner prefers the
-//! zone with the fewest replicas of that group, and then the member with the lowest load. Every
-//! optional move makes one of these two measures more even, so the moves eventually stop.
+//! A replica goes to a voter that is reachable, is not low on space, and has not been drained by
+//! the operator. The planner prefers the zone with the fewest replicas of that group, and then the
+//! member with the lowest load. A balancing move must even out either the zones or the loads, so
+//! the moves eventually stop.
 
 use crate::cluster::state::ClusterState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
@@ -22,14 +23,14 @@ pub struct Planner<'a> {
     unreachable: &'a Members,
     /// Members that have been unreachable for so long that their replicas are replaced.
     lost: &'a Members,
-    /// For each voter that is not being removed, the total load of the replicas that it will host
-    /// once the current moves are complete.
+    /// The load of each voter that is not being removed: the sum of `Placement::load` over the
+    /// replicas that it will host once the current moves are complete.
     loads: BTreeMap<NodeId, usize>,
 }
 
 impl<'a> Planner<'a> {
-    /// Creates a planner. `unreachable` are the unreachable members, and `lost` are those that have been
-    /// unreachable for so long that their replicas should be replaced.
+    /// Creates a planner. `unreachable` lists the members that cannot be reached now. `lost` lists
+    /// the members that have been unreachable for so long that their replicas should be replaced.
     pub fn new(root: &'a ClusterState, unreachable: &'a Members, lost: &'a Members) -> Planner<'a> {
         let loads = root.staying().into_iter().map(|id| (id, 0)).collect();
         let mut planner = Planner { root, unreachable, lost, loads };
@@ -45,11 +46,12 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Chooses the members that host a new group with `copies` replicas. Returns fewer if too few
-    /// members are eligible, and an empty set if they would not be a majority of `copies`.
+    /// Chooses the members that host a new group with `copies` replicas. Returns fewer than
+    /// `copies` members if too few are eligible, and none if the eligible ones would not be a
+    /// majority of `copies`.
     ///
-    /// This counts each replica as 1 and ignores `Placement::weight`, because every member must
-    /// compute the same result, including members whose older release has no weights.
+    /// This gives every existing replica a load of 1, whatever its `Placement::weight`. All members
+    /// must compute the same result, and older releases do not know about weights.
     pub fn first_homes(mut self, copies: u64) -> Members {
         for (_, placement) in self.root.catalogue.placements() {
             self.count(&placement.target, 1 - placement.load() as isize);
@@ -61,12 +63,13 @@ impl<'a> Planner<'a> {
         if homes.len() as u64 > copies / 2 { homes } else { Members::new() }
     }
 
-    /// Returns the moves to start now. Required moves take priority over those that only improve
-    /// the balance.
+    /// Returns the replica moves to start now. Required moves, such as replacing a lost member's
+    /// replica, take priority over moves that only improve the balance.
     pub fn moves(mut self) -> Vec<PlaceCommand> {
         let (root, unreachable) = (self.root, self.unreachable);
         let has_quorum = |of: &Members| of.difference(unreachable).count() > of.len() / 2;
-        // A group without a quorum cannot move, and must not block the others.
+        // Skip the groups without a quorum. They cannot move, and must not use up the `MOVES_MAX`
+        // concurrent moves.
         let with_quorum =
             || root.catalogue.placements().filter(|(_, placement)| has_quorum(&placement.homes));
         let can_progress = |placement: &Placement| {
@@ -98,8 +101,8 @@ impl<'a> Planner<'a> {
         for &id in &placement.target {
             let Some(reason) = self.reason_to_leave(id) else { continue };
             let mut target = without(&placement.target, id);
-            // If no member is eligible to replace `id`, and a replica was still moving to `id`,
-            // fall back to the member that this replica was moving from.
+            // Find a fallback in case no member is eligible to replace `id`. If a replica was still
+            // moving to `id`, it can stay on the member that it was moving from.
             let former = placement
                 .homes
                 .difference(&placement.target)
@@ -110,9 +113,9 @@ impl<'a> Planner<'a> {
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));
             }
-            // If there is no replacement, drop `id` from the target only if it is being removed
-            // from the cluster or does not serve the group yet. Otherwise keep its replica, because
-            // the member may come back.
+            // Without a replacement, drop `id` from the target only if `id` is being removed from
+            // the cluster or does not serve the group yet. Otherwise keep the replica on `id`,
+            // because that member may come back.
             let is_no_loss = reason == Reason::Departs || !placement.homes.contains(&id);
             if replacement.is_some() || is_no_loss && !target.is_empty() {
                 return Some((target, reason));
@@ -195,9 +198,10 @@ impl<'a> Planner<'a> {
         free.copied().min_by_key(|id| (self.cost(placement, others, *id), tie_break(*id)))
     }
 
-    /// Returns the cost of a replica on `id`, where lower is better. In order of importance:
-    /// whether `id` is outside the operator's pinned members, how many of `others` share its zone,
-    /// and its load.
+    /// Returns the cost of putting a replica on member `id`; lower is better. `others` are the
+    /// hosts of the group's other replicas. The tuple holds, in order of importance: whether `id`
+    /// is outside the group's pinned members, how many of `others` are in the same zone as `id`,
+    /// and the load on `id`.
     fn cost(&self, placement: &Placement, others: &Members, id: NodeId) -> (bool, usize, usize) {
         let zone = |id| self.root.catalogue.sites.get(&id).map_or("", |site| site.zone.as_str());
         let shared =

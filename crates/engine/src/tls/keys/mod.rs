@@ -1,7 +1,8 @@
 //! Public and private keys in the formats that Go reads, for TLS and for signed tokens.
 //!
-//! ring is used wherever possible, because it is the fastest. The RustCrypto crates cover the rest:
-//! P-521, SHA-512 with the other curves, and RSA keys of unusual size, exponent or shape.
+//! The `ring` crate is used wherever possible, because it is the fastest. The RustCrypto crates
+//! cover the rest: P-521, SHA-512 with P-256 or P-384, and RSA keys with an unusual size, exponent
+//! or number of primes.
 
 /// Evaluates `$body` with `$module` naming the RustCrypto crate of a curve.
 macro_rules! with_curve {
@@ -53,8 +54,8 @@ pub use public::PublicKey;
 use pkcs8::{AlgorithmIdentifierRef, ObjectIdentifier};
 use std::ops::RangeInclusive;
 
-/// Accepted RSA key sizes. The minimum is Go's. Go has no maximum, but this one bounds the cost of
-/// a signature.
+/// Accepted RSA key sizes, in bits. The minimum is the same as Go's. Go has no maximum; the one
+/// here bounds the CPU cost of a signature.
 const RSA_BITS: RangeInclusive<usize> = 1024..=16384;
 
 /// A hash function for signatures.
@@ -115,7 +116,8 @@ pub enum Curve {
 }
 
 impl Curve {
-    /// Looks up a curve by its OID, which is `None` if the key has explicit curve parameters.
+    /// Looks up a curve by its OID. `oid` is `None` if the key spells out its curve parameters
+    /// instead of naming a curve, which is an error.
     fn named(oid: Option<ObjectIdentifier>) -> Result<Curve, String> {
         let advice = "use P-256, P-384 or P-521";
         let oid = oid.ok_or_else(|| {

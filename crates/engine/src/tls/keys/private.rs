@@ -19,8 +19,8 @@ pub struct PrivateKey {
 
 enum Secret {
     Rsa(RsaKeyPair),
-    /// An RSA key that ring cannot sign with. ring requires two primes, 2048, 3072 or 4096 bits,
-    /// and an exponent of at least 65537.
+    /// An RSA key that the `ring` crate cannot sign with. `ring` accepts only keys that have two
+    /// primes, a size of 2048, 3072 or 4096 bits, and an exponent of at least 65537.
     UnusualRsa(rsa::PrivateKey),
     Ecdsa(EcdsaKeyPair),
     P521(p521::ecdsa::SigningKey),
@@ -176,7 +176,8 @@ fn ecdsa(der: &[u8], outer_curve: Option<ObjectIdentifier>) -> Result<PrivateKey
         let random = SystemRandom::new();
         EcdsaKeyPair::from_private_key_and_public_key(algorithm, &scalar, point, &random).ok()
     };
-    // The public key is optional in the file and may be compressed, so derive it if necessary.
+    // `ring` needs the uncompressed public key. The file may omit it or hold it compressed, and
+    // then it is derived from the private key.
     let derived = || {
         with_curve!(curve, curve => {
             let key = curve::ecdsa::SigningKey::from_slice(&scalar).ok()?;

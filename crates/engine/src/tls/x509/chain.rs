@@ -1,8 +1,8 @@
-//! Path building: whether a presented certificate leads to a trusted one.
+//! Builds certificate paths, to decide whether a presented certificate leads to a trusted one.
 //!
-//! A trusted certificate is checked like any other issuer: it must be valid now and allowed to
-//! sign. A certificate that is itself trusted needs no issuer, so single certificates can be
-//! pinned.
+//! A trusted CA is checked like any other issuer: it must be valid now and allowed to sign. A
+//! presented certificate that is itself trusted needs no issuer, so an operator can trust
+//! individual certificates.
 
 use super::{Certificate, Usage, policies};
 use crate::tls::certificate::{RejectReason, date};
@@ -53,8 +53,8 @@ pub fn verify(
     Ok(from..=path.iter().map(|it| it.not_after).fold(i64::MAX, i64::min))
 }
 
-/// The stage at which an attempt to build a path failed. If all attempts fail, the error from the
-/// latest stage is reported.
+/// The check at which an attempt to build a certificate path failed, in the order in which the
+/// checks run. If all attempts fail, the error of the attempt that got furthest is reported.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     Signature,

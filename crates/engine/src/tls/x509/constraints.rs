@@ -11,7 +11,7 @@ const COMPARISONS_MAX: usize = 250_000;
 pub struct NameConstraints {
     permitted: Vec<Subtree>,
     excluded: Vec<Subtree>,
-    /// Whether there are constraints on kinds of names that are not checked.
+    /// Whether any constraint is for a kind of name that this module cannot check.
     pub has_other_kinds: bool,
 }
 
@@ -67,7 +67,8 @@ impl NameConstraints {
             return Err(format!("need more than {COMPARISONS_MAX} comparisons"));
         }
         for (text, name) in candidates {
-            // A kind of name that has no permitted subtree is unrestricted.
+            // If no permitted subtree is for this kind of name (DNS name, IP address, ...), every
+            // name of that kind is permitted.
             let mut permits = self.permitted.iter().filter_map(|it| it.contains(&name)).peekable();
             if permits.peek().is_some() && !permits.any(|is_inside| is_inside) {
                 return Err(format!("do not permit {text:?}"));
@@ -173,8 +174,8 @@ impl Subtree {
         })
     }
 
-    /// Whether `name` is a wildcard that covers this subtree's domain, as `*.example.com` covers
-    /// `a.example.com`.
+    /// Whether `name` is a wildcard that matches this subtree's domain. For example,
+    /// `*.example.com` overlaps the subtree `a.example.com`.
     fn overlaps(&self, name: &Candidate<'_>) -> bool {
         let (Subtree::Dns(root), Candidate::Dns(name)) = (self, name) else { return false };
         let parents = name.split_once('.').zip(root.split_once('.'));

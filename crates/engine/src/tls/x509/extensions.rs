@@ -147,8 +147,9 @@ fn decode<'a, T: FromDer<'a, X509Error>>(name: &str, value: &'a [u8]) -> Result<
     T::from_der(value).map(|(_, decoded)| decoded).map_err(|_| invalid(name))
 }
 
-/// Checks that all elements of `value` were decoded. x509-parser silently drops those that it
-/// cannot decode, which could lift a restriction.
+/// Checks that the DER list `value` has exactly `decoded` elements. x509-parser silently drops the
+/// elements that it cannot decode, and a dropped element could be a restriction that must be
+/// enforced.
 fn require_count(name: &str, value: &[u8], decoded: usize) -> Result<(), String> {
     children(value).filter(|all| all.len() == decoded).map(drop).ok_or_else(|| invalid(name))
 }

@@ -1,9 +1,9 @@
 //! X.509 by the rules of Go's `crypto/x509`, which decide what etcd accepts.
 //!
 //! `x509-parser` decodes the DER. This module keeps the relevant fields and rejects what Go refuses
-//! to parse; `chain` builds and checks paths to a trusted CA. webpki is not used because it follows
-//! the Web PKI's rules: it rejects version 1 certificates and leaf certificates with `CA:TRUE`, and
-//! it lets any trusted certificate sign, whatever its validity and constraints.
+//! to parse; `chain` builds and checks paths to a trusted CA. The `webpki` crate is not used,
+//! because its rules differ from Go's. It rejects version 1 certificates and leaf certificates with
+//! `CA:TRUE`. It also lets any trusted certificate sign, whatever its validity and constraints.
 
 pub mod chain;
 mod constraints;
@@ -73,8 +73,8 @@ impl Certificate {
                         twice, and the two algorithms differ"
                 .to_string());
         }
-        // Locate the extensions field by its position. x509-parser ignores unexpected fields, so
-        // one of those could otherwise hide the extensions.
+        // Check that the extensions field is at its expected position. x509-parser ignores
+        // unexpected fields, so an extra field before the extensions could otherwise hide them.
         let optional = [body.issuer_uid.is_some(), body.subject_uid.is_some()];
         let fields = children(body.as_ref()).ok_or("the certificate's fields are not valid DER")?;
         let has_version = fields.first().is_some_and(|field| field.tag().0 == 0);
@@ -118,8 +118,9 @@ pub fn revoked_serials(der: &[u8]) -> Result<BTreeSet<String>, String> {
     let (_, list) =
         CertificateRevocationList::from_der(der).map_err(describe).map_err(malformed)?;
     let serials: Vec<_> = list.iter_revoked_certificates().map(|it| it.raw_serial()).collect();
-    // x509-parser stops at the first entry that it cannot decode, so compare the counts. The
-    // entries are the third SEQUENCE, after the signature algorithm and the issuer.
+    // x509-parser silently stops at the first entry that it cannot decode, so compare the number
+    // that it returned with the number in the DER. The entries are in the third SEQUENCE, after the
+    // signature algorithm and the issuer.
     let fields = children(list.tbs_cert_list.as_ref()).unwrap_or_default();
     let entries = fields.iter().filter(|field| field.tag().0 == 16).nth(2);
     if entries.map_or(Some(0), |it| Some(elements(it.data)?.len())) != Some(serials.len()) {
@@ -159,7 +160,8 @@ fn elements(mut bytes: &[u8]) -> Option<Vec<Any<'_>>> {
     Some(all)
 }
 
-/// The elements of the constructed DER value that `der` begins with.
+/// Returns the elements of the first DER value in `der`, which is a constructed value such as a
+/// SEQUENCE.
 fn children(der: &[u8]) -> Option<Vec<Any<'_>>> {
     let (_, value) = Any::from_der(der).ok()?;
     elements(value.data).filter(|_| value.header.is_constructed())

@@ -13,16 +13,17 @@ pub struct Name {
     pub der: Vec<u8>,
     /// The name in the style of RFC 4514: `CN=root,O=acme`.
     pub text: String,
-    /// The common name. If there are several, this is the last, as in Go: LDAP directories put
-    /// containers first, as in `CN=Users/CN=alice`.
+    /// The common name (CN). If there are several, this is the last one, as in Go. The last is the
+    /// most specific in an LDAP name such as `CN=Users/CN=alice`.
     pub common_name: String,
 }
 
 impl Name {
     /// Parses a name. An error completes a sentence that begins with "its subject" or "its issuer".
     pub(super) fn parse(name: &X509Name<'_>) -> Result<Name, String> {
-        // Check that every attribute was decoded. x509-parser silently stops at the first one that
-        // it cannot decode, so the last common name, which is the one that counts, could be missed.
+        // Check that x509-parser decoded every attribute, because it silently stops at the first
+        // one that it cannot decode. An earlier common name could then be used in place of the last
+        // one.
         let sets = children(name.as_raw());
         let count =
             sets.and_then(|sets| sets.iter().map(|it| Some(elements(it.data)?.len())).sum());
@@ -96,7 +97,7 @@ fn ucs2(bytes: &[u8]) -> Option<String> {
     units.iter().map(character).collect()
 }
 
-/// The subject alternative names of the kinds that Go reads.
+/// A certificate's subject alternative names. Only the four kinds that Go reads are kept.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct AltNames {
     pub dns: Vec<String>,

@@ -1,8 +1,8 @@
-//! Certificate policies (RFC 5280, 6.1), for a verifier that accepts any policy.
+//! Checks certificate policies (RFC 5280, 6.1). This verifier asks for no particular policy.
 //!
-//! Such a verifier fails only if a CA requires an explicit policy and no policy is valid for the
-//! whole path. Deciding that needs only the deepest level of the RFC's policy tree, so only that
-//! level is kept.
+//! A path therefore fails only if one of its CAs requires an explicit policy, and no policy is
+//! valid for the whole path. That depends only on the deepest level of the RFC's policy tree, so
+//! only that level is kept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,9 @@ pub struct Policies {
     pub asserted: BTreeSet<Policy>,
     /// Maps each of the issuer's policies to the subject's equivalent policies.
     pub mappings: BTreeMap<Policy, BTreeSet<Policy>>,
-    /// Number of further certificates in the path before an explicit policy is required.
-    /// `inhibit_mapping` and `inhibit_any` count certificates in the same way.
+    /// Number of certificates that may follow this one in the path before an explicit policy is
+    /// required. `inhibit_mapping` and `inhibit_any` are the corresponding counts before policy
+    /// mapping and anyPolicy are disallowed.
     pub require_explicit: Option<u32>,
     pub inhibit_mapping: Option<u32>,
     pub inhibit_any: Option<u32>,
