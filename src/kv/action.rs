@@ -8,7 +8,7 @@ use quorate_engine::core::action::Token;
 /// The inputs that the etcd layer adds to the core's `Action`.
 #[derive(Debug)]
 pub enum KvAction {
-    /// A client renews a lease, or with `renew` unset asks for its remaining TTL.
+    /// A client's keepalive for a lease or, if `renew` is false, its query for the remaining TTL.
     Lease { group: GroupId, token: Token, lease: LeaseId, renew: bool },
     /// The apply worker has computed the cost of a deletion.
     DeletionCounted(Box<Counting>),
@@ -17,13 +17,13 @@ pub enum KvAction {
 /// The answer to `KvAction::Lease`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KvAnswer {
-    /// `ttl_seconds` is 0 if the lease does not exist.
+    /// The answer to a keepalive. `ttl_seconds` is 0 if the lease does not exist.
     KeptAlive { ttl_seconds: i64 },
-    /// `remaining_seconds` is -1 if the lease does not exist.
+    /// The answer to a TTL query. `remaining_seconds` is -1 if the lease does not exist.
     LeaseTtl { granted_seconds: i64, remaining_seconds: i64 },
 }
 
-/// A deletion that the core sends to the apply worker to have its cost computed.
+/// A job for the apply worker: estimate the disk space that a deletion needs by counting its keys.
 #[derive(Debug)]
 pub struct Counting {
     pub(super) request: Unproposed,

@@ -11,7 +11,8 @@ use quorate_engine::core::Admission;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::types::AlarmKind;
 
-/// Proposes a client's command for which the store has space.
+/// Proposes a client's command. If the command deletes keys, the caller must have checked that the
+/// disk has space for the tombstones.
 pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unproposed) {
     let command = &request.command;
     let admission = Admission {
@@ -21,8 +22,8 @@ pub(super) fn propose(core: &mut Core, Unproposed { group, token, request }: Unp
         // A backup chunk may exceed the request size limit, because it can hold the largest
         // possible put plus some overhead. gRPC has already limited the chunk's size.
         may_be_oversized: matches!(command, Command::Load(_)),
-        // The core normally checks that an encoded command decodes. It can skip that check for a
-        // put, because the decoder enforces no limits on puts.
+        // The core normally test-decodes a command before proposing it, because the decoder
+        // enforces limits. No such limit applies to a put, so a put skips the test.
         is_decodable: matches!(command, Command::Put(_)),
     };
     core.propose(group, token, &request, admission);
@@ -53,9 +54,9 @@ pub(super) fn prepare_proposal(
     Ok(core.check_space(group, quota_cost(command))?)
 }
 
-/// Returns the error with which etcd would reject `command` at apply time, if any: a raised alarm,
-/// or else an invalid argument. As in etcd, the caller reports "request too large" in preference to
-/// this error.
+/// Returns the error that etcd would give when applying `command`, if any. A raised alarm takes
+/// precedence over an invalid argument. If the request is also too large, the core reports that
+/// instead, as etcd does.
 fn refused_by_state(core: &Core, group: GroupId, command: &Command) -> Option<ApiError> {
     if core.has_alarm(group, AlarmKind::Corrupt) && changes_data(command) {
         return Some(ApiError::Corrupt);

@@ -84,9 +84,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let committed =
             Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
         Ok(match command {
-            // The core refuses writes based on its own copy of the alarms. `Outcome::Followed`
-            // delays the reply until that copy is updated, so the client finds the alarm change in
-            // effect.
+            // The core keeps its own copy of the alarms, which it uses to refuse writes.
+            // `Outcome::Followed` delays the reply until that copy is updated, so that the client's
+            // next write already sees the alarm change.
             Command::Alarm(_) => Outcome::Followed(committed),
             Command::Compact(CompactRequest { physical: true, .. }) => {
                 Outcome::AfterCompaction(committed)
@@ -114,8 +114,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let mut lease_changes = Vec::new();
         for info in keyspace.view().leases()? {
             if info.granted > applied {
-                // A lease cannot come from an entry that has not been applied, so the data is
-                // corrupt. Such a lease could not expire either, because expiry skips leases
+                // The store holds a lease whose granting entry has not been applied, so the data is
+                // corrupt. Left in place, the lease could not expire, because expiry skips leases
                 // granted after the leader's applied index (see `LeaseLeader`).
                 let found = format!("lease {} from unapplied log entry {}", info.id, info.granted);
 
@@ -144,8 +144,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         Ok(changes)
     }
 
-    /// Emits the batch's token changes and watch events. They are published before clients get
-    /// their replies, so a watch that starts after a put has returned does not see that put.
+    /// Emits the batch's auth token changes and watch events. This happens before clients get their
+    /// replies. Otherwise a watch created after a put has returned could still receive that put's
+    /// event.
     fn publish(batch: &mut AppliedBatch, effects: &mut Vec<Effect>) {
         let (group, applied) = (batch.group, batch.index);
         let (changes, events) =

@@ -16,8 +16,9 @@ pub use super::retention::{Progress, Retention};
 
 /// Maximum interval between compactions by time, even for longer retentions (etcd: 1 hour).
 const INTERVAL_MS_MAX: u64 = 3_600_000;
-/// How often the current revision is sampled between two compactions by time. A compaction happens
-/// at a sampled revision, so it may keep up to one sampling period of extra history.
+/// Number of times that the current revision is sampled per compaction interval, with retention by
+/// time. Only a sampled revision can be compacted to, so up to one sampling period of extra history
+/// is kept.
 const SAMPLES_PER_INTERVAL: u64 = 10;
 /// Interval between compactions by count (etcd: 5 minutes).
 const COUNT_INTERVAL_MS: u64 = 300_000;
@@ -26,17 +27,17 @@ const COUNT_INTERVAL_MS: u64 = 300_000;
 #[derive(Clone, Debug)]
 pub struct Compactor {
     pub retention: Retention,
-    /// Samples of the time and the newest revision, oldest first. At most one is older than the
-    /// retention.
+    /// Pairs of (time in ms, latest revision at that time), oldest first. At most one pair is older
+    /// than the retention period.
     samples: VecDeque<(u64, i64)>,
     /// Start of the current interval between compactions.
     since_ms: Option<u64>,
-    /// The revision and start time of the proposed compaction.
+    /// The compaction that was proposed and has not finished: (revision, start time in ms).
     running: Option<(i64, u64)>,
 }
 
 impl Compactor {
-    /// Creates a compactor without any samples.
+    /// Creates a compactor that has not observed any revisions yet.
     pub fn new(retention: Retention) -> Compactor {
         Compactor { retention, samples: VecDeque::new(), since_ms: None, running: None }
     }
@@ -98,8 +99,8 @@ impl Compactor {
         }
     }
 
-    /// Records that the history is compacted up to `compacted`. If that reaches the revision that
-    /// this compactor proposed, returns the completion event to log.
+    /// Records that the history is compacted up to revision `compacted`. If this completes the
+    /// compaction that the compactor proposed, returns an event for the log output.
     pub fn compacted(&mut self, now_ms: u64, compacted: i64) -> Option<Progress> {
         let (revision, since_ms) = self.running.filter(|(revision, _)| *revision <= compacted)?;
         self.running = None;
@@ -186,7 +187,8 @@ mod tests {
         let retention = Retention::Time { ms: 1_000 };
         let started = Progress { retention, revision: 7, took_ms: None };
         assert_eq!(compactor.poll(5_000, 9, -1, true), Some(started));
-        // The proposal is lost, so the compactor retries one interval later.
+        // The proposed compaction is never applied, so the compactor proposes one again after one
+        // interval (1 s).
         assert_eq!(compactor.poll(5_900, 9, -1, true), None);
         assert!(compactor.poll(6_000, 9, -1, true).is_some());
         assert_eq!(compactor.compacted(6_100, 3), None, "somebody else's");

@@ -2,12 +2,13 @@
 //!
 //! Deleting keys writes tombstones, and frees no space until a compaction (`mvcc::Deletion`). A
 //! deletion may use half of the free space, which leaves the other half for that compaction. A
-//! larger deletion is refused before it is proposed, with the number of keys that would fit. If
-//! nothing is left to compact, a small deletion is admitted however full the disk is; otherwise the
-//! store could not be emptied.
+//! larger deletion is refused before it is proposed, and the error says how many keys would fit.
 //!
-//! The core makes this decision, but cannot read the keyspace's trees. If the decision depends on
-//! how many keys a range or lease has, the apply worker counts them first.
+//! If nothing is left to compact, a small deletion is admitted even on a full disk. Without this
+//! exception, there would be no way to free space.
+//!
+//! The core decides whether to admit a deletion, but it cannot read the keyspace's trees. So when
+//! it needs the number of keys in a range or a lease, it asks the apply worker to count them.
 
 use super::action::Counting;
 use super::mvcc::{DeleteCost, Deletion};
@@ -21,9 +22,10 @@ const LAST_RESORT_BYTES: u64 = 1 << 20;
 
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
-    /// The bytes that each pending deletion needs, by sequence number. `pending_bytes` is their
-    /// sum.
+    /// The disk space in bytes that each pending deletion needs, by the sequence number of its
+    /// request.
     pending_costs: BTreeMap<u64, u64>,
+    /// The sum of `pending_costs`.
     pending_bytes: u64,
     counting: usize,
 }
@@ -35,7 +37,7 @@ impl Deletions {
     }
 }
 
-/// Returns the bytes that all pending deletions may use together.
+/// Returns the disk space in bytes that all pending deletions may use together.
 fn deletion_limit(core: &Core, group: GroupId) -> u64 {
     let limit = core.store_free_bytes().saturating_sub(core.config().disk_reserve_bytes / 8) / 2;
     let entry = &core.group(group).expect("the request's group is hosted").extension;
@@ -70,8 +72,8 @@ pub(super) fn counted(core: &mut Core, counting: Counting) {
     if let Err(error) = core.check_open(unproposed.group) {
         return core.respond(unproposed.token, Err(error.into()));
     }
-    // A deletion of one key cannot be split, so it is admitted even if it costs more than `limit`,
-    // provided that `limit` is at least `LAST_RESORT_BYTES`.
+    // A single-key deletion cannot be split into smaller ones, so it may exceed `limit`. This
+    // exception does not apply if the disk is so full that `limit` is below `LAST_RESORT_BYTES`.
     let is_usable = limit >= LAST_RESORT_BYTES;
     if cost.bytes > limit && !(cost.keys == 1 && is_usable) {
         let keys_max = cost.keys_in_half.max(is_usable.into());

@@ -1,4 +1,5 @@
-//! What applied commands have changed, and the outputs that the etcd layer adds to the engine's.
+//! The changes that applied commands report, and the etcd-specific outputs (effects) of the core
+//! and the apply worker.
 
 use super::mvcc::LeaseChange;
 use super::retention::Progress;
@@ -14,12 +15,13 @@ pub struct Events {
     /// The newest revision.
     pub revision: i64,
     pub has_prev_kv: bool,
-    /// The state was replaced by a snapshot or loaded from a backup, so `events` is incomplete.
+    /// Whether `events` is incomplete, because data arrived through a Raft snapshot or a backup,
+    /// neither of which produces events.
     pub has_leapt: bool,
 }
 
-/// What the commands of one applied batch have changed, in log order. After startup or after
-/// installing a Raft snapshot, `lease_changes` lists every existing lease instead.
+/// The changes made by one batch of applied commands, in log order. After startup or after
+/// installing a Raft snapshot, `lease_changes` instead lists all existing leases.
 #[derive(Debug, Default)]
 pub struct Changes {
     pub events: Events,

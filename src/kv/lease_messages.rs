@@ -10,7 +10,7 @@ use quorate_engine::multiraft::wire::{EXTENSION_TAGS, put_request, read_request}
 /// A message between members about one lease.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeaseMessage {
-    /// Asks the leader to renew a lease, or with `renew` unset for its remaining TTL.
+    /// Asks the leader to renew a lease or, if `renew` is false, to report its remaining TTL.
     Request { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },
     /// The reply to the request `id`.
     Reply { group: GroupId, id: RequestId, outcome: LeaseOutcome },

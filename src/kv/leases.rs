@@ -21,17 +21,18 @@ use quorate_engine::types::AlarmKind;
 pub(super) struct GroupLeases {
     lessor: Lessor,
     /// The log index that a new leader must apply before it starts the lease timers. Entries up to
-    /// that index may record keepalives that previous leaders acknowledged.
+    /// that index may still change a lease's remaining TTL.
     timers_start_at: Option<LogIndex>,
 }
 
 impl GroupLeases {
-    /// Creates the lease state of a keyspace that has no leases, such as one that is loaded again
-    /// after eviction.
+    /// Creates the lease state of a keyspace that has no leases. Used, for example, when a keyspace
+    /// that was evicted from memory is loaded again.
     pub fn empty(timers_start_at: Option<LogIndex>, is_leader: bool) -> GroupLeases {
         let mut lessor = Lessor::default();
         if is_leader && timers_start_at.is_none() {
-            // There are no leases, so the time arguments do not matter.
+            // Start the lease timers. The current time and the grace period can both be 0, because
+            // there are no leases to apply them to.
             lessor.promote(0, 0);
         }
         GroupLeases { lessor, timers_start_at }
@@ -77,7 +78,7 @@ impl LeaseQuery {
 /// The origin of a lease request: this member or a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaseAsker {
-    /// A request on this member, by sequence number.
+    /// A request from one of this member's own clients, identified by its sequence number.
     Here(u64),
     There(NodeId, RequestId),
 }
@@ -95,8 +96,9 @@ fn leases(core: &mut Core, group: GroupId) -> &mut GroupLeases {
     &mut core.group_mut(group).extension.leases
 }
 
-/// Dispatches the pending keepalive or TTL query `seq`: the leader starts a read index, and a
-/// follower forwards it to the leader. Does nothing if it was sent less than `ROUND_RETRY_MS` ago.
+/// Dispatches the pending keepalive or TTL query with sequence number `seq`. A leader starts a
+/// read-index round for the query, and a follower forwards the query to the leader. Does nothing if
+/// the query was dispatched less than `ROUND_RETRY_MS` ago.
 pub(super) fn dispatch(core: &mut Core, seq: u64) {
     let now = core.now_ms();
     let Some(PendingQuery { group, start_ms, query }) = core.query_mut(seq) else { return };
@@ -113,8 +115,8 @@ pub(super) fn dispatch(core: &mut Core, seq: u64) {
             LeaseReader { asker: LeaseAsker::Here(seq), lease, renew, term },
             start_ms,
         );
-        // A send time in the far future prevents retries while the request waits for its read
-        // index. If leadership is not confirmed, `unconfirmed` enables retries again.
+        // Record a send time in the far future, so that the request is not retried while it waits
+        // for its read index. If the read-index round fails, `unconfirmed` resets the send time.
         Some(u64::MAX - ROUND_RETRY_MS)
     } else if !leader.is_none() {
         let request = LeaseMessage::Request { group, id: core.request_id(seq), lease, renew };
@@ -143,8 +145,8 @@ pub(super) fn retry(core: &mut Core) {
     debug_assert_eq!(due(core), [0; 0], "lease requests that are not retried");
 }
 
-/// Handles a request that a peer has forwarded, or the leader's reply to one of this member's. A
-/// message that cannot be decoded is treated as lost.
+/// Handles a lease message from a peer: either a forwarded request, or the leader's reply to a
+/// request that this member forwarded. A message that cannot be decoded is treated as lost.
 pub(super) fn message_received(core: &mut Core, from: NodeId, message: &Bytes) {
     match LeaseMessage::decode(message) {
         Ok(LeaseMessage::Request { group, id, lease, renew }) => {
@@ -166,8 +168,9 @@ pub(super) fn message_received(core: &mut Core, from: NodeId, message: &Bytes) {
     }
 }
 
-/// Answers a lease request whose read index has been applied. At this point, leadership in `term`
-/// was confirmed after the request arrived, and all earlier changes to the lease are applied.
+/// Answers a keepalive or TTL query once its read index has been applied. The read index proves
+/// that this member still led in `reader.term` after the request arrived, and that all earlier
+/// changes to the lease are applied.
 pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
     let LeaseReader { asker, lease, renew, term } = reader;
     let now = core.now_ms();
@@ -200,8 +203,9 @@ pub(super) fn confirmed(core: &mut Core, group: GroupId, reader: LeaseReader) {
     reply(core, group, asker, LeaseOutcome::Known { granted_seconds, remaining_seconds });
 }
 
-/// Proposes clearing the lease's checkpointed remaining TTL, and acknowledges the keepalive only
-/// afterwards. Otherwise a later leader would restart the renewed lease with that shorter TTL.
+/// Proposes clearing the remaining TTL that a lease checkpoint recorded, and acknowledges the
+/// keepalive only once that is applied. Otherwise a later leader could restart the renewed lease
+/// with the shorter, recorded TTL.
 fn clear_checkpoint(
     core: &mut Core,
     group: GroupId,
@@ -215,8 +219,8 @@ fn clear_checkpoint(
         LeaseAsker::Here(seq) => core.propose_for_query(group, &request, Some(seq), answer),
         LeaseAsker::There(..) => {
             core.propose_for_query(group, &request, None, answer);
-            // Do not acknowledge a forwarded keepalive yet: make the peer retry it. A retry
-            // succeeds once the proposal above has been applied.
+            // This keepalive was forwarded by a peer, and must not be acknowledged before the
+            // proposal above is applied. Make the peer retry until then.
             unconfirmed(core, group, asker);
         }
     }
@@ -231,8 +235,8 @@ fn reply(core: &mut Core, group: GroupId, asker: LeaseAsker, outcome: LeaseOutco
     }
 }
 
-/// Arranges for a lease request to be retried, because this member could not answer it as the
-/// leader.
+/// Arranges for a lease request to be retried. Called when this member cannot answer the request
+/// now, for example because it failed to confirm its leadership.
 pub(super) fn unconfirmed(core: &mut Core, group: GroupId, asker: LeaseAsker) {
     match asker {
         LeaseAsker::Here(seq) => set_asked(core, seq, Some(core.now_ms())),
@@ -265,7 +269,8 @@ pub(super) fn leadership_changed(core: &mut Core, group: GroupId, is_leader: boo
 }
 
 /// Starts the lease timers on a new leader once it has applied all entries of previous terms.
-/// Before that, it may not know of a lease, or of a keepalive that cleared a checkpointed TTL.
+/// Starting earlier could miss a lease, or use a checkpointed TTL that a keepalive has since
+/// cleared.
 pub(super) fn start_timers(core: &mut Core, group: GroupId) {
     let (now, grace) = (core.now_ms(), core.config().election_ms());
     let Some(entry) = core.group(group) else { return };
@@ -286,13 +291,14 @@ fn leadership(core: &Core, group: GroupId) -> Option<LeaseLeader> {
 }
 
 /// Proposes revoking the expired leases. The proposal carries this leader's term, and has no effect
-/// under a later leader, which has extended the leases.
+/// if it enters the log in a later term, because a new leader restarts all lease timers.
 pub(super) fn expire(core: &mut Core, group: GroupId) {
     let Some(leader) = leadership(core, group) else { return };
     let last = core.replica(group).expect("every group has a replica").last();
     if core.root().catalogue.phase(group) != Phase::Serving {
-        // Clients cannot renew leases now, so stop the timers. They restart once the keyspace
-        // serves clients again and any revocations already in the log are applied.
+        // The keyspace is not serving clients, so they cannot renew their leases. Stop the timers.
+        // They restart once the keyspace serves again and any revocations already in the log are
+        // applied.
         let state = leases(core, group);
         state.lessor.demote();
         state.timers_start_at = Some(last);

@@ -2,19 +2,20 @@
 //! runs their timers, on its own monotonic clock.
 //!
 //! A lease never expires early: it lasts at least its TTL after the last acknowledged keepalive. A
-//! new leader cannot know when that was. So once it has applied all entries of previous terms, it
-//! restarts every lease with the full or checkpointed TTL, plus one election timeout, during which
-//! the old leader may still have acknowledged keepalives. A leader acknowledges a keepalive only
-//! after confirming its leadership since the keepalive arrived, so a deposed leader cannot extend a
-//! lease.
+//! new leader cannot know when that keepalive was acknowledged. So once it has applied all entries
+//! of previous terms, it restarts every lease with the full or checkpointed TTL. It adds one
+//! election timeout, because the old leader may have acknowledged keepalives for that long. A
+//! deposed leader cannot extend a lease, because a leader confirms its leadership after each
+//! keepalive arrives and before acknowledging it.
 //!
 //! A lease always expires eventually: expired leases are revoked through the Raft log in batches,
 //! and lost revocations are retried. A lease cannot be renewed while its revocation is pending.
 //!
-//! A revocation names a lease by its ID, which may be granted again in entries that the leader has
-//! not applied yet. So a revocation carries the leader's applied index, and skips leases granted
-//! after that index (`LeaseLeader`). It is retried only when the first attempt can no longer reach
-//! the log, and all entries that could contain it have been applied.
+//! A revocation names a lease by its ID, but entries that the leader has not applied yet may grant
+//! a new lease with the same ID. So a revocation carries the leader's applied index, and skips
+//! leases granted after that index (`LeaseLeader`). A revocation is retried only when the first
+//! attempt can no longer reach the log, and all entries that could contain that attempt have been
+//! applied.
 
 use super::mvcc::LeaseChange;
 use super::types::{LeaseId, LogIndex};
@@ -37,7 +38,8 @@ struct Lease {
     revoking: Option<u64>,
     /// Whether a TTL checkpoint was proposed and may not be applied yet.
     checkpointing: bool,
-    /// When the lease was last checkpointed, granted, renewed or restarted.
+    /// When the lease was last granted, renewed or checkpointed, or its timer was restarted. The
+    /// interval until its next TTL checkpoint counts from this time.
     counted_ms: u64,
 }
 
@@ -68,8 +70,8 @@ struct Revoke {
     /// The request sequence number under which this member proposed the revocation.
     seq: u64,
     ids: Vec<LeaseId>,
-    /// The last log index at the time when the proposal stopped being pending; `None` until then.
-    /// If the revocation reached the log, it is at or before this index.
+    /// The highest log index that the revocation's entry can have, if it reached the log at all.
+    /// Set to the last log index when the proposal stops being pending, and `None` until then.
     not_after: Option<LogIndex>,
 }
 
@@ -81,9 +83,9 @@ pub enum Renewal {
     Renewed { ttl_seconds: i64, checkpointed: bool },
     /// No such lease.
     Gone,
-    /// The lease is being revoked or its timer is stopped, so only the Raft log can decide whether
-    /// it survives. This member must not report it as gone: a newer leader, elected while this
-    /// member was paused, may have renewed it.
+    /// The keepalive cannot be answered yet, because the lease is being revoked or its timer is
+    /// stopped. Only the Raft log can decide whether the lease survives. It must not be reported as
+    /// expired, because a newer leader may have renewed it while this member was paused.
     Ending,
 }
 
@@ -99,12 +101,13 @@ impl Lessor {
         self.leases.is_empty()
     }
 
-    /// Starts the timers when this member becomes leader. Every lease restarts with `grace_ms` of
-    /// extra time.
+    /// Starts the lease timers when this member becomes leader. Each lease gets its full or
+    /// checkpointed TTL, plus `grace_ms`.
     pub fn promote(&mut self, now_ms: u64, grace_ms: u64) {
         self.leading = true;
         self.deadlines.clear();
-        // Revocations from earlier terms are rejected when they are applied.
+        // Forget the revocations that this member proposed in earlier terms. Any that enter the log
+        // in a later term are rejected when they are applied.
         self.revokes.clear();
         for (&id, lease) in &mut self.leases {
             let time_ms = seconds_to_ms(lease.restart_ttl_seconds());
@@ -182,8 +185,8 @@ impl Lessor {
         let before = lease.deadline_ms;
         lease.deadline_ms = before.max(now_ms.saturating_add(seconds_to_ms(lease.ttl_seconds)));
         let (ttl_seconds, after) = (lease.ttl_seconds, lease.deadline_ms);
-        // A TTL checkpoint that is proposed but not yet applied also needs clearing, or it would
-        // record the TTL from before this renewal.
+        // A checkpoint of the remaining TTL is stale after this renewal, and must be cleared. That
+        // includes a checkpoint that is proposed but not yet applied.
         let checkpointed = lease.remaining_seconds > 0 || lease.checkpointing;
         lease.counted_ms = now_ms;
         self.deadline_moved(id, Some(before), after);
@@ -206,12 +209,12 @@ impl Lessor {
         Some((lease.ttl_seconds, i64::try_from(left).unwrap_or(i64::MAX)))
     }
 
-    /// Returns the remaining TTLs to checkpoint, in seconds rounded up, and marks them as proposed.
-    /// Selects leases that have more than `interval_ms` left and were not checkpointed or renewed
-    /// for that long.
+    /// Selects the leases that are due for a TTL checkpoint, marks them as proposed, and returns
+    /// their remaining TTLs in seconds, rounded up. A lease is due if it has more than
+    /// `interval_ms` left, and was not checkpointed or renewed in the last `interval_ms`.
     pub fn checkpoints(&mut self, now_ms: u64, interval_ms: u64) -> Vec<(LeaseId, i64)> {
         let mut remaining = Vec::new();
-        // Skip leases that expire within the interval.
+        // Skip leases that expire within the next `interval_ms`.
         let later = (now_ms.saturating_add(interval_ms).saturating_add(1), LeaseId(i64::MIN));
         for &(deadline_ms, id) in self.deadlines.range(later..) {
             let lease = self.leases.get_mut(&id).expect("a deadline belongs to a lease");
@@ -237,7 +240,8 @@ impl Lessor {
         due.filter(|id| self.leases[id].revoking.is_none()).take(REVOKES_MAX).collect()
     }
 
-    /// Records that request `seq` proposes revoking these leases.
+    /// Records that the revocation of the leases `ids` has been proposed, in the request with
+    /// sequence number `seq`.
     pub fn revoking(&mut self, ids: Vec<LeaseId>, seq: u64) {
         for id in &ids {
             self.leases.get_mut(id).expect("a lease that has just expired").revoking = Some(seq);
@@ -245,9 +249,12 @@ impl Lessor {
         self.revokes.push(Revoke { seq, ids, not_after: None });
     }
 
-    /// Finds proposed revocations that were lost, so that `expired` returns their leases again.
-    /// `is_open(seq)` says whether proposal `seq` may still reach the Raft log. `last` is the last
-    /// log index, and `applied` is the last index whose lease changes this lessor has received.
+    /// Finds proposed revocations that never reached the Raft log, and makes `expired` return their
+    /// leases again.
+    ///
+    /// `applied` is the last log index whose lease changes this lessor has received, and `last` is
+    /// the last index in the log. `is_open(seq)` says whether proposal `seq` may still reach the
+    /// log.
     pub fn release_lost_revocations(
         &mut self,
         applied: LogIndex,
@@ -315,8 +322,8 @@ mod tests {
         granted(&mut lessor, 0);
         assert_eq!(lessor.expired(10_001), [ID]);
         lessor.revoking(vec![ID], 1);
-        // Apply lags behind the log, which has the revocation at index 7 and a new grant at index
-        // 8.
+        // The member has applied only up to index 3. Its log already has the revocation at index 7,
+        // and a new grant of the same lease ID at index 8.
         lessor.release_lost_revocations(LogIndex(3), LogIndex(7), |seq| seq == 1);
         lessor.release_lost_revocations(LogIndex(3), LogIndex(9), |_| false);
         assert!(lessor.expired(60_000).is_empty(), "the request is given up, the log has it");
@@ -352,8 +359,8 @@ mod tests {
         assert!(lessor.checkpoints(2_999, 3_000).is_empty(), "too early");
         assert_eq!(lessor.checkpoints(3_500, 3_000), [(ID, 7)], "6.5 s, rounded up");
         assert!(lessor.checkpoints(4_000, 3_000).is_empty(), "already checkpointed");
-        // The TTL checkpoint is still pending, so a keepalive must be followed by a checkpoint that
-        // clears it.
+        // The TTL checkpoint proposed above is not applied yet. `renew` must still report that
+        // there is a checkpoint to clear.
         assert_eq!(lessor.renew(ID, 4_000), renewed(true));
         lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 7 }, 4_100);
         lessor.changed(LeaseChange::Checkpoint { id: ID, remaining_seconds: 0 }, 4_200);

@@ -27,7 +27,8 @@ pub struct Output {
     pub applied: Applied,
 }
 
-/// A client's command that has not been proposed yet, with its group and the token for the reply.
+/// A client's command that has not been proposed yet, with its Raft group and the token that routes
+/// the reply to the client.
 #[derive(Debug)]
 pub struct Unproposed {
     pub(super) group: GroupId,
@@ -39,7 +40,8 @@ pub struct Unproposed {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     pub reply: Reply,
-    /// Ranges of a transaction that have yet to be read into `reply`; see `TxnReply::fill`.
+    /// Range reads that apply has deferred. `reply` is incomplete until their results are filled in
+    /// (`TxnReply::fill`).
     pub late: Vec<DeferredRange>,
     /// The keyspace's revision after the command (etcd's header revision).
     pub revision: i64,

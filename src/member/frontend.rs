@@ -1,5 +1,5 @@
-//! The etcd server's side of the engine's runtime: the hooks that create its state for the member
-//! and for each keyspace, and keep that state current.
+//! The hooks through which the engine's runtime creates and updates the etcd server's state, both
+//! for the whole member and for each keyspace.
 
 use super::handle::RequestLimits;
 use super::keyspace_limits::KeyspaceLimiter;
@@ -40,7 +40,8 @@ const COMPUTING_MAX: usize = 4;
 const COMPUTING_IN_KEYSPACE_MAX: usize = 2;
 
 impl KvFrontend {
-    /// Creates the state of a member that uses the default eviction delay and watch buffer limit.
+    /// Creates the etcd server's state for a member. The idle time before a keyspace is evicted,
+    /// and the limit on watch buffers, get their default values.
     pub fn new(
         limits: RequestLimits,
         quota_bytes: u64,

@@ -220,8 +220,9 @@ impl NodeHandle {
     /// Returns whether this member is a learner or is still joining the cluster.
     pub fn is_learner(&self) -> bool {
         let root = lock(&self.shared.root).clone();
-        // A joining member is not in its own membership until it has applied its addition. Until
-        // then, treat it as a learner, because it cannot serve any more than a learner can.
+        // A joining member does not find itself in the membership until it has applied the entry
+        // that adds it. Treat it as a learner until then, because it cannot serve requests as a
+        // voter does.
         let known = root.members.get(&self.shared.node);
         known.map_or(!root.removed.contains(&self.shared.node), |member| member.is_learner)
     }
@@ -236,7 +237,8 @@ impl NodeHandle {
             commit_index: slot.status.commit.load(Ordering::Relaxed),
             applied_index: slot.applied().0,
             is_learner: self.is_learner(),
-            // Count the data that is not yet checkpointed, which will end up in the file.
+            // `in_use_bytes` includes data that is not yet checkpointed, so it can exceed the
+            // file's size. Report the larger value, because that data will end up in the file.
             db_bytes: pressure.file_bytes.max(pressure.in_use_bytes),
             db_bytes_in_use: pressure.in_use_bytes,
             quota_bytes: self.shared.frontend.quota_bytes,
@@ -340,7 +342,8 @@ impl NodeHandle {
         }
     }
 
-    /// Returns once everything acknowledged before the call is visible in `view`.
+    /// The barrier for a linearizable read. Returns once `view` includes every write that was
+    /// acknowledged before this call.
     pub async fn read_barrier(&self) -> Result<(), ApiError> {
         let group = self.slot.group;
         if self.slot.status.alone.load(Ordering::Acquire) && !self.slot.is_closed() {
@@ -365,13 +368,15 @@ impl NodeHandle {
         self.slot.view()
     }
 
-    /// Returns whether auth is enabled. Acting on a stale `false` is safe, because permissions are
-    /// checked again when a request is applied or read.
+    /// Returns whether auth is enabled. The answer may be stale. A stale `false` cannot let a
+    /// request bypass auth, because permissions are checked again when a write is applied or a read
+    /// is served.
     pub fn auth_enabled(&self) -> bool {
         self.slot.frontend.auth_enabled.load(Ordering::Acquire)
     }
 
-    /// Returns the applied users and roles. Reads use the copy that is part of their `view`.
+    /// Returns the latest applied users and roles. To authorize a read, use `KeyspaceView::auth`
+    /// instead, which matches the data being read.
     pub fn auth(&self) -> Arc<AuthState> {
         self.view().auth().clone()
     }
@@ -564,8 +569,8 @@ impl NodeHandle {
         Ok(WatchStream::open(self.shared.clone(), self.slot.clone(), self.wake_queue.clone()))
     }
 
-    /// Resolves once three consecutive checks, one election timeout apart, find the group without a
-    /// leader. etcd closes the streams of clients that require a leader at that point.
+    /// Resolves once the group has had no leader in three consecutive checks, one election timeout
+    /// apart. This is when etcd closes the streams of clients that require a leader.
     pub async fn leader_lost(&self) {
         let clock = &self.shared.io.clock;
         let pause = Duration::from_millis(self.shared.election_ms.load(Ordering::Relaxed));
@@ -598,13 +603,15 @@ impl NodeHandle {
 }
 
 impl NodeHandle {
-    /// Returns whether this member's replica of the keyspace has caught up with everything that the
-    /// member has served from it, including before a restart.
+    /// Returns whether this member's replica of the keyspace has caught up enough to serve clients.
+    /// It must be at least as new as anything that the member has served from it, even before a
+    /// restart.
     pub fn is_current(&self) -> bool {
         self.shared.is_current(self.group())
     }
 
-    /// Like `is_current`, for any group, and without loading the group into memory.
+    /// Returns whether this member's replica of `group` has caught up enough to serve clients (see
+    /// `is_current`). Does not load the group into memory.
     pub fn is_group_current(&self, group: GroupId) -> bool {
         self.shared.is_current(group)
     }

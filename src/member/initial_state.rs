@@ -1,15 +1,18 @@
-//! The fingerprint of the state that a member's Raft logs start from.
+//! A fingerprint (hash) of the initial state, which is the data that a member has before it applies
+//! any Raft log entry.
 //!
-//! Raft assumes that all initial members start from the same state, and never compares it. If
+//! Raft assumes that all initial members start from the same state, but never checks this. If
 //! members were restored from different snapshots, or one was bootstrapped empty, they would apply
 //! the same entries to different data. So each member computes a fingerprint at its first start and
 //! presents it in the peer handshake, which refuses a peer with a different fingerprint.
 //!
 //! The fingerprint covers logical content only, not the member, the machine or the file's layout.
-//! It is kept in `member/initial-state` together with a hash of the data directory's random ID
-//! (`DirectoryMark`), so that a file left by an earlier member in the same directory is ignored. A
-//! member that joins inherits the cluster's fingerprint. A member that has run without computing a
-//! fingerprint has none, and all peers accept it.
+//! It is kept in the file `member/initial-state`. That file also holds a hash of the data
+//! directory's random ID (`DirectoryMark`), so that a file left by an earlier member in the same
+//! directory is ignored.
+//!
+//! A member that joins inherits the cluster's fingerprint. A member that has already applied
+//! entries without computing a fingerprint has none, and all peers accept it.
 
 use crate::kv::Applier;
 use crate::kv::mvcc::{KeyspaceView, ReadError};
@@ -24,8 +27,9 @@ use std::path::Path;
 
 const FILE: &str = "member/initial-state";
 
-/// Returns the recorded fingerprint of the member's initial state. If none is recorded and the
-/// store still holds that state, reads the whole store to compute one, and records it.
+/// Returns the fingerprint (hash) of the data that this member started from, as recorded in the
+/// data directory. If none is recorded and no entry has been applied yet, computes one from the
+/// whole store and records it.
 pub(super) fn load_or_compute(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -45,8 +49,9 @@ pub(super) fn load_or_compute(
     Ok(computed)
 }
 
-/// Records the fingerprint in the data directory, tagged with a hash of `incarnation`, the
-/// directory's random ID.
+/// Writes the fingerprint of the member's initial state to the data directory. The file also gets a
+/// hash of `incarnation`, the directory's random ID, so that a later member in the same directory
+/// ignores it.
 pub fn record(
     disk: &dyn Disk,
     data_dir: &Path,
@@ -62,7 +67,8 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
     let root = applier.root();
     let groups = || [GroupId::ROOT].into_iter().chain(root.catalogue.groups.keys().copied());
     let is_initial = |group| applier.meta(group).is_some_and(|meta| meta.applied == BOOT_INDEX);
-    // A cluster with a single initial member needs no comparison.
+    // There is no fingerprint if the member has no peer to compare with, or if it has applied
+    // entries and so no longer holds its initial state.
     if root.members.len() < 2 || !groups().all(is_initial) {
         return Ok(None);
     }
@@ -73,9 +79,10 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
             hash.bytes(listed.keyspace.name.as_bytes());
             hash.number(listed.keyspace.quota_bytes);
         }
-        // Include the running state hash, which replicas compare to detect corruption. A restore
-        // from a store file keeps that hash, but a restore from a snapshot does not. So two members
-        // with equal keys could have different state hashes, and would raise a CORRUPT alarm.
+        // Include the running state hash, which replicas compare to detect corruption. Equal keys
+        // do not imply equal state hashes: a restore from a store file keeps the hash, but a
+        // restore from a snapshot does not. Members restored in these two ways would later raise a
+        // CORRUPT alarm.
         hash.number(applier.state_hash(group).map_or(0, |(_, running)| running));
         hash.keyspace(&applier.view(group).expect("the group has a meta"))?;
     }
@@ -83,7 +90,8 @@ fn compute(applier: &Applier) -> Result<Option<Fingerprint>, StorageError> {
     Ok(Some(Fingerprint(u64::from_le_bytes(head))))
 }
 
-/// What goes into this hash must never change: members of different releases compare the result.
+/// The hasher that computes the initial state's fingerprint. Its input format must never change,
+/// because members of different releases compare fingerprints.
 struct Hash(Sha1);
 
 impl Hash {

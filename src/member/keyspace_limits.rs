@@ -2,12 +2,13 @@
 //!
 //! Each member enforces a keyspace's `Limits` on its own clients, before proposing. So rate and
 //! watcher limits apply per member. The key and lease limits count only applied commands, so
-//! requests in flight can exceed them, as they can exceed a quota. A request above the rate is
-//! delayed, or refused if the delay would be long. With auth enabled, only authenticated requests
-//! consume the rate.
+//! requests in flight can overshoot them, just as they can overshoot the storage quota. A request
+//! that exceeds a rate limit is delayed, or refused if the delay would be long. With auth enabled,
+//! only authenticated requests count towards the rate limits.
 //!
-//! Regardless of its limits, a named keyspace gets at most a quarter of each shared queue. Its
-//! users, roles and alarms, which etcd's quota does not count, are limited to `META_BYTES_MAX`.
+//! Two more limits apply to every named keyspace, whatever its settings. It gets at most a quarter
+//! of each queue that the keyspaces share. And its users, roles and alarms, which the storage quota
+//! does not count, may take at most `META_BYTES_MAX`.
 
 use super::NodeHandle;
 use crate::kv::codec::command::encode_command;
@@ -31,8 +32,8 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 const BURST: Duration = Duration::from_millis(100);
 /// Maximum delay for a rate-limited request. Beyond it, the request is refused.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// Maximum time that a write waits while the keyspace has too many bytes of writes in flight. This
-/// wait is back-pressure, so it is separate from the rate limits' `WAIT_MAX`.
+/// Maximum time that a write waits because its keyspace has too many bytes of writes in flight.
+/// Time spent waiting for a rate limit has its own maximum, `WAIT_MAX`.
 const WRITING_WAIT_MAX: Duration = Duration::from_secs(5);
 const SHARE_DIVISOR: usize = 4;
 pub(super) const WAITING_READS_MAX: usize = LONG_READS_WAITING_MAX / SHARE_DIVISOR;
@@ -51,7 +52,8 @@ pub struct KeyspaceLimiter {
     pub(super) request_permits: Semaphore,
     /// Permits for the bytes of writes in flight.
     write_permits: Semaphore,
-    /// Permits for running long reads. `read_queue_permits` has the permits for waiting ones.
+    /// Limits how many long reads of this keyspace may run at once. `read_queue_permits` limits how
+    /// many may wait to start.
     pub(super) read_permits: Arc<Semaphore>,
     pub(super) read_queue_permits: Arc<Semaphore>,
     refused: AtomicU64,
@@ -129,16 +131,17 @@ impl Rates {
     }
 }
 
-/// A token bucket that may go into debt. It stores no token count, only the time by which all
-/// tokens taken so far will have been refilled.
+/// A token bucket whose balance may become negative. Instead of a token count, it stores the time
+/// at which the balance is back to zero.
 #[derive(Debug, Default)]
 struct TokenBucket {
     paid_until: Mono,
 }
 
 impl TokenBucket {
-    /// Takes `amount` tokens, and returns the time at which the caller may proceed: when the tokens
-    /// that earlier callers took have been refilled.
+    /// Takes `amount` tokens, and returns the time at which the caller may proceed. The caller
+    /// waits only for the tokens that earlier callers took. Its own `amount` delays the callers
+    /// after it.
     fn take(&mut self, now: Mono, amount: u64, per_second: Option<u64>) -> Mono {
         let Some(per_second) = per_second else { return now };
         let from = self.paid_until.0.max(now.0.saturating_sub(BURST.as_nanos() as u64));
@@ -161,8 +164,8 @@ impl NodeHandle {
         Ok(())
     }
 
-    /// Charges `bytes` to the keyspace's rate limit. Returns the time until which the caller must
-    /// wait, if it must.
+    /// Charges `bytes` to the keyspace's byte rate limit. Returns the time until which the caller
+    /// must wait, or `None` if it need not wait.
     pub fn pace_bytes(&self, bytes: u64) -> Option<Mono> {
         let limiter = self.limiter()?;
         let now = self.now();
@@ -179,8 +182,9 @@ impl NodeHandle {
     ) -> Result<SemaphorePermit<'a>, ApiError> {
         let is_write =
             matches!(command, Command::Put(_) | Command::Txn(_) | Command::DeleteRange(_));
-        // Reject an unauthenticated write now. Apply would reject it with the same error, but by
-        // then it would have used the keyspace's rate limit and the member's shared resources.
+        // Reject an unauthenticated write before proposing it. Apply would reject it with the same
+        // error, but by then the write would have counted against the keyspace's rate limit and
+        // used the member's shared resources.
         if is_write && !has_caller && self.auth_enabled() && limiter.is_limited() {
             return Err(ApiError::UserEmpty);
         }
@@ -198,9 +202,9 @@ impl NodeHandle {
             }
         }
         let (mut cost, now, adds_meta) = (quota_cost(command), self.now(), adds_meta(command));
-        // `quota_cost` counts only the data that a command adds. Deletes, txns and additions of
-        // users, roles or alarms also take space in the Raft log, so charge at least their encoded
-        // size.
+        // `quota_cost` counts only the keys, values and leases that a command adds. That
+        // understates deletes, txns, and commands that add users, roles or alarms, all of which
+        // take space in the Raft log. So charge them at least their encoded size.
         let is_paced = limits.of(Limit::BytesPerSecond).is_some();
         if adds_meta || is_paced && matches!(command, Command::Txn(_) | Command::DeleteRange(_)) {
             let mut encoded = BytesMut::new();
@@ -214,8 +218,9 @@ impl NodeHandle {
                 self.sleep_until(at).await;
             }
         }
-        // The `META_BYTES_MAX` check below counts only applied commands. To keep the uncounted ones
-        // few, a command that adds users, roles or alarms takes a large share of the write permits.
+        // Commands in flight can overshoot `META_BYTES_MAX`, because the check below sees only
+        // applied ones. So a command that adds users, roles or alarms takes a quarter of the write
+        // permits, which allows at most four of them in flight.
         let bytes = if adds_meta { WRITING_BYTES_MAX / SHARE_DIVISOR } else { cost as usize };
         let bytes = bytes.min(WRITING_BYTES_MAX) as u32;
         let permit = match limiter.write_permits.try_acquire_many(bytes) {

@@ -1,5 +1,5 @@
-//! The long-read worker. It runs large ranges, hashes of the history, responses too large to
-//! buffer, and watchers that catch up from past revisions.
+//! The long-read worker. It runs large range reads and HashKV requests, produces responses that are
+//! too large to buffer, and lets watchers catch up from past revisions.
 //!
 //! ```text
 //! request ─► client thread: one time slice ─► response
@@ -12,10 +12,12 @@
 //! more slices than a keyspace with one.
 //!
 //! Limits: `LONG_READS_MAX` reads run at once, and `LONG_READS_WAITING_MAX` more wait up to
-//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". If a client stalls or takes
-//! too long (`ResponseTimeouts`), its read releases the permit and the pinned pages. The read is suspended
-//! if it can resume in a later view, and aborted otherwise. In-memory sorts share a budget of
-//! `ORDER_BYTES_MAX`.
+//! `PERMIT_WAIT` for a permit. Others fail with "too many requests". In-memory sorts share a budget
+//! of `ORDER_BYTES_MAX`.
+//!
+//! If a client stalls or takes too long (`ResponseTimeouts`), its read gives up its permit and its
+//! view of the store, so that the view's pages can be reused. The read is suspended if it can
+//! resume in a newer view, and aborted otherwise.
 //!
 //! This module does not know what the jobs read or how responses are encoded.
 
@@ -39,8 +41,8 @@ pub const SLICE_STEPS: usize = 1_000;
 /// Maximum time that a long read waits for a permit.
 const PERMIT_WAIT: Duration = Duration::from_secs(10);
 
-/// Timeouts for a slow client of a streamed response. Until they expire, the response holds a read
-/// snapshot, which pins pages of the store.
+/// Timeouts for a client that reads a streamed response slowly. They are needed because the
+/// response holds a view of the store, which keeps pages from being reused.
 #[derive(Clone, Copy, Debug)]
 pub struct ResponseTimeouts {
     /// Maximum time without the client reading anything.
@@ -149,8 +151,9 @@ impl LongReadQueue {
         }
     }
 
-    /// Returns whether any streamed response is being checked for timeouts (see
-    /// `NodeHandle::hold_response`). A finished response still counts until the next `expire_stalled`.
+    /// Returns whether any streamed response is registered for timeout checks (see
+    /// `NodeHandle::hold_response`). A finished response stays registered until the next call of
+    /// `expire_stalled`.
     pub fn has_held_responses(&self) -> bool {
         !lock(&self.held).is_empty()
     }
@@ -185,7 +188,8 @@ pub async fn run(shared: Arc<Shared>) {
         if !job() {
             lock(&reads.queue).push(group, job);
         }
-        // Yield, because in the simulator all tasks share this thread.
+        // Yield after each time slice. In the simulator, all tasks share one thread, so this loop
+        // would otherwise starve them.
         yield_now().await;
     }
     let jobs = {
@@ -302,8 +306,8 @@ impl NodeHandle {
         SlicedWork(receiver)
     }
 
-    /// Stores `state`, the state of a streamed response, while the response waits for its client to
-    /// read the next chunk. Drops that state if the client exceeds a timeout in `timeouts`.
+    /// Keeps the `state` of a streamed response between chunks, while the client is reading. If the
+    /// client exceeds one of the `timeouts`, the state is dropped, which aborts the response.
     pub fn hold_response<T: Send + 'static>(
         &self,
         state: T,
@@ -312,8 +316,9 @@ impl NodeHandle {
         self.hold_suspendable_response(state, timeouts, |_| None)
     }
 
-    /// Like `hold_response`, but on a timeout `suspend` converts the value to a form that pins no pages of
-    /// the store, which is then kept indefinitely.
+    /// Like `hold_response`, but a timeout suspends the response instead of aborting it. `suspend`
+    /// converts `state` to a form that holds no pages of the store, and that form is kept
+    /// indefinitely. If `suspend` returns `None`, the response is aborted.
     pub fn hold_suspendable_response<T: Send + 'static>(
         &self,
         state: T,
@@ -332,7 +337,7 @@ impl NodeHandle {
     }
 }
 
-/// The future result of `NodeHandle::run_in_slices`.
+/// A future that resolves to the result of the work passed to `NodeHandle::run_in_slices`.
 pub struct SlicedWork<T>(oneshot::Receiver<T>);
 
 impl<T> Future for SlicedWork<T> {
@@ -358,17 +363,19 @@ struct Kept<T> {
     state: Option<T>,
     timeouts: ResponseTimeouts,
     suspend: fn(T) -> Option<T>,
-    /// A named keyspace's `read_queue_permits`, which show whether more of its reads are waiting to
-    /// start. `None` for the default keyspace.
+    /// The semaphore for the keyspace's waiting reads (`read_queue_permits`). If any of its permits
+    /// is taken, other reads are waiting, so the shorter idle timeout applies. `None` for the
+    /// default keyspace.
     queue: Option<Arc<Semaphore>>,
-    /// The time since which `state` has pinned pages of the store; `None` while it is suspended.
+    /// When the response began to hold pages of the store, for the total timeout. `None` while the
+    /// response is suspended.
     began: Option<Mono>,
     touched: Mono,
 }
 
 impl<T> HeldResponse<T> {
-    /// Takes the value out to produce the next chunk. Returns `None` if it was dropped after a
-    /// timeout.
+    /// Takes out the response's state, so that the caller can produce the next chunk. Returns
+    /// `None` if the state was dropped because the client timed out.
     pub fn take(&self) -> Option<T> {
         lock(&self.0).state.take()
     }

@@ -43,7 +43,7 @@ use tokio::sync::{Notify, Semaphore};
 #[derive(Clone)]
 pub struct NodeHandle {
     shared: Arc<Shared>,
-    /// The state of this handle's keyspace that the member's tasks share with clients.
+    /// The keyspace's shared state, which the member's tasks update and this handle reads.
     slot: Arc<GroupSlot>,
     /// The wake-up queue of the thread that uses this handle, if the thread has one.
     wake_queue: Option<Arc<WakeQueue<Keyspace>>>,
@@ -83,17 +83,19 @@ pub struct KvFrontend {
 pub struct KeyspaceSlot {
     /// The cluster ID that the keyspace's clients see.
     pub cluster: ClusterId,
-    /// Set once it is known that no backup is being restored into the keyspace. Never reset.
+    /// Caches that the keyspace is not waiting for a backup to be restored into it, so that
+    /// `check_served` can skip that check. Never reset.
     pub is_loaded: AtomicBool,
     pub watches: Mutex<WatchRegistry>,
     pub tokens: Mutex<Tokens>,
-    /// Limits this keyspace's concurrent CPU-heavy computations, within the limit of
-    /// `Shared::computing`.
+    /// Limits the number of concurrent CPU-heavy computations, such as password checks, in this
+    /// keyspace. The member-wide limit `KvFrontend::computing` applies too.
     pub computing: Semaphore,
     pub limiter: Option<KeyspaceLimiter>,
     /// Whether auth is enabled in this keyspace.
     pub auth_enabled: AtomicBool,
-    /// Whether a long-read job is queued to let lagging watchers catch up.
+    /// Whether a catch-up job for this keyspace's lagging watchers is queued on the long-read
+    /// worker.
     pub is_catching_up: AtomicBool,
 }
 

@@ -131,7 +131,7 @@ pub enum RestoreError {
     /// The snapshot does not match its checksum.
     #[error("expected sha256 {expected}, got {found}: {path} is damaged; use another snapshot")]
     WrongSum { path: PathBuf, expected: String, found: String },
-    /// The source's data is unavailable.
+    /// The source cannot provide the data to restore. The string says why.
     #[error("{0}")]
     NoSource(String),
     /// The source is corrupt.
@@ -140,7 +140,8 @@ pub enum RestoreError {
          of another member"
     )]
     SourceDamaged { file: String, offset: u64, what: String },
-    /// The source lacks keyspaces of its cluster, and the caller has not accepted that.
+    /// The backup lacks some of its cluster's keyspaces, and the caller did not allow an incomplete
+    /// restore.
     #[error(
         "the backup is incomplete: it lacks {}. Use a complete backup, or pass --allow-incomplete \
          to restore the other keyspaces",
@@ -174,15 +175,15 @@ impl MissingKeyspace {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timestamp {
     pub unix_ms: u64,
-    /// Whether `unix_ms` is recorded in the source itself. Otherwise it is the file's modification
-    /// time, which is too late if the file has been copied.
+    /// Whether `unix_ms` comes from the source's contents. If false, it is the file's modification
+    /// time, which is later than the true time if the file has been copied.
     pub is_recorded: bool,
 }
 
 /// A state to restore from.
 pub trait RestoreSource {
-    /// Writes every group's keyspace into `store`, and returns the keyspaces in ascending order,
-    /// starting with the root group.
+    /// Writes the data of all keyspaces into `store`. Returns the keyspaces in ascending order of
+    /// group ID, so the root group comes first.
     fn fill(&mut self, store: &Store) -> Result<Vec<Keyspace>, RestoreError>;
 
     /// Returns the names, quotas and limits of the keyspaces, as far as the source records them.
@@ -212,8 +213,8 @@ pub trait RestoreSource {
         Ok(Vec::new())
     }
 
-    /// Checks the source's integrity, and fails the restore if it is damaged. This is called after
-    /// `fill`, so a source can run its checks while `fill` is reading it.
+    /// Reports whether the source is intact. An error fails the restore. This is called after
+    /// `fill`, so that a source can verify its checksums while `fill` reads the data.
     fn confirm(&mut self) -> Result<(), RestoreError> {
         Ok(())
     }
@@ -254,7 +255,8 @@ pub fn restore(
         clear(disk, &unfinished, &wal_path)?;
     }
     let built = build(disk, source, config, &unfinished, &wal_path);
-    // If both fail, prefer the source's error, which explains the cause.
+    // If `build` failed and the source is also damaged, report the damage, because it is the likely
+    // cause.
     let done = source.confirm().and(built);
     if done.is_err() {
         // If this fails, the next attempt cleans up, and `boot` refuses the directory until then.
@@ -266,8 +268,8 @@ pub fn restore(
     Ok(Restored { cluster: config.cluster, revisions })
 }
 
-/// Returns whether the WAL at `wal_path` belongs to the store file `unfinished`, which an
-/// interrupted restore left behind. The check is needed because a second attempt can name another
+/// Returns whether the WAL at `wal_path` belongs to `unfinished`, the store file that an
+/// interrupted restore left behind. Only then may the WAL be deleted: a retry can name a different
 /// `--wal-dir`, even that of a live member.
 fn is_wal_of(disk: &Arc<dyn Disk>, wal_path: &Path, unfinished: &Path) -> bool {
     let store = Store::open_to_read(disk.clone(), unfinished, StoreOptions::default());

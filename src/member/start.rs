@@ -1,9 +1,9 @@
 //! Starts and stops a member from a validated configuration. The server and the simulator both use
 //! this entry point.
 //!
-//! The data directory is opened first, then the peer listeners, and only then do any tasks run, so
-//! a refused start has no side effects. Flags, signals and client connections are handled
-//! elsewhere.
+//! No task runs until the data directory and then the peer listeners have been opened. So if either
+//! fails to open, the member has not yet done any work. Flags, signals and client connections are
+//! handled elsewhere.
 
 use super::handle::RequestLimits;
 use super::{KvFrontend, NodeHandle, Observer, initial_state};
@@ -23,8 +23,8 @@ pub struct StartConfig {
     pub listen_peers: Vec<String>,
     /// The peer URLs that this member advertises.
     pub peer_urls: Vec<String>,
-    /// The `host:port` addresses of peers to ask for the member list. They are asked only until the
-    /// cluster has recorded this member's incarnation (the random ID of its data directory).
+    /// The `host:port` addresses of the peers that this member asks for the member list. It stops
+    /// asking once the cluster has recorded the random ID of its data directory (its incarnation).
     pub ask_peers: Vec<String>,
     pub limits: RequestLimits,
     /// Number of applied entries that triggers a checkpoint (etcd's `--snapshot-count`).
@@ -43,8 +43,8 @@ pub fn open(
     boot_config: BootConfig,
     config: StartConfig,
 ) -> BoxFutureRef<'_, Result<Running, OpenError>> {
-    // Boxed so that the tasks are compiled in this crate, not in the caller's, which may be
-    // unoptimized.
+    // Box the future, so that its code is compiled in this crate. Otherwise it would be compiled in
+    // the caller's crate, which may be built without optimization.
     Box::pin(opening(io, boot_config, config))
 }
 
@@ -111,7 +111,8 @@ impl Running {
         self.tasks.ended().await
     }
 
-    /// Takes the reason why the member is stopping.
+    /// Returns the reason why the member is stopping, and clears it. A second call returns
+    /// `ExitReason::Asked`.
     pub fn why(&self) -> ExitReason {
         self.tasks.why()
     }

@@ -35,7 +35,8 @@ pub struct WatchRegistry {
     hub: Hub,
     wakers: BTreeMap<StreamId, StreamWaker>,
     catch_up_records: usize,
-    /// The streams that are exempt from the keyspace's watcher limit. Each has a single watcher.
+    /// Administrative streams, which do not count towards the keyspace's watcher limit. Each has a
+    /// single watcher.
     exempt: BTreeSet<StreamId>,
 }
 
@@ -146,9 +147,9 @@ impl WatchRegistry {
         }
     }
 
-    /// Returns the wake-ups for streams that have received messages since the last call. If there
-    /// are many, deliver them after unlocking this registry, because each woken stream locks it
-    /// next.
+    /// Returns a batch of wake-ups for the streams that have received messages since the last call.
+    /// Deliver a large batch only after unlocking this registry, because every woken stream
+    /// immediately tries to lock it.
     pub fn ready(&mut self) -> WakeBatch<Keyspace> {
         let mut woken = WakeBatch::default();
         let ready = self.hub.take_ready();
@@ -188,8 +189,8 @@ pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
         shared.clone().frontend.long_reads.add(
             slot.group,
             Box::new(move || {
-                // Clear `is_catching_up` before the pass, so that a watcher that falls behind from
-                // now on can queue a new catch-up job.
+                // Clear `is_catching_up` before this catch-up pass, not after it. A watcher that
+                // falls behind during the pass can then queue a new job.
                 slot.frontend.is_catching_up.store(false, Ordering::Release);
                 !(pass(&shared, &slot) && claim(&slot))
             }),
@@ -197,12 +198,14 @@ pub(super) fn catch_up(shared: &Arc<Shared>, slot: Arc<GroupSlot>) {
     }
 }
 
-/// Claims the group's catch-up job. Returns false if one is already queued.
+/// Sets the group's `is_catching_up` flag, so that only one catch-up job is queued at a time.
+/// Returns false if the flag was already set.
 fn claim(slot: &GroupSlot) -> bool {
     !slot.frontend.is_catching_up.swap(true, Ordering::AcqRel)
 }
 
-/// Runs one maintenance pass, and returns whether another is needed immediately.
+/// Sends due progress notifications and runs one catch-up pass for the group's lagging watchers.
+/// Returns whether another pass is needed immediately.
 fn pass(shared: &Arc<Shared>, slot: &GroupSlot) -> bool {
     let now_ms = shared.io.clock.now().0 / 1_000_000;
     let view = slot.view();
@@ -219,7 +222,8 @@ pub struct WatchStream {
     slot: Arc<GroupSlot>,
     id: StreamId,
     waker: Arc<Notify>,
-    /// The result of `WatchRegistry::is_full`, as of this stream's last access to the hub.
+    /// Whether this stream's send buffer was full when the stream last accessed the hub
+    /// (`WatchRegistry::is_full`).
     is_full: AtomicBool,
 }
 
@@ -287,8 +291,8 @@ impl WatchStream {
             if self.shared.is_stopping() || self.slot.is_closed() {
                 return None;
             }
-            // Waiting first is safe: the waker is notified whenever messages arrive, and again if
-            // some are still queued after `take_ready` has taken a batch.
+            // Waiting before checking the queue cannot miss a message. The waker is notified
+            // whenever messages arrive, and again if `take_ready` leaves some in the queue.
             self.waker.notified().await;
             let out = self.take_ready();
             if !out.is_empty() {

@@ -181,7 +181,7 @@ impl EventLogger {
                 "updated member"
             ),
             Event::MemberPublished(member) => self.published(member),
-            // `report_event` in the observer logs these.
+            // These events are logged elsewhere, by `observer::report_event`.
             Event::Raft(..)
             | Event::HashMismatch(..)
             | Event::SpaceRecovered(_)
@@ -200,7 +200,8 @@ impl EventLogger {
         *lock(&self.root) = root;
     }
 
-    /// Returns the value of the `keyspace` log field, which is omitted for the default keyspace.
+    /// Returns the keyspace's name for the `keyspace` log field. Returns `None` for the default
+    /// keyspace, whose messages omit that field.
     pub(crate) fn keyspace(&self, group: GroupId) -> Option<String> {
         let listed = lock(&self.root).catalogue.groups.get(&group).cloned();
         let name = || listed.map_or_else(|| unnamed(group).name, |it| it.keyspace.name.clone());

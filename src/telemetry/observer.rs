@@ -138,8 +138,8 @@ fn record_install_step(shared: &Shared, step: &InstallStep) {
     }
 }
 
-/// Records the end of a Raft snapshot transfer to `to`, if `message` ends one: it is the last
-/// chunk, or says that this member no longer has the snapshot.
+/// If `message` ends the transfer of a Raft snapshot to `to`, logs and counts that. The last chunk
+/// ends a transfer successfully, and `SnapshotGone` ends it with a failure.
 fn record_chunk_sent(shared: &Shared, to: NodeId, message: &NodeMessage) {
     let (group, is_ok) = match message {
         NodeMessage::SnapshotChunk(chunk) if chunk.last => (chunk.group, true),

@@ -120,8 +120,8 @@ impl AuthState {
     }
 
     /// Checks at apply time that `caller` may run `command`. Commands that a member proposes on its
-    /// own, such as a lease expiry, need no caller. A client cannot forge such a command: an
-    /// expiry, for example, carries the leader's term, and a client's revoke never does.
+    /// own, such as a lease expiry, are allowed without a caller. A client cannot forge them. For
+    /// example, an expiry carries the leader's term, and a client's revoke never does.
     pub fn check_command(
         &self,
         caller: Option<&Caller>,
@@ -145,7 +145,8 @@ impl AuthState {
             Command::Auth(_) | Command::Compact(_) => Ok(self.check_admin(caller)),
             // Any user may grant a lease. The proposing member has checked authentication.
             Command::LeaseGrant { .. } => Ok(Ok(())),
-            // A restore is authorized in the default keyspace, where it requires the root role.
+            // `Load` is one chunk of a restore. Its sender was already checked for the root role in
+            // the default keyspace.
             Command::Load(_) => Ok(Ok(())),
             Command::LeaseRevoke { leader: Some(_), .. }
             | Command::LeaseCheckpoint { .. }
@@ -157,7 +158,8 @@ impl AuthState {
         let range = KeyRange::single(put.key.clone());
         try_check!(self.check_range(caller, Need::Write, &range));
         if !put.lease.is_none() {
-            // Attaching a key to a lease needs the same permissions as revoking the lease.
+            // Attaching a key to a lease needs write access to all of the lease's keys, as revoking
+            // the lease does.
             try_check!(self.check_lease(caller, Need::Write, || keys(put.lease))?);
         }
         if put.prev_kv {

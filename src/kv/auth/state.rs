@@ -49,7 +49,8 @@ impl Default for AuthState {
 #[derive(Debug)]
 pub struct AuthDone {
     pub reply: Reply,
-    /// Rows to store, or to remove if the value is `None`.
+    /// Changes to the stored form of the auth state, as key-value pairs. A value of `None` removes
+    /// the key.
     pub rows: Vec<(Bytes, Option<Bytes>)>,
     pub tokens: Vec<TokenChange>,
 }
@@ -120,8 +121,8 @@ impl AuthState {
     }
 
     /// Issues a token to a user whose password the proposing member has verified. The reply carries
-    /// the current auth revision. If that differs from the revision at verification, the proposer
-    /// knows that the password may have changed in between.
+    /// the current auth revision, so that the proposing member can tell whether the password may
+    /// have changed since it was verified.
     fn authenticate(
         &self,
         user: &str,

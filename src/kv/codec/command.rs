@@ -43,8 +43,8 @@ const LOAD: u8 = 19;
 
 /// Tag of a lease command without a `LeaseLeader`.
 const NO_LEADER: u8 = 0;
-/// Tag of the older encoding of `LeaseLeader`, which has only a term. The missing `applied` index
-/// decodes as `ALL` (`u64::MAX`), as if the leader had applied every lease grant.
+/// Tag of the older encoding of `LeaseLeader`, which has a term but no applied index. Decoding sets
+/// the applied index to `u64::MAX`, as if the leader had applied every lease grant.
 const LEADER_LEGACY: u8 = 1;
 const LEADER: u8 = 2;
 const ALL: LogIndex = LogIndex(u64::MAX);
@@ -244,13 +244,14 @@ fn decode_lease(r: &mut Reader<'_>) -> Result<LeaseId, DecodeError> {
     Ok(LeaseId(r.u64_le("lease id")? as i64))
 }
 
-/// Appends a put including its tag, like the encoders of all other txn operations.
+/// Appends a put, starting with its tag.
 fn encode_put(put: &PutRequest, out: &mut BytesMut) {
     let PutRequest { key, value, lease, prev_kv, ignore_value, ignore_lease } = put;
     out.put_u8(PUT);
     put_bytes(out, key);
     put_bytes(out, value);
-    // Most puts have no lease, so a varint takes one byte instead of eight.
+    // The lease ID is a varint because it is usually 0 (no lease), which then takes one byte
+    // instead of eight.
     put_varint(out, lease.0 as u64);
     out.put_u8(flags(&[*prev_kv, *ignore_value, *ignore_lease]));
 }

@@ -34,7 +34,8 @@ impl Write<'_> {
         request: &AlarmRequest,
     ) -> Result<Vec<(NodeId, AlarmKind)>, StorageError> {
         let keyspace = &mut *self.keyspace;
-        // etcd's alarm type NONE names no alarm, and is meaningful only for Get.
+        // `request.kind` is `None` for etcd's alarm type NONE. With it, Get lists all alarms, and
+        // the other actions do nothing.
         let pair = request.kind.map(|kind| (request.member, kind));
         match (request.action, pair) {
             (AlarmAction::Get, _) => Ok(list(&keyspace.alarms, request.kind)),

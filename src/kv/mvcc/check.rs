@@ -28,8 +28,8 @@ pub fn check_delete(request: &DeleteRangeRequest) -> Result<(), ApiError> {
 }
 
 /// Validates the sizes and keys at every nesting level of a txn, then checks both branches for
-/// duplicate keys. `ops_max` limits the length of the longest list (compare, success or failure). A
-/// nested txn's limit is `ops_max` minus that length.
+/// duplicate keys. Each of the compare, success and failure lists may have at most `ops_max` items.
+/// For a nested txn, the limit is reduced by the length of its parent's longest list.
 pub fn check_txn(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
     check_txn_shape(txn, ops_max)?;
     written_by(&txn.success)?;
@@ -43,7 +43,8 @@ pub fn is_read_only(txn: &TxnRequest) -> bool {
 }
 
 /// Returns etcd's estimate of the bytes that a command adds to the store. A command that adds
-/// nothing costs 0 and always fits the quota. A NOSPACE alarm rejects all other commands.
+/// nothing costs 0 and always fits the quota. A NOSPACE alarm rejects every command that costs more
+/// than 0.
 pub fn quota_cost(command: &Command) -> u64 {
     match command {
         Command::Put(request) => put_cost(request),
@@ -103,9 +104,9 @@ fn check_txn_shape(txn: &TxnRequest, ops_max: usize) -> Result<(), ApiError> {
 struct Intervals(BTreeMap<Bytes, Bytes>);
 
 impl Intervals {
-    /// Adds a delete's range. etcd takes the range end literally in this check: `"\0"` does not
-    /// mean "to the last key", so such a delete covers nothing. Clients rely on being able to
-    /// combine it with puts.
+    /// Adds the range of a delete to the set. Like etcd's duplicate-key check, this takes the range
+    /// end `"\0"` literally instead of as "to the last key", so such a range is empty. Clients rely
+    /// on this to combine such a delete with puts in one txn.
     fn insert_range(&mut self, range: &KeyRange) {
         let end = if range.is_single() {
             let mut end = range.key.to_vec();
@@ -139,9 +140,11 @@ impl Intervals {
     }
 }
 
-/// Returns the keys that `ops` may put and the ranges that they may delete, or `DuplicateKey` if a
-/// key could be written twice in a way that etcd rejects. The order of the three passes matters: a
-/// nested put is accepted even if a *later* sibling's nested delete covers it.
+/// Returns the keys that `ops` may put and the ranges that they may delete. Fails with
+/// `DuplicateKey` if a key could be written twice in a way that etcd rejects.
+///
+/// Deletes are processed first, then nested txns, then puts. This order matters: a put in one
+/// nested txn is accepted even if a delete in a *later* nested txn covers its key.
 fn written_by(ops: &[RequestOp]) -> Result<(BTreeSet<Bytes>, Intervals), ApiError> {
     let mut deletes = Intervals::default();
     let mut puts = BTreeSet::new();
@@ -246,7 +249,8 @@ mod tests {
         let many = |n: usize| (0..n).map(|_| delete("x", "")).collect::<Vec<_>>();
         assert_eq!(check(many(128)), Ok(()));
         assert_eq!(check(many(129)), Err(ApiError::TooManyOps));
-        // A nested txn's limit is reduced by the length of the outer txn's longest list.
+        // The outer txn's longest list has one operation, which lowers the nested txn's limit from
+        // 128 to 127.
         assert_eq!(check(vec![nested(many(127), vec![])]), Ok(()));
         assert_eq!(check(vec![nested(many(128), vec![])]), Err(ApiError::TooManyOps));
         let compare = Compare {

@@ -2,11 +2,13 @@
 //!
 //! Applying a compaction only advances the compact revision, after which older reads are rejected.
 //! Physical removal then scans the by-revision tree, but only over the revisions since the previous
-//! compaction. Each record in that window names the version that it replaced, which is removed. A
-//! tombstone below the compact revision is removed too, along with its key's index entry. A version
-//! that survived the previous compaction was its key's latest at that time, so it is obsolete
-//! exactly if a record in the window replaced it. The work is therefore proportional to the data
-//! written, not to the data stored.
+//! compaction. Each scanned record points to the version that it replaced, and that older version
+//! is removed. A tombstone below the compact revision is removed too, along with its key's index
+//! entry.
+//!
+//! Older revisions need no scan. A version that survived the previous compaction was its key's
+//! latest at that time, so it is obsolete only if a scanned record replaced it. The work is
+//! therefore proportional to the data written, not to the data stored.
 //!
 //! ```text
 //!   2 a=1   3 b=1   4 a=2 ←2   5 b✝ ←3   6 c=1   7 a=3 ←4        compact at 6:
@@ -20,7 +22,7 @@
 //! A tombstone exactly at the compact revision stays until the next compaction, so that a watch
 //! starting there sees the delete. The scan position is checkpointed in the META tree together with
 //! the data, and the scan resumes from it after a restart. An incomplete round starts over. That
-//! misses nothing, because a version is always removed before the record that names it.
+//! misses nothing, because a version is always removed before the record that points to it.
 
 use super::Keyspace;
 use super::error::ReadError;
@@ -28,10 +30,12 @@ use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{ApiError, Revision, StorageError};
 
-/// Maximum number of versions that one round removes. Each takes 16 bytes of memory.
+/// Maximum number of obsolete versions that physical compaction collects before it removes them.
+/// Each collected version takes 16 bytes of memory.
 const ROUND_VERSIONS: usize = 1 << 20;
 
-/// One round of physical compaction: a part of the scan, and the obsolete versions found in it.
+/// One round of physical compaction, which scans part of the history for obsolete versions and then
+/// removes them.
 #[derive(Debug)]
 pub(super) struct CompactionRound {
     /// True while obsolete versions are being collected, and false while they are being removed.
@@ -62,7 +66,8 @@ impl Keyspace {
         if revision > state.revision {
             return Err(ApiError::FutureRevision.into());
         }
-        // The previous compaction kept tombstones at exactly its revision, so scan them again.
+        // The previous compaction kept the tombstones at exactly its compact revision. Move the
+        // scan back to that revision, so that this compaction removes them.
         if state.compact_revision >= 0 {
             let older = Revision::new(state.compact_revision, 0);
             state.compact_scan = state.compact_scan.min(older);

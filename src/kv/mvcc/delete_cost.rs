@@ -1,8 +1,8 @@
-//! Estimates the disk space that deleting keys needs.
+//! Estimates the disk space needed to delete keys.
 //!
-//! A deletion frees nothing until it is compacted. It adds a tombstone for each key, and the next checkpoint writes
-//! a copy of each leaf that it changes. The estimates are meant to be too high rather than too low. They decide only
-//! whether a command is proposed, never what it does.
+//! A deletion frees nothing until it is compacted. It adds a tombstone for each key, and the next
+//! checkpoint writes a copy of each B+tree leaf that the deletion changed. The estimates err on the
+//! high side. They decide only whether a command is proposed, never what it does.
 
 use super::Keyspace;
 use super::key::lease_key;
@@ -14,7 +14,8 @@ const LEAF_BYTES: u64 = 8 << 10;
 /// ancestor nodes.
 const RANGE_BYTES: u64 = 3 * LEAF_BYTES;
 
-/// Cost of one key: a tombstone and an index entry, each in a leaf that may be half full.
+/// Returns the disk space in bytes for deleting one key. The deletion writes a tombstone and an
+/// index entry (×2), each into a leaf that may be only half full (×2).
 fn key_bytes(key: &[u8]) -> u64 {
     4 * (key.len() as u64 + 64)
 }
@@ -30,11 +31,12 @@ pub struct Deletion {
 /// `Keyspace::delete_cost`, so the numbers may cover only part of the deletion.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DeleteCost {
-    /// Estimated bytes. Counting stops once this exceeds the caller's byte limit, but not before
-    /// the second key.
+    /// The estimated disk space in bytes. Counting stops once this exceeds the caller's byte limit
+    /// and at least two keys have been counted.
     pub bytes: u64,
     pub keys: u64,
-    /// How many of the deletion's first keys could be deleted with half of the caller's byte limit.
+    /// Number of keys, counted from the start of the deletion, whose total cost is at most half of
+    /// the caller's byte limit.
     pub keys_in_half: u64,
 }
 
@@ -68,7 +70,8 @@ impl Deletion {
         is_single.then(|| self.ranges.iter().map(|it| RANGE_BYTES + key_bytes(&it.key)).sum())
     }
 
-    /// Returns an upper bound on the cost of any deletion in a keyspace of `held_bytes` bytes.
+    /// Returns an upper bound on the disk space, in bytes, that any deletion needs if the keyspace
+    /// holds `held_bytes` of data.
     pub fn cost_at_most(held_bytes: u64) -> u64 {
         held_bytes.saturating_mul(8).saturating_add(RANGE_BYTES)
     }
@@ -77,9 +80,9 @@ impl Deletion {
 struct Counter {
     cost: DeleteCost,
     limit: u64,
-    /// Bytes that can still be charged for random writes to a second tree (`LEASE_KEYS` for a
-    /// range, `BY_KEY` for a lease). Each deleted key is charged one leaf of that tree, until the
-    /// whole tree has been charged.
+    /// Bytes of a second tree that have not been charged to the deletion yet. That tree is
+    /// `LEASE_KEYS` when a range is deleted, and `BY_KEY` when a lease is revoked. Each deleted key
+    /// may change a different leaf there, so each is charged one leaf until this reaches 0.
     scattered_left: u64,
 }
 
@@ -100,8 +103,9 @@ impl Counter {
 impl Keyspace {
     /// Estimates the disk space that `deletion` needs, and stops counting at about `limit` bytes.
     pub fn delete_cost(&self, deletion: &Deletion, limit: u64) -> Result<DeleteCost, StorageError> {
-        // Deleting a range also changes scattered leaves of the lease-keys tree. Revoking a lease
-        // changes scattered leaves of the by-key tree.
+        // Keys that are adjacent in one tree are scattered in the other. So deleting a range
+        // changes random leaves of the lease-keys tree, and revoking a lease changes random leaves
+        // of the by-key tree.
         let by_key = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         let scattered_left =
             if deletion.leases.is_empty() { self.lease_keys.bytes() } else { by_key };
@@ -113,8 +117,9 @@ impl Keyspace {
                 true => key == range.key,
                 false => range.is_from_key() || key < &range.end[..],
             };
-            // Existing tombstones between the live keys add to the cost, because the leaves that
-            // hold them are rewritten too.
+            // `passed` is the cost of reaching the next live key. Existing tombstones on the way
+            // add to it, because they spread the live keys over more leaves, which must be
+            // rewritten.
             let mut passed = RANGE_BYTES;
             while !counter.exceeds_limit()
                 && let Some((key, _, live)) = index_cursor.next()?
@@ -141,15 +146,16 @@ impl Keyspace {
         Ok(counter.cost)
     }
 
-    /// Estimates the bytes needed if all leases expired. An expiry cannot be rejected.
+    /// Estimates the disk space in bytes that the expiry of all leases would need. This space must
+    /// be reserved, because an expiry cannot be refused.
     pub fn expiry_cost(&self) -> u64 {
         let keys = self.lease_keys.len();
         let by_key: u64 = self.by_key.parts().map(|tree| tree.bytes()).iter().sum();
         2 * self.lease_keys.bytes() + 64 * keys + by_key.min(keys * LEAF_BYTES)
     }
 
-    /// Releases the key index snapshots that are pinned to speed up paginated lists. They are only
-    /// an optimization, and they keep pages from being reused.
+    /// Releases all old versions of the by-key tree that are kept to speed up paginated lists
+    /// (`Pins`), so that their pages can be reused. The lists still work, only more slowly.
     pub fn release_pins(&self) {
         self.pins.expire(u64::MAX);
     }

@@ -92,8 +92,9 @@ pub(super) fn event_bytes(event: &Event) -> usize {
 }
 
 impl TreeReader {
-    /// Whether a record appears in the feed. At the compact revision, only the records that the
-    /// compaction keeps appear, regardless of how far physical removal has progressed.
+    /// Whether a record is reported to watchers as an event. A record at the compact revision is
+    /// reported only if the compaction keeps it, so that the result does not depend on the progress
+    /// of physical removal.
     fn in_feed(&self, record: &Record) -> Result<bool, StorageError> {
         if record.revision.main > self.compact_revision {
             return Ok(true);

@@ -41,8 +41,9 @@ pub struct HashRead {
     view: KeyspaceView,
     at: i64,
     cursor: Option<Cursor>,
-    /// A version at or below the compact revision is hashed only if it was its key's latest at this
-    /// revision (`TreeReader::keep_revision`). Computed on first use.
+    /// The revision that decides which old versions are hashed. A version at or below the compact
+    /// revision is hashed only if it was its key's latest at `keep_at`. Computed on first use
+    /// (`TreeReader::keep_revision`).
     keep_at: Option<i64>,
     crc: u32,
 }
@@ -89,9 +90,10 @@ impl HashRead {
 }
 
 impl TreeReader {
-    /// HashKV includes a version at or below the compact revision only if it was its key's latest
-    /// at the revision that this function returns. As in etcd, that is the requested revision `at`,
-    /// or the compact revision if no key is live at `at`.
+    /// Returns the revision that decides which old versions HashKV includes. A version at or below
+    /// the compact revision is included only if it was its key's latest at the returned revision.
+    /// As in etcd, the result is the requested revision `at`, or the compact revision if no key is
+    /// live at `at`.
     fn keep_revision(&self, at: i64) -> Result<i64, StorageError> {
         let any_live =
             if at == self.revision { self.by_key.live() > 0 } else { self.any_live_at(at)? };

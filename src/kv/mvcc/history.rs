@@ -89,8 +89,9 @@ impl KeyspaceView {
     }
 }
 
-/// The value of one row of etcd's history format, not yet encoded. Holds `None` for the row that
-/// `HistoryRead::next` generates to mark revisions skipped by a restore (`--bump-revision`).
+/// The value of one row in etcd's storage format, not yet encoded. It holds `None` if the row is
+/// not a stored record, but a generated marker for revisions that a restore skipped (see
+/// `HistoryRead::next`).
 #[derive(Debug)]
 pub struct HistoryValue(Option<Record>);
 
@@ -117,11 +118,12 @@ impl HistoryValue {
 }
 
 impl HistoryRead {
-    /// Overwrites `key` with the next row's key and returns its value, or `None` at the end.
+    /// Reads the next row: writes its key into `key` and returns its value. Returns `None` at the
+    /// end.
     ///
-    /// A restore with `--bump-revision` marks the last skipped revision with a version of the empty
-    /// key. A store written by an older release may lack that version, in which case it is
-    /// generated as the final row.
+    /// A restore with `--bump-revision` stores a marker at the last skipped revision: a record
+    /// whose user key is empty. A store written by an older release may lack the marker. In that
+    /// case, this method generates it as the final row.
     pub fn next(&mut self, key: &mut Vec<u8>) -> Result<Option<HistoryValue>, StorageError> {
         key.clear();
         let Some((_, stored, _)) = self.cursor.next()? else {

@@ -1,13 +1,14 @@
 //! Builds a keyspace from the history in a backup.
 //!
 //! Versions arrive in revision order and go straight into the by-revision tree. The by-key tree
-//! needs the latest version of each key in key order, so its entries go through an external sort:
-//! they are collected in memory, spilled as a sorted run when they grow too large, and merged at
-//! the end. Memory use is thus bounded and pages are written sequentially, whatever the size.
+//! needs the latest version of each key in key order, so its entries go through an external sort.
+//! They are collected in memory, written out as a sorted run whenever the buffer is full, and
+//! merged at the end. So memory use is bounded and pages are written sequentially, however large
+//! the backup is.
 //!
-//! Each record points to its key's previous version (see `record`). Finding that version can mean
-//! searching the runs. The search is skipped for version 1 of a key that was never deleted, because
-//! no previous version exists.
+//! Each record points to its key's previous version (see `record`). Finding that version may
+//! require searching the sorted runs. The search is skipped when a key is created for the first
+//! time, that is, for version 1 of a key that was never deleted.
 
 use super::Keyspace;
 use super::auth::auth_row_key;
@@ -27,8 +28,8 @@ use std::collections::BTreeSet;
 /// Bytes of by-key entries that are collected in memory before they are written out as one sorted
 /// run of the external sort. Enough for a few million small keys.
 const RUN_BYTES: usize = 512 << 20;
-/// Maximum number of deleted keys that an import remembers. Remembering them saves the search for
-/// an earlier version when a key is created for the first time.
+/// Maximum number of deleted keys that an import remembers. If a newly created key is known never
+/// to have been deleted, it has no earlier version, and the import need not search for one.
 const DELETED_MAX: usize = 200_000;
 
 /// The parts of an imported keyspace other than its history.
@@ -39,8 +40,8 @@ pub struct ImportedState {
     /// Whether the history still contains versions that the last compaction should remove.
     pub compaction_pending: bool,
     pub leases: Vec<LeaseInfo>,
-    /// The leases in `leases` that the backup shows as ended. Such a lease is imported only if keys
-    /// are still attached to it.
+    /// IDs of the leases that the backup shows as revoked or expired. Such a lease is imported from
+    /// `leases` only if keys are still attached to it.
     pub ended_leases: BTreeSet<LeaseId>,
     pub alarms: Vec<(NodeId, AlarmKind)>,
     pub auth: AuthState,
@@ -68,8 +69,8 @@ impl Import {
     /// Starts an import into the trees of `group`, which must be empty. A `compact_revision` of −1
     /// means that the history was never compacted.
     pub fn new(store: &Store, group: GroupId, compact_revision: i64) -> Import {
-        // Seed the hash table with the data directory's random ID (its incarnation). Clients cannot
-        // know it, so they cannot choose keys that collide.
+        // Seed the hash table of keys with the data directory's random ID. Clients cannot know that
+        // ID, so they cannot choose keys whose hashes collide.
         let secret = store.identity().incarnation.0;
         Import {
             store: store.clone(),
@@ -196,7 +197,8 @@ impl Import {
     }
 }
 
-/// Returns the latest version of `key` in the sorted runs of the external sort.
+/// Searches the sorted runs of the external sort for `key`, newest run first, and returns the key's
+/// latest version.
 fn newest(runs: &[Tree], key: &Bytes) -> Result<Option<Record>, StorageError> {
     for run in runs.iter().rev() {
         if let Some(item) = run.get(key)? {

@@ -3,21 +3,22 @@
 //!
 //! There can be millions of entries, most of a few dozen bytes, so keys and entries are packed into
 //! large blocks and located through a hash table. A replaced entry's bytes are not reclaimed.
-//! To visit all keys, the code iterates the list of their locations (`places`), because that list
-//! is nearly in memory order and the hash table is not.
+//!
+//! A separate list, `places`, holds each key's location in the blocks. Iteration uses this list
+//! instead of the hash table, because the list visits memory almost sequentially.
 
 use quorate_storage::types::map::{HashTable, SecretState};
 use std::hash::BuildHasher;
 
 const BLOCK_BYTES: usize = 1 << 20;
-/// Memory overhead per key in bytes, for the hash table and for sorting.
+/// Estimated bytes of memory that each key needs outside the blocks, for the hash table and for
+/// sorting.
 const PLACE_COST: usize = 60;
 
 #[derive(Debug)]
 pub(super) struct IndexEntries {
     secret: SecretState,
-    /// One entry per key: the key's hash, and the position in `places` that says where the key is
-    /// stored.
+    /// The hash table. For each key, it holds the key's hash and the key's index in `places`.
     table: HashTable<(u64, u32)>,
     places: Vec<Place>,
     blocks: Vec<Vec<u8>>,
@@ -68,7 +69,8 @@ impl IndexEntries {
         &self.blocks[place.block as usize][at..][..place.entry_bytes as usize]
     }
 
-    /// Looks up `key`. Returns the argument for `set`, and the key's index entry if it has one.
+    /// Looks up `key`. Returns a `Lookup`, which lets `set` skip a second search, and the key's
+    /// index entry if it has one.
     pub fn find(&self, key: &[u8]) -> (Lookup, Option<&[u8]>) {
         let hash = self.secret.hash_one(key);
         let is_same = |&(_, nth): &(u64, u32)| self.key(self.places[nth as usize]) == key;
@@ -76,8 +78,8 @@ impl IndexEntries {
         (Lookup { hash, nth }, nth.map(|nth| self.index_entry(self.places[nth as usize])))
     }
 
-    /// Sets the index entry of `key`. `found` must come from `find(key)`, with no change since
-    /// then.
+    /// Sets the index entry of `key`. `found` must be the result of `find(key)`, and the map must
+    /// not have changed since that call.
     pub fn set(&mut self, found: Lookup, key: &[u8], index_entry: &[u8]) {
         let all = key.len() + index_entry.len();
         if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < all) {
@@ -117,8 +119,8 @@ impl IndexEntries {
             common = Some(&before[..same]);
         }
         let skipped = common.map_or(0, <[u8]>::len);
-        // Sort by the eight bytes after the common prefix first. They decide most comparisons
-        // without reading the keys.
+        // Skip the prefix that all keys share, and sort primarily by the next eight bytes, packed
+        // into a `u64`. Most comparisons then need not read the keys.
         let first = |key: &[u8]| {
             let mut first = [0; 8];
             let rest = &key[skipped..];

@@ -22,8 +22,9 @@ pub const META: TreeKind = TreeKind(3);
 pub const LEASES: TreeKind = TreeKind(4);
 /// The keys attached to each lease: (lease ID, key) → empty value.
 pub const LEASE_KEYS: TreeKind = TreeKind(5);
-/// The overwrite buffer (`btree::Buffered`): user key → a later version than the one in `BY_KEY`.
-/// It is local to a member and is never sent in a Raft snapshot.
+/// A small tree that buffers recent overwrites before they are merged into `BY_KEY`
+/// (`btree::Buffered`): user key → latest version. The tree is local to a member. A Raft snapshot
+/// carries its contents as part of `BY_KEY`.
 pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
 /// All trees of a keyspace, in the order in which `Keyspace::trees` returns them.
 pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
@@ -34,8 +35,9 @@ const STATE_FORMAT: u64 = 1;
 /// enough for about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
 
-/// The keyspace's counters: all replicated state that has no tree entry of its own, plus the
-/// progress of physical compaction, which is local and never affects a result.
+/// The keyspace's counters, such as its revision and applied index. All of them are replicated,
+/// except for the progress of physical compaction, which is local to a member and never affects a
+/// result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct State {
     /// The latest revision. As in etcd, a new store is at 1 and the first write creates 2.
@@ -237,9 +239,9 @@ impl Keyspace {
     pub fn buffered_keys(&self) -> u64 {
         self.by_key.parts()[1].len()
     }
-    /// Sets the maximum size of the overwrite buffer (`BY_KEY_BUFFER`), which never affects
-    /// replies. The buffer is used only once `BY_KEY` exceeds half of `bytes`, so the default of
-    /// `u64::MAX` disables it.
+    /// Sets the maximum size of `BY_KEY_BUFFER`, the tree that buffers recent overwrites of keys.
+    /// The buffer is used only once `BY_KEY` is larger than `bytes / 2`, so the default of
+    /// `u64::MAX` disables it. The setting never affects replies.
     pub fn set_buffer_bytes(&mut self, bytes: u64) {
         self.by_key.buffer_bytes = bytes;
     }
@@ -260,11 +262,12 @@ impl Keyspace {
     pub fn state_hash_at(&self, index: LogIndex) -> Option<u64> {
         self.state.hashes.at(index)
     }
-    /// Returns all kept (index, state hash) pairs in ascending order, for use in heartbeats.
+    /// Returns every (log index, state hash) pair that the keyspace still keeps, in index order.
     pub fn state_hashes(&self) -> Vec<(LogIndex, u64)> {
         self.state.hashes.pairs()
     }
-    /// Returns the sampled (index, state hash) pairs after `index`, in ascending order.
+    /// Returns the state hashes that were sampled for comparing replicas, as (log index, hash)
+    /// pairs in index order. Only samples after `index` are returned.
     pub fn sampled_hashes(&self, index: LogIndex) -> Vec<(LogIndex, u64)> {
         self.state.hashes.sampled_after(index)
     }
@@ -343,14 +346,15 @@ impl Keyspace {
         self.stored_progress == Some(self.progress())
     }
 
-    /// Called after each checkpoint. Releases the old tree roots that have been kept for paginated
-    /// lists (`Pins`) for too many checkpoints, because they keep freed pages from being reused.
+    /// Called after each checkpoint, to age the old tree roots that are kept for paginated lists
+    /// (`Pins`). A root is released after a few checkpoints, because it keeps freed pages from
+    /// being reused.
     pub(crate) fn age_pins(&mut self) {
         self.pins.age();
     }
 
-    /// Returns the tree views to send as a Raft snapshot. The recent overwrites in `BY_KEY_BUFFER`
-    /// are sent as part of `BY_KEY`.
+    /// Returns immutable views of the trees, to send as a Raft snapshot. `BY_KEY_BUFFER` is not
+    /// sent separately: the view of `BY_KEY` includes its contents.
     pub fn trees_to_send(&mut self) -> Result<Vec<(TreeKind, View)>, StorageError> {
         let trees = self.trees()?.into_iter().filter(|(kind, _)| *kind != BY_KEY_BUFFER);
         let whole = |(kind, view)| (kind, if kind == BY_KEY { self.by_key.view() } else { view });
@@ -364,7 +368,8 @@ impl Keyspace {
         [by_rev, by_key, meta, leases, lease_keys, buffer]
     }
 
-    /// Whether `open` would be fast. Its cost is dominated by computing every user's permissions.
+    /// Whether reopening this keyspace with `open` would be fast. Most of that time goes into
+    /// computing every user's permissions, so the size of the META tree decides.
     pub fn opens_quickly(&self) -> bool {
         self.meta.bytes() <= QUICK_META_BYTES
     }

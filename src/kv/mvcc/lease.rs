@@ -30,8 +30,9 @@ pub struct LeaseInfo {
 }
 
 impl LeaseInfo {
-    /// Whether `leader` had applied this lease's grant when it proposed the command. If not, the
-    /// command refers to an earlier lease with the same ID. Always true for a client's request.
+    /// Whether the leader that proposed an expiry or a TTL checkpoint had applied this lease's
+    /// grant by then. If not, its command refers to an earlier lease with the same ID. Always true
+    /// for a client's request (`leader` is `None`).
     fn is_known_to(&self, leader: Option<LeaseLeader>) -> bool {
         leader.is_none_or(|leader| self.granted <= leader.applied)
     }

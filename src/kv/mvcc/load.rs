@@ -19,10 +19,10 @@ use crate::kv::types::{ApiError, LeaseId, Revision, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Limit on revisions and versions in a backup. No real keyspace reaches it, and a counter that
-/// starts just below it cannot overflow.
+/// Upper limit on the revisions and key versions that a backup may contain. No real keyspace
+/// reaches it. It is far below `i64::MAX`, so later writes cannot overflow a restored counter.
 const NUMBER_MAX: i64 = 1 << 61;
-/// Stored as the next chunk number once the last chunk has been applied.
+/// The value of `Keyspace::next_chunk` once the last chunk of a backup has been applied.
 const ALL_LOADED: u64 = u64::MAX;
 
 impl<'a> From<&'a Version> for NewRecord<'a> {
@@ -35,9 +35,9 @@ impl<'a> From<&'a Version> for NewRecord<'a> {
 impl Write<'_> {
     pub(super) fn load(&mut self, chunk: &LoadChunk, at: &ApplyContext) -> Result<(), ReadError> {
         let next = self.keyspace.next_chunk;
-        // Acknowledge a repeated chunk without applying it. But while the restore is incomplete,
-        // refuse a chunk that has an old number and claims to be the last: acknowledging it would
-        // open the keyspace to clients too early.
+        // A duplicate chunk is acknowledged but not applied again. The exception is a chunk with an
+        // old number that claims to be the last of an unfinished restore. It is refused below,
+        // because acknowledging it would open the keyspace to clients too early.
         if next == ALL_LOADED || chunk.number < next && chunk.end.is_none() {
             return Ok(());
         }
@@ -99,13 +99,15 @@ impl Keyspace {
         })
     }
 
-    /// Whether the chunk continues the stored history and all its numbers are in range.
+    /// Whether a backup chunk is valid here: its revisions ascend from the last stored one, and its
+    /// values, such as versions and TTLs, are within their limits.
     fn accepts_chunk(&self, chunk: &LoadChunk) -> Result<bool, StorageError> {
         let mut cursor = self.by_rev.view().cursor();
         cursor.seek_last()?;
         let last = cursor.prev()?.map(|(_, value, _)| Record::decode(value)).transpose()?;
         let is_unused = self.state.compact_revision < 0 && (chunk.number > 0 || last.is_none());
-        // The first write creates revision 2.
+        // With no stored history, the chunk must start after revision 1, because a keyspace's first
+        // write creates revision 2.
         let mut newest = last.map_or(Revision::new(1, i64::MAX), |last| last.revision);
         let mut follows = |it: &Version| std::mem::replace(&mut newest, it.revision) < it.revision;
         let is_lease = |(id, ttl): &(LeaseId, i64)| !id.is_none() && *ttl <= LEASE_TTL_SECONDS_MAX;

@@ -146,7 +146,7 @@ pub struct Keyspace {
     /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
     /// to decide when to release an old tree root that it keeps for a paginated list.
     changes: u64,
-    /// The applied index and compaction progress when `state` was last written to the META tree.
-    /// Used to detect that it needs writing again.
+    /// The applied index and the compaction progress as last written to the META tree. If the
+    /// current values differ, `state` must be written again.
     stored_progress: Option<(LogIndex, i64, Revision)>,
 }

@@ -67,8 +67,9 @@ impl Write<'_> {
 
     pub(super) fn detach(&mut self, lease: LeaseId, key: &[u8]) -> Result<(), StorageError> {
         if !lease.is_none() {
-            // The key and its lease attachment may have come from a peer's Raft snapshot, so a
-            // missing attachment is reported as corruption instead of being asserted.
+            // A key with a lease must have an entry in `lease_keys`. A missing entry is reported as
+            // corruption instead of causing a panic, because the data may have come from a peer's
+            // Raft snapshot.
             if self.keyspace.lease_keys.remove(&attachment_key(lease, key))?.is_none() {
                 let expected = format!("an entry for the key in lease {lease}");
                 return Err(StorageError::corrupt("keyspace", 0, expected, "none"));

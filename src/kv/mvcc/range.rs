@@ -12,17 +12,18 @@ use quorate_storage::btree::{Cursor, View};
 pub(super) trait Versions {
     fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError>;
 
-    /// Returns a key's version at the end of revision `main`, searching back from `record`. The
-    /// result is a tombstone if the key was deleted and the deletion is not compacted. `main` must
-    /// not be below the compact revision.
+    /// Returns the version that a key had at the end of revision `main`, by following the pointers
+    /// from `record` to the key's older versions. If the key was deleted by then, the result is its
+    /// tombstone, or `None` once that is compacted. `main` must not be below the compact revision.
     fn find_at(&self, mut record: Record, main: i64) -> Result<Option<Record>, StorageError> {
         while record.revision.main > main {
             let too_new = record.ancestors().take_while(|a| a.main > main).last();
             let Some(next) = too_new.or_else(|| record.parent()) else { return Ok(None) };
             match self.version(next)? {
                 Some(found) => record = found,
-                // Compaction has removed the version that was current at `main`. It does that only
-                // to a tombstone, so the key did not exist then.
+                // Compaction has removed the version that was current at `main`. Since `main` is
+                // not below the compact revision, that version can only have been a tombstone, so
+                // the key did not exist then.
                 None if next.main <= main => return Ok(None),
                 None => return Err(missing(next)),
             }
@@ -39,7 +40,8 @@ pub(super) trait Versions {
         whole.ok_or_else(|| missing(record.revision))
     }
 
-    /// Returns the length of a record's value. Reads the value only if the record lacks the length.
+    /// Returns the length of a record's value in bytes. The value itself is read only if the record
+    /// does not store its length.
     fn value_len(&self, record: &Record) -> Result<usize, StorageError> {
         match record.value_len() {
             Some(len) => Ok(len),

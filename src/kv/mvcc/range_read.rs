@@ -23,14 +23,15 @@ use crate::kv::types::{ApiError, Revision, StorageError};
 use bytes::Bytes;
 use quorate_storage::btree::Finder;
 
-/// Cost in steps (units of work of about 0.5 µs) of reading one key at a past revision, which needs
-/// lookups in the by-revision tree.
+/// Cost of reading one key at a past revision, in steps (units of work of about 0.5 µs). Such a
+/// read needs lookups in the by-revision tree.
 const PAST_STEPS: usize = 4;
 /// Cost in steps (units of work of about 0.5 µs) of an extra lookup in the by-revision tree.
 const LOOKUP_STEPS: usize = 4;
 /// Number of copied bytes that count as one step (about 0.5 µs of work).
 const STEP_BYTES: usize = 128;
-/// Extra entries that a sort collects, beyond twice the limit, before it discards the excess.
+/// A sorted read discards the entries beyond its limit whenever it has collected `2 * limit +
+/// SORT_SLACK` of them.
 const SORT_SLACK: usize = 64;
 
 /// The summary of a completed range read.
@@ -74,8 +75,8 @@ impl RangeEntry<'_> {
     }
 }
 
-/// A callback that consumes one entry of a range, and returns the work that this took in steps of
-/// about 0.5 µs. Returning `usize::MAX` ends the current time slice.
+/// A callback that consumes one entry of a range. It returns the cost of its work in steps (about
+/// 0.5 µs each), or `usize::MAX` to end the current time slice.
 pub type EntryCallback<'a> = &'a mut dyn FnMut(&mut RangeEntry<'_>) -> Result<usize, StorageError>;
 
 /// The state that a range is read from.
@@ -102,8 +103,8 @@ impl Source {
 #[derive(Debug)]
 pub struct RangeRead {
     source: Source,
-    /// Looks up the values that are stored only in the by-revision tree. Keys that were written
-    /// together have their values in the same leaf.
+    /// Looks up large values, which are stored only in the by-revision tree. Successive lookups
+    /// often hit the same leaf, because keys that were written together have adjacent values.
     values: Finder,
     request: RangeRequest,
     walk: Walk,
@@ -112,8 +113,8 @@ pub struct RangeRead {
     is_past: bool,
     /// Maximum number of entries to return; `usize::MAX` if the request has no limit.
     limit: usize,
-    /// Number of keys that passed the filters. Counting stops at `passed_max`, which is usually `limit
-    /// + 1` to detect that there are more.
+    /// Number of keys that passed the filters. Counting stops at `passed_max`, which is usually one
+    /// more than the limit, to detect whether the result is truncated.
     passed: usize,
     passed_max: usize,
     live: i64,
@@ -126,8 +127,8 @@ pub struct RangeRead {
     stage: Stage,
 }
 
-/// A paused range read that keeps no store pages from being reused. It resumes at the same revision
-/// in a later `KeyspaceView`.
+/// A paused range read. It holds no view of the store, so it does not keep pages from being reused.
+/// It can resume in a newer `KeyspaceView`, where it still reads its original revision.
 #[derive(Debug)]
 pub struct SuspendedRead {
     /// The request, narrowed to the remaining keys and fixed at the revision being read.
@@ -138,8 +139,8 @@ pub struct SuspendedRead {
 }
 
 impl SuspendedRead {
-    /// Resumes the read in `view`. Fails if the revision has been compacted in the meantime. A
-    /// resumed read cannot be rewound.
+    /// Resumes the read in `view`. Fails if the revision being read has been compacted since the
+    /// read was suspended. `RangeRead::rewind` must not be called on the result.
     pub fn resume(self, view: KeyspaceView) -> Result<RangeRead, ApiError> {
         let mut read = view.read(self.request)?;
         (read.passed, read.live, read.live_before) = (self.passed, self.live, self.live);
@@ -166,8 +167,8 @@ impl RangeRead {
             ..=0 => usize::MAX,
             limit => usize::try_from(limit).unwrap_or(usize::MAX),
         };
-        // With a sort target other than the key but no sort order, etcd applies the limit first,
-        // and so sorts only the first `limit + 1` keys.
+        // If a request has a sort target but no sort order and no filters, etcd applies the limit
+        // before it sorts. So only the first `limit + 1` keys, in key order, are sorted.
         let cuts_first = request.sort_order == SortOrder::None && !has_filters(&request);
         let passed_max = if by_key || cuts_first { limit.saturating_add(1) } else { usize::MAX };
         let sorter = (!by_key && !request.count_only).then(|| Sorter::new(&request, limit));
@@ -199,8 +200,8 @@ impl RangeRead {
         self.sorter.as_ref().map_or(0, |sorter| sorter.bytes)
     }
 
-    /// Runs for about `left` steps, subtracts them from `left`, and passes each entry to the
-    /// callback. Returns the totals once the read is complete.
+    /// Continues the read for up to about `*left` steps of work, and subtracts the steps used from
+    /// `*left`. Passes each entry to `emit`. Returns the totals once the read is complete.
     pub fn advance(
         &mut self,
         left: &mut usize,
@@ -233,8 +234,9 @@ impl RangeRead {
             } else if key > &request.range.key[..] {
                 request.range.end = Bytes::copy_from_slice(key);
             } else {
-                // No key is left, so finish here. Narrowing the range could set its end to "\0",
-                // which would mean that it has no upper bound.
+                // The reverse read has reached the range's start key, so it is done. Setting the
+                // range end to this key would be wrong for the key "\0", because that end means "no
+                // upper bound".
                 stage = Stage::Done(Totals { more: self.passed > self.limit, count: self.live });
             }
         }
@@ -259,7 +261,8 @@ impl RangeRead {
             (Stage::Ordered(_, totals) | Stage::Done(totals), Some(_)) => {
                 self.stage = Stage::Ordered(0, totals);
             }
-            // Still collecting entries to sort, so nothing has been emitted.
+            // The read is still collecting entries to sort and has emitted none, so there is
+            // nothing to rewind.
             (_, Some(_)) => {}
             (_, None) => {
                 self.walk.restart();
@@ -366,7 +369,8 @@ struct Sorter {
     descending: bool,
     /// Maximum number of entries to return.
     limit: usize,
-    /// Sort keys with their records' revisions. Ties stay in key order.
+    /// For each entry, the value to sort by and the revision of its record. Entries with equal
+    /// values stay in key order.
     entries: Vec<(SortKey, Revision)>,
     bytes: usize,
 }

@@ -31,8 +31,10 @@
 //! A search hops to the farthest ancestor that is still too new, which halves the distance each
 //! time. A key with a million versions is searched in about twenty steps, a put adds no extra tree
 //! entry for history, and compaction finds an obsolete version through the record that replaced it.
-//! Ancestors at or below the compact revision are omitted, except for the parent, because no search
-//! may reach them. The pointers depend only on the Raft log, so they are the same on every node.
+//!
+//! Pointers to ancestors at or below the compact revision are omitted, because no search may reach
+//! them. The pointer to the parent is the exception. The pointers depend only on the Raft log, so
+//! they are the same on every node.
 //!
 //! Why not an index entry for each old version? That would double the by-key work of every put and
 //! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
@@ -75,14 +77,15 @@ pub struct NewRecord<'a> {
     pub value: Option<&'a [u8]>,
 }
 
-/// The layout of an encoded record: the offsets of its sections, and its `depth`, which numbers the
-/// versions of a key from 1.
+/// The layout of an encoded record: the offsets of its sections. Also holds `depth`, the record's
+/// position in its key's chain of versions, starting at 1.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Parts {
     depth: u64,
     /// Offset and number of the ancestor pointers.
     ancestors: (usize, usize),
-    /// Offset at which the metadata ends and the key or value begins.
+    /// Offset at which the record's header (flags, revisions, lease and ancestor pointers) ends,
+    /// and its key or value begins.
     metadata_end: usize,
     /// Offset of the value, which extends to the end of the record.
     value_at: usize,
@@ -99,10 +102,11 @@ impl NewRecord<'_> {
         self.value.is_some() && !self.key.is_empty()
     }
 
-    /// Encodes this version into `out`, which must be empty. `parent` is the key's previous
-    /// version. The record points to `parent`, and to older versions only if they are above the
-    /// compact revision `compact`. If `parent` is a tombstone below `compact`, it is treated as
-    /// absent.
+    /// Encodes this version into `out`, which must be empty.
+    ///
+    /// The record gets a pointer to `parent`, the key's previous version, unless `parent` is a
+    /// tombstone below the compact revision `compact`. It also gets pointers to some older
+    /// versions, but only to ones above `compact`.
     pub(super) fn put(&self, parent: Option<&Record>, compact: i64, out: &mut Vec<u8>) -> Parts {
         assert!(out.is_empty(), "record offsets assume an empty buffer");
         let parent = parent.filter(|p| !(p.tombstone() && p.revision.main < compact));
@@ -159,7 +163,8 @@ impl Parts {
 }
 
 impl Record {
-    /// Encodes `new` as the successor of `parent`; see [`NewRecord::put`].
+    /// Encodes `new` as a record. `parent` is the key's previous version, and `compact` is the
+    /// compact revision; see [`NewRecord::put`].
     pub fn encode(new: &NewRecord<'_>, parent: Option<&Record>, compact: i64) -> Record {
         let mut out = Vec::new();
         let parts = new.put(parent, compact, &mut out);
@@ -245,8 +250,8 @@ impl Record {
     pub fn tombstone(&self) -> bool {
         self.flags & TOMBSTONE != 0
     }
-    /// Whether clients can see this version: it is neither a tombstone nor a version of the empty
-    /// key. The empty key marks the last revision that a restore skipped (`--bump-revision`). etcd
+    /// Whether clients can see this version. They cannot see a tombstone, or a record with an empty
+    /// key. Such a record marks the last revision that a restore skipped (`--bump-revision`). etcd
     /// writes the same marker and includes it in its hashes.
     pub fn is_live(&self) -> bool {
         !self.tombstone() && !self.key.is_empty()
@@ -265,15 +270,16 @@ impl Record {
     pub fn value_bytes(&self) -> Option<&[u8]> {
         (self.flags & VALUE_APART == 0).then(|| &self.raw[self.parts.value_at..])
     }
-    /// Returns the value's length, if this record contains it.
+    /// Returns the length of the value in bytes, or `None` if this record holds neither the value
+    /// nor its length.
     pub fn value_len(&self) -> Option<usize> {
         if self.flags & VALUE_APART == 0 {
             return Some(self.raw.len() - self.parts.value_at);
         }
         usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
     }
-    /// Returns the revision of the version that this one replaced, unless that was already
-    /// compacted.
+    /// Returns the revision of the key's previous version. Returns `None` if there was none, or if
+    /// it was a tombstone that was already compacted when this version was written.
     pub fn parent(&self) -> Option<Revision> {
         self.ancestors().next()
     }

@@ -8,19 +8,20 @@ use quorate_storage::types::map::FixedHasher;
 use std::collections::VecDeque;
 use std::hash::Hasher;
 
-/// Number of most recent entries whose hashes are all kept, for comparing replicas whose applied
-/// indexes are close.
+/// The state hash after each of this many most recent log entries is kept, for comparing replicas
+/// whose applied indexes are close.
 const RECENT_MAX: usize = 64;
 
-/// Sampling interval for older state hashes, in log indexes. The first hash of each interval is
-/// kept.
+/// Older state hashes are sampled: one is kept per `SPAN` log indexes, namely the first in each
+/// such interval.
 const SPAN: u64 = 64;
 
-/// Number of sampled state hashes kept. At one per `SPAN` they cover 4,096 log entries, which at
-/// full load are written within a few heartbeat intervals.
+/// Number of sampled state hashes that are kept. With one sample per 64 log entries (`SPAN`), they
+/// cover 4,096 entries. At full load, that is a few heartbeat intervals of writes.
 const SPANS_MAX: usize = 64;
 
-/// State hashes at recent and sampled log indexes, so that a lagging replica can still be compared.
+/// The state hashes at the most recent log indexes, and at a sample of older ones. The older hashes
+/// allow comparing this replica with one that lags behind.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct StateHashHistory {
     recent: VecDeque<(LogIndex, u64)>,
@@ -40,8 +41,8 @@ impl StateHashHistory {
         push(&mut self.recent, (index, hash), RECENT_MAX);
     }
 
-    /// Discards all state hashes except the current one, and records that one at `index`. Used when
-    /// a restore starts a new Raft log.
+    /// Keeps only the current state hash, and records it as the hash at log index `index`. Used
+    /// when a restore starts a new Raft log, in which the old indexes mean nothing.
     pub fn rebase(&mut self, index: LogIndex) {
         let hash = self.current();
         self.recent = VecDeque::from([(index, hash)]);
@@ -104,9 +105,10 @@ fn push(ring: &mut VecDeque<(LogIndex, u64)>, pair: (LogIndex, u64), max: usize)
     ring.push_back(pair);
 }
 
-/// Mixes one command's outcome into the running state hash: all data written, and enough of the
-/// reply to detect replicas that answered differently. It hashes only values determined by the Raft
-/// log, never a storage layout, so that members running different builds agree.
+/// Mixes one command's outcome into the running state hash. It covers all data written, and enough
+/// of the reply to detect replicas that answered differently. It never covers the storage layout,
+/// only values that the Raft log determines, so that members running different builds get the same
+/// hash.
 pub(super) struct Digest(FixedHasher);
 
 impl Digest {
@@ -205,8 +207,8 @@ impl Digest {
         self.number(u64::from(txn.succeeded));
         for reply in &txn.replies {
             match reply {
-                // A deferred range's result is not hashed. It is determined by the state, and only
-                // the member that serves the client reads it.
+                // Hash only the revision of a deferred range read. Its result is known only to the
+                // member that serves the client, and follows from data that is already hashed.
                 ReplyOp::Late { revision } => self.number(*revision as u64),
                 ReplyOp::Range { .. } => unreachable!("apply leaves ranges to the reader"),
                 ReplyOp::Put { reply, .. } => self.prev(reply.prev_kv.as_slice()),

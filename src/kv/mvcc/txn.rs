@@ -47,7 +47,8 @@ fn nested_of(ops: &[RequestOp]) -> impl Iterator<Item = &TxnRequest> {
 struct CompareEvaluator {
     /// Number of compares that have succeeded so far.
     satisfied: usize,
-    /// The walk over the current compare's range, and whether it has found a live key.
+    /// The cursor over the key range of the compare being evaluated, and whether that range has had
+    /// a live key so far.
     current: Option<(Walk, bool)>,
 }
 
@@ -118,8 +119,8 @@ impl TreeReader {
     }
 
     /// Checks everything that could fail in the selected branches, before any operation runs. A
-    /// range's revision is checked against the compact revision and not against the versions still
-    /// stored, so that all replicas decide alike.
+    /// range below the compact revision is rejected even if this member still stores its versions,
+    /// so that all replicas decide alike.
     fn preflight(
         &self,
         txn: &TxnRequest,
@@ -145,8 +146,8 @@ impl TreeReader {
         match request.revision {
             0 => Ok(()),
             r if r > self.revision => Err(ApiError::FutureRevision),
-            // The compact revision is -1 before the first compaction, so a request for revision -1
-            // is accepted until then.
+            // This also rejects negative revisions, with one exception: before the first
+            // compaction, the compact revision is -1, so a request for revision -1 passes.
             r if r < self.compact_revision => Err(ApiError::Compacted),
             _ => Ok(()),
         }
@@ -187,8 +188,9 @@ impl TxnRead {
         TxnRead { view, txn, evaluator: CompareEvaluator::default() }
     }
 
-    /// Evaluates the compares on up to `steps` more keys. Once they are decided, returns the reply
-    /// with a placeholder for each range, and the reads that fill the placeholders.
+    /// Evaluates the compares on up to `steps` more keys, and returns `None` if they are not
+    /// decided yet. Otherwise returns the txn's reply, which has a placeholder for each range, and
+    /// the range reads whose results replace those placeholders.
     pub fn advance(
         &mut self,
         steps: usize,
@@ -224,8 +226,8 @@ impl TxnRead {
 impl Write<'_> {
     pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, ReadError> {
         let plan = {
-            // These read views must be dropped before the first write, which would otherwise have
-            // to copy the B+tree nodes that they share.
+            // Drop these read views before the first write. While a view exists, a write must copy
+            // each B+tree node that the view refers to instead of changing it in place.
             let reads = self.keyspace.reads(self.visible_revision());
             let leases = self.keyspace.leases.view();
             let plan = reads.plan(txn)?;

@@ -1,5 +1,5 @@
-//! Immutable read snapshots (views) of a keyspace, and the old roots of the key index that are kept
-//! (pinned) to speed up paginated lists.
+//! Immutable read snapshots (views) of a keyspace. This module also keeps (pins) old versions of
+//! the by-key tree, to speed up paginated lists.
 
 use super::range::TreeReader;
 use super::{Alarms, Keyspace};
@@ -10,23 +10,23 @@ use quorate_storage::btree::View;
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of old by-key roots kept for paginated lists (`Pins`). Each list in progress
-/// needs about one.
+/// Maximum number of old versions of the by-key tree that are kept to speed up paginated lists
+/// (`Pins`). Each list in progress needs about one.
 const PINS_MAX: usize = 32;
-/// Number of changes to the keyspace after which an old root kept for a paginated list (`Pins`) is
-/// released. Each change copies at most a leaf and its path, so the old root retains about 8 KiB
-/// per change: 32 MiB in all, an eighth of the default cache. At 1,000 writes per second, a list
-/// has about four seconds to finish.
+/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
+/// this many changes to the keyspace. Each change copies at most a leaf and its path, about 8 KiB.
+/// So an old version retains up to 32 MiB, an eighth of the default cache. At 1,000 writes per
+/// second, a list has about four seconds to finish.
 const PIN_AGE_CHANGES_MAX: u64 = 4096;
-/// Number of checkpoints after which an old root kept for a paginated list (`Pins`) is released.
-/// While the root is kept, pages freed by any keyspace cannot be reused, so it must expire even if
-/// its own keyspace is idle. Under light load there are two checkpoints per second.
+/// An old version of the by-key tree that is kept for a paginated list (`Pins`) is released after
+/// this many checkpoints, even if its keyspace is idle. That is necessary because, while it is
+/// kept, no keyspace can reuse freed pages. Under light load there are two checkpoints per second.
 const PIN_AGE_CHECKPOINTS_MAX: u8 = 8;
 
-/// Old roots of the by-key tree, each kept (pinned) because a range hit its limit. A paginating
-/// client requests the rest of the list at the same revision, and the pinned root makes those reads
-/// as cheap as reads at the latest revision. Without a pin, they get the same result by following
-/// ancestor pointers.
+/// Old roots of the by-key tree, kept (pinned) to speed up paginated lists. A root is pinned when a
+/// range read is cut off by its limit, because the client will ask for the next page at the same
+/// revision. With the pinned root, that read is as cheap as one at the latest revision. Without it,
+/// the read gets the same result by walking back through each key's versions.
 #[derive(Debug, Default)]
 pub(super) struct Pins(Mutex<VecDeque<Pin>>);
 
@@ -34,7 +34,8 @@ pub(super) struct Pins(Mutex<VecDeque<Pin>>);
 struct Pin {
     revision: i64,
     by_key: View,
-    /// The value of `Keyspace::changes` in the pinned view.
+    /// The keyspace's change count (`Keyspace::changes`) in the view whose root is pinned. Used to
+    /// compute the pin's age.
     changes: u64,
     checkpoints: u8,
 }
@@ -57,9 +58,9 @@ impl Pins {
         }
         pins.push_back(Pin { revision, by_key: by_key.clone(), changes, checkpoints: 0 });
     }
-    /// Releases the pinned roots that are more than `PIN_AGE_CHANGES_MAX` changes old. The applier
-    /// calls this whenever it takes a view. It must not wait for readers, so the call does nothing
-    /// if a reader holds the lock.
+    /// Releases the pinned roots that are more than `PIN_AGE_CHANGES_MAX` changes old. `changes` is
+    /// the keyspace's current change count. Does nothing if a reader holds the lock, because the
+    /// applier calls this for every new view and must not wait for readers.
     pub fn expire(&self, changes: u64) {
         if let Ok(mut pins) = self.0.try_lock() {
             pins.retain(|pin| changes.saturating_sub(pin.changes) <= PIN_AGE_CHANGES_MAX);
@@ -116,8 +117,9 @@ impl KeyspaceView {
         }))
     }
 
-    /// Returns a copy of this view with empty trees, which holds no pages. It replaces the view of
-    /// a keyspace that is gone, for tasks that still refer to it.
+    /// Returns a copy of this view whose trees are empty, so that it keeps no pages from being
+    /// reused. When a keyspace is removed from this member, tasks that still refer to the keyspace
+    /// get this copy.
     pub fn emptied(&self) -> KeyspaceView {
         let Inner { reads, leases, lease_keys, alarms, auth, changes, .. } = &*self.0;
         KeyspaceView(Arc::new(Inner {
@@ -139,9 +141,9 @@ impl KeyspaceView {
         }))
     }
 
-    /// Whether the view is complete enough to serve to clients. False while a backup is partly
-    /// restored. Also false before a restore starts, if the keyspace was created for one
-    /// (`is_restore_target`).
+    /// Whether the keyspace has no restore left to finish, so that it can serve clients. False
+    /// while a backup is partly restored. If the keyspace was created to receive a backup
+    /// (`is_restore_target`), also false before the first chunk arrives.
     pub fn is_fully_restored(&self, is_restore_target: bool) -> bool {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !is_restore_target
     }
@@ -211,7 +213,8 @@ impl KeyspaceView {
         self.0.reads.by_key.live()
     }
 
-    /// Pins this view's by-key root for the following pages of a paginated list.
+    /// Keeps (pins) this view's version of the by-key tree, so that the next pages of a paginated
+    /// list can be read from it.
     pub(super) fn pin(&self) {
         if self.0.loaded == Loaded::Part {
             return;
@@ -230,8 +233,8 @@ impl KeyspaceView {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loaded {
     Nothing,
-    /// Only some of the backup's chunks have been applied. The latest revision may be incomplete,
-    /// and users and roles are missing, because they come with the last chunk.
+    /// Only some of the backup's chunks have been applied. The latest revision may lack some of its
+    /// changes. Users and roles are missing, because they are in the last chunk.
     Part,
     All,
 }

@@ -53,7 +53,8 @@ impl<'a> Write<'a> {
         }
     }
 
-    /// Returns the latest revision as seen by ranges and response headers within the command.
+    /// Returns the revision that ranges and response headers see at this point of the command: the
+    /// new revision once the command has changed a key, and the previous one until then.
     pub fn visible_revision(&self) -> i64 {
         if self.sub > 0 { self.main } else { self.main - 1 }
     }
@@ -65,8 +66,8 @@ impl<'a> Write<'a> {
             "a change takes the next revision"
         );
         let prev_kv = match old {
-            // `prev_kv` is the key's version before this main revision, even if this revision
-            // already changed the key.
+            // As in etcd, `prev_kv` is the key's version at the previous main revision, even if an
+            // earlier operation of this txn has already changed the key.
             Some(old) if self.keyspace.want_prev_kv => {
                 self.keyspace.key_value_at(old.clone(), self.main - 1)?
             }

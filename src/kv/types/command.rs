@@ -83,8 +83,8 @@ pub enum Command {
         leader: Option<LeaseLeader>,
     },
     /// Records the remaining TTLs of leases, so that a new leader does not restart them at their
-    /// full TTLs. A TTL of 0 clears a lease's record. Only such clearing is proposed with `leader:
-    /// None`.
+    /// full TTLs. A TTL of 0 clears the recorded value. `leader` is `None` only in a command that
+    /// clears it.
     LeaseCheckpoint {
         remaining: Vec<(LeaseId, i64)>,
         leader: Option<LeaseLeader>,

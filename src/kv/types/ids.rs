@@ -15,7 +15,8 @@ impl LeaseId {
     }
 }
 
-/// Lower-case hexadecimal of the two's complement, as etcdctl prints it.
+/// Formats the lease ID in lower-case hexadecimal, as etcdctl does. A negative ID appears in two's
+/// complement.
 impl fmt::Display for LeaseId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:x}", self.0)

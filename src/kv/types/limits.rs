@@ -27,8 +27,8 @@ pub const ORDER_BYTES_MAX: usize = 64 << 20;
 /// Maximum unsent bytes on all watch streams together. Beyond it, watchers become unsynced and
 /// catch up from the stored history.
 pub const WATCH_BUFFERS_BYTES_MAX: usize = 256 << 20;
-/// Maximum watchers on one stream. Each change is delivered to all matching watchers before the
-/// next change, so many watchers delay later changes.
+/// Maximum watchers on one stream. The limit bounds latency: an event must be delivered to all
+/// matching watchers before the next event can be.
 pub const WATCHERS_PER_STREAM_MAX: usize = 32_768;
 /// A watcher whose key and range end total at most this size does not count toward
 /// `WATCH_KEYS_BYTES_MAX`.

@@ -10,7 +10,8 @@ pub struct LoadChunk {
     pub number: u64,
     /// Key versions, in revision order across all chunks.
     pub versions: Vec<Version>,
-    /// Leases with their TTLs in seconds, which start to run when the keyspace starts serving.
+    /// Pairs of (lease ID, TTL in seconds). The leases' timers start when the keyspace starts
+    /// serving clients.
     pub leases: Vec<(LeaseId, i64)>,
     /// Set only in the last chunk.
     pub end: Option<End>,

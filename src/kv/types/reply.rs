@@ -72,8 +72,8 @@ pub struct TxnReply {
 }
 
 impl DeleteRangeReply {
-    /// Fills `prev_kvs` from the next result in `late`, if there is one. `late` holds the results
-    /// of the range reads that apply deferred.
+    /// Completes a delete's reply. `late` yields the results of the range reads that apply
+    /// deferred, and its next result, if any, becomes `prev_kvs`.
     pub fn fill(&mut self, late: &mut impl Iterator<Item = RangeReply>) {
         self.prev_kvs.extend(late.next().into_iter().flat_map(|range| range.kvs));
     }
@@ -117,9 +117,9 @@ pub enum Reply {
     Alarm(Vec<(NodeId, AlarmKind)>),
     /// Users or roles were changed.
     Auth,
-    /// A successful authentication. `token` is empty for signed tokens, which the serving member
-    /// creates. That member must check that `auth_revision` is the auth revision at which it
-    /// verified the password.
+    /// A successful authentication. If the cluster uses signed tokens, `token` is empty, and the
+    /// member that serves the client creates the token. That member must check that `auth_revision`
+    /// has not changed since it verified the password.
     Authenticated {
         token: String,
         auth_revision: u64,
@@ -162,8 +162,8 @@ pub enum LeaseChange {
     Revoked {
         id: LeaseId,
     },
-    /// Records the TTL with which a new leader restarts the lease. With 0, the full TTL applies
-    /// again.
+    /// A lease checkpoint: a new leader restarts the lease with `remaining_seconds`, or with the
+    /// full TTL if that is 0.
     Checkpoint {
         id: LeaseId,
         remaining_seconds: i64,

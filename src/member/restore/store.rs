@@ -205,9 +205,9 @@ impl StoreSource {
         (is_loaded && !self.meta(group).is_empty()).then_some(view)
     }
 
-    /// Returns the term and index of the group's last entry. Of two replicas, the one with the
-    /// greater pair has every committed entry of the other (Raft's up-to-date rule). Comparing
-    /// revisions would not show that.
+    /// Returns the term and index of the group's last entry, for finding the newest of several
+    /// replicas. By Raft's up-to-date rule, the replica with the greater pair has every committed
+    /// entry of the other. A greater revision would not guarantee that.
     pub fn log_position(&self, group: GroupId) -> Option<(Term, LogIndex)> {
         self.applier.meta(group).map(|meta| (meta.term, meta.applied))
     }
@@ -252,8 +252,8 @@ impl RestoreSource for StoreSource {
         let groups: Vec<GroupId> = self.views().map(|(group, _)| group).collect();
         let mut keyspaces = Vec::new();
         for group in groups {
-            // `pin` returns immutable views of the group's B-trees, as for sending a Raft snapshot.
-            // The views include the keys' buffered overwrites.
+            // `pin` returns immutable views of the group's B+trees, the same ones that a Raft
+            // snapshot sends. The view of `BY_KEY` includes the contents of `BY_KEY_BUFFER`.
             let pinned = self.applier.pin(group)?.expect("the group has a view").trees;
             let mut trees = BTreeMap::new();
             for kind in TREE_KINDS {
@@ -313,7 +313,8 @@ fn lock_member(
         Ok(lock) => Ok(Some(lock)),
         Err(StorageError::Locked { .. }) => Err(RestoreError::SourceInUse { path: path.into() }),
         // The lock cannot be taken on a read-only mount, such as a machine image, so continue
-        // without it. If a member is writing to the store after all, page checksums will fail.
+        // without it. If a member is writing to the store after all, the page checksums will detect
+        // an inconsistent read.
         Err(StorageError::Io { source, .. })
             if matches!(
                 source.kind(),

@@ -14,8 +14,9 @@ fn set_unsaved_bytes(cluster: &mut Cluster, id: NodeId, unsaved_bytes: u64) {
     cluster.tell(id, Action::Space { pressure });
 }
 
-/// Runs the cluster until no checkpoint is pending, and returns it with its leader. Otherwise a
-/// checkpoint would overwrite the value that a test fakes with `set_unsaved_bytes`.
+/// Runs the cluster until no checkpoint is pending, and returns the cluster and its leader. Tests
+/// need this because a checkpoint would overwrite the value that they fake with
+/// `set_unsaved_bytes`.
 fn idle(mut cluster: Cluster) -> (Cluster, NodeId) {
     cluster.run(6_000);
     let leader = cluster.leader(ROOT).unwrap();

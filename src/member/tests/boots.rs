@@ -56,8 +56,8 @@ fn founding_survives_a_crash_at_every_operation() {
     assert!(cut > 10, "only {cut} crashes");
 }
 
-/// Interrupts the bootstrap of a data directory three times. If a killed attempt removed files
-/// without syncing, they can reappear after a power failure in the next attempt.
+/// Interrupts the bootstrap of one data directory three times in a row. The risk is that a killed
+/// attempt removes files without syncing, and a power failure in the next attempt brings them back.
 #[test]
 fn a_second_founding_survives_being_killed_and_a_third_a_power_failure() {
     let cut = |disk: &Arc<MemDisk>, nth| {
@@ -178,8 +178,8 @@ fn a_destroyed_groups_log_stays_while_the_newest_checkpoint_knows_the_group() {
     cluster.wait(destroyed).expect("the group ends");
     cluster.finish_checkpoint(id, job);
     cluster.run(500);
-    // Some WAL records are written only with the next batch. This put forces them to disk before
-    // the crash.
+    // Some WAL records are held back until the next WAL write. This put triggers that write, so
+    // that they reach the disk before the crash.
     cluster.write(id, GroupId::ROOT, "k", "v").expect("group 1 goes on");
     cluster.crash(id);
     cluster.start(id).expect("the store has a group and the log has it too");

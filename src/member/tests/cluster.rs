@@ -137,8 +137,8 @@ impl Cluster {
         config.core.origin = config.core.origin * 1000 + node.boots;
         config.core.seed = config.core.origin;
         if node.boots > 1 {
-            // A real member draws a new random data directory ID (incarnation) at every start. An
-            // existing directory keeps the ID that it has.
+            // Offer a new data directory ID (incarnation) at every start, as a real member does.
+            // The new ID is used only if the data directory has to be created.
             config.core.incarnation = Incarnation(config.core.incarnation.0 + 0x100 * node.boots);
         }
         let disk: Arc<dyn Disk> = node.disk.clone();

@@ -1,4 +1,5 @@
-//! Full disks. `Cluster` panics on any storage error, so each test also shows that no member stops.
+//! Tests with full disks. The `Cluster` harness panics on any storage error, so each test also
+//! shows that a full disk stops no member.
 
 use super::cluster::Cluster;
 use crate::kv::types::command::{
@@ -26,8 +27,8 @@ fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, Ap
     })
 }
 
-/// Returns a 1 kB key. A tombstone contains its key, so deleting this key writes about as much as
-/// putting it with a short value.
+/// Returns a key that is about 1 kB long. Tombstones contain the key, so deleting such a key needs
+/// about as much disk space as putting it did.
 fn key(n: u64) -> String {
     format!("k{n:06}{}", "x".repeat(1_000))
 }
@@ -206,8 +207,8 @@ fn a_follower_without_room_for_a_deletion_holds_its_checkpoint_back() {
     assert!(cluster.member(full).state.applier.is_checkpoint_postponed());
     assert_eq!(cluster.view(full, ROOT).live_keys(), 1);
 
-    // The member must restart on the full disk, and recover once the space that it reports as
-    // missing is freed.
+    // The member must be able to restart while its disk is full. It reports how many bytes it
+    // lacks, and must recover once that many are freed.
     cluster.crash(full);
     cluster.start(full).expect("it starts on a full disk");
     run_with_upkeep(&mut cluster, 5_000);

@@ -17,7 +17,8 @@ use std::sync::Arc;
 
 const DB: &str = "/data/member/snap/db";
 
-/// Returns the members of the cluster to restore into, which have the old URLs and a new token.
+/// Returns the member list for a restored cluster of `n` members. They keep the old peer URLs, but
+/// get new IDs from a new cluster token.
 pub fn new_rows(n: u64) -> Vec<Row> {
     let row = |n| Row { id: member_id(&url(n), "new", None), peer_urls: url(n), ..Row::default() };
     (1..=n).map(row).collect()
@@ -136,7 +137,8 @@ fn a_survivor_has_all_of_a_group_that_no_checkpoint_holds_yet() {
     let (id, group) = (old.ids()[0], GroupId(2));
     let command = ClusterCommand::CreateGroup { name: "young".to_string(), quota_bytes: 0 };
     let create = |token| Action::ProposeCluster { token, command };
-    // This checkpoint never finishes, which keeps any other from starting.
+    // Begin a checkpoint and never finish it. No other checkpoint can then start, so the new group
+    // exists only in the WAL.
     let _checkpoint = old.begin_checkpoint(id);
     old.call(id, create).expect("a second group");
     old.write(id, group, "young", "words").expect("it takes writes");

@@ -17,9 +17,9 @@ use quorate_storage::io::mem_disk::{Fault, FaultKind, FaultOp};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// When the store task fails during a checkpoint, the apply task must not wait for that checkpoint.
-/// Otherwise the shutdown would time out, and the storage error would be reported as a requested
-/// stop.
+/// If the store task fails during a checkpoint, the apply task must stop waiting for that
+/// checkpoint. Otherwise the shutdown would time out, and the member would report a requested stop
+/// instead of the storage error.
 #[tokio::test]
 async fn a_store_that_fails_under_a_checkpoint_ends_the_member_and_says_so() {
     let disk = MemDisk::new(1);

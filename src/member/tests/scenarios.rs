@@ -200,8 +200,8 @@ fn a_wiped_member_is_refused_and_cannot_vote() {
     assert!(refused > 0, "its frames are refused");
     assert_eq!(cluster.view(wiped, ROOT).revision(), 1);
     assert_ne!(cluster.leader(ROOT), Some(wiped));
-    // The two intact members can commit a write. Once one of them crashes, the wiped member must
-    // not count towards a quorum.
+    // The two intact members form a quorum. After one of them crashes, a write must fail, which
+    // shows that the member with the wiped disk does not count towards a quorum.
     cluster.write(ids[0], ROOT, "b", "2").unwrap();
     cluster.crash(ids[1]);
     assert!(cluster.write(ids[0], ROOT, "c", "3").is_err());
@@ -404,8 +404,8 @@ fn members_come_as_learners_and_go() {
     assert_eq!(cluster.wait(token), Err(ApiError::MemberNotFound));
 }
 
-/// A forwarded request is never resent, so it must not be forwarded to a leader that is known to be
-/// down.
+/// A follower forwards a request only once. So if it knows that the leader is down, it must hold
+/// the request for the next leader.
 #[test]
 fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     let mut cluster = Cluster::settled(3, 1, |_| {});
@@ -423,8 +423,8 @@ fn a_leader_that_has_died_is_removed_through_another_member_at_once() {
     assert_eq!(members.len(), 2);
 }
 
-/// The joint configuration has four members, two of which never start. Its old and its new voter
-/// set each contain only one of those two, so both sets still have a quorum.
+/// The joint configuration has four members, two of which never start. One of those two is only in
+/// the old voter set, and the other only in the new set. So each set still has a quorum.
 #[test]
 fn writes_go_on_while_a_member_that_never_started_is_replaced_by_another() {
     let mut cluster = Cluster::settled(3, 1, |config| config.core.strict_reconfig = false);
@@ -557,7 +557,8 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
         token,
         command: Request::from(command),
     });
-    // There are no more client writes, but the compaction modifies the whole tree.
+    // The compaction dirties the whole tree without any client writes. Track the peak of dirty
+    // bytes while it runs.
     cluster.turn_until("all is removed", |cluster| {
         most = most.max(cluster.member(id).state.applier.pressure().dirty_bytes);
         cluster.answers.contains_key(&token)

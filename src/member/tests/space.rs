@@ -87,9 +87,9 @@ fn a_disarmed_alarm_stays_off_until_the_next_write() {
     cluster.crash(full);
     cluster.nodes.get_mut(&full).unwrap().config.core.quota_bytes = 50_000;
     cluster.start(full).expect("it starts");
-    // The member that is over its quota refuses a write from its own client. A write through the
-    // leader succeeds, and reaches that member through the Raft log. Either write raises the
-    // NOSPACE alarm again.
+    // The member `full` is over its quota. It refuses a write from its own client, but a write sent
+    // to the leader succeeds and reaches `full` through the Raft log. In both cases, the NOSPACE
+    // alarm must be raised again after it was disarmed.
     for (asked, is_accepted) in [(full, false), (leader, true)] {
         cluster.run_until("the alarm is raised", 5_000, |it| alarmed(it, leader) == [full]);
         disarm(&mut cluster, leader);
@@ -124,7 +124,8 @@ fn the_alarm_ends_by_itself_once_there_is_room() {
         n += 1;
         assert!(n < 100, "2 MB into 1 MiB");
     }
-    // All members are full, and each raises its own alarm even if it received no client request.
+    // Every member is now over its quota. Each must raise its own alarm, even if no client sent it
+    // a request.
     let ids = cluster.ids();
     cluster.run_until("every member raises its alarm", 5_000, |cluster| {
         ids.iter().all(|id| !alarmed(cluster, *id).is_empty())
@@ -274,8 +275,8 @@ fn a_file_that_is_much_too_long_is_shortened_by_itself() {
     );
 }
 
-/// A restarted member replays long runs of log entries in one job, and each entry may dirty a
-/// different page.
+/// After a restart, a member replays many log entries in one apply job. Each entry may dirty a
+/// different page, so the job must be split to bound memory use.
 #[test]
 fn a_long_apply_job_is_split_to_bound_memory() {
     const KEYS: u64 = 4_000;

@@ -186,7 +186,8 @@ fn proposal(command: ClusterCommand) -> Bytes {
     encode_proposal(&Proposal { id, caller: None, command: command.into() })
 }
 
-/// Applies one more entry of the root group on a lone member that runs the old release.
+/// Starts a single-member cluster on the old release, and applies one entry to its root group.
+/// Returns the resulting cluster version.
 fn apply(kind: EntryKind, data: impl Fn(NodeId) -> Bytes) -> Result<ClusterVersion, StorageError> {
     let mut cluster = Cluster::settled(1, 1, old_release);
     let (&id, node) = cluster.nodes.iter_mut().next().unwrap();

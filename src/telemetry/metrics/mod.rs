@@ -1,8 +1,9 @@
 //! The metrics that a member's tasks record for `/metrics`. Names, types and labels match etcd's,
-//! so that its dashboards and alerts work, even though several of its `*_total` metrics are gauges.
+//! so that etcd dashboards and alerts work. For that reason, several `*_total` metrics are gauges,
+//! as they are in etcd.
 //!
-//! Recording a value updates an atomic or takes a short lock. `text` formats the values on each
-//! scrape. No logic depends on them, and `kv` and the engine do not use them.
+//! Recording a value updates an atomic or takes a short lock. The `text` module formats the values
+//! on each scrape. No logic depends on the metrics, and `kv` and the engine do not use them.
 
 mod histogram;
 mod page;
@@ -51,9 +52,9 @@ pub struct Metrics {
     pub slow_read_indexes: AtomicU64,
     pub read_indexes_failed: AtomicU64,
     pub leases_renewed: AtomicU64,
-    /// Number of key versions that compactions have removed. `compacted_at` is the Unix time in
-    /// seconds at which the last compaction finished.
+    /// Number of key versions that compactions have removed.
     pub versions_compacted: AtomicU64,
+    /// The Unix time in seconds at which the last compaction finished.
     pub compacted_at: AtomicU64,
     /// 1 while this member is loading a Raft snapshot of any keyspace, otherwise 0.
     pub snapshot_applies: AtomicU64,
@@ -179,8 +180,8 @@ impl Default for Metrics {
 const SLOW_READ_INDEX: Duration = Duration::from_millis(500);
 
 impl Metrics {
-    /// Adds the bytes that a checkpoint wrote to the totals for requests, compaction and
-    /// defragmentation.
+    /// Counts the bytes that a checkpoint wrote, separately for each cause: requests, compaction
+    /// and defragmentation.
     pub fn count_checkpoint_bytes(&self, written: Causes) {
         let mut totals = lock(&self.saved);
         totals.requests += written.requests;
@@ -198,8 +199,8 @@ impl Metrics {
         *lock(&self.disk_report)
     }
 
-    /// Records when the oldest entry that is not yet checkpointed was applied; `None` if there is
-    /// no such entry.
+    /// Records the time at which the store file began to lag: when the oldest entry that it lacks
+    /// was applied. `None` means that all applied entries are checkpointed.
     pub fn set_file_behind_since(&self, since: Option<Mono>) {
         *lock(&self.behind_since) = since;
     }
@@ -325,8 +326,9 @@ impl Metrics {
         ended
     }
 
-    /// Derives `snapshot_applies` from the inbound transfers. A member loads each chunk of a Raft
-    /// snapshot as it arrives, so it installs the snapshot for as long as the transfer lasts.
+    /// Sets the `snapshot_applies` gauge to 1 if any Raft snapshot is being received, and to 0
+    /// otherwise. Receiving and applying are the same phase, because each chunk is loaded as it
+    /// arrives.
     fn update_snapshot_applies(&self, peers: &BTreeMap<NodeId, PeerMetrics>) {
         let is_loading = peers.values().any(|peer| !peer.snapshots_received.under_way.is_empty());
         self.snapshot_applies.store(u64::from(is_loading), Ordering::Relaxed);
@@ -345,7 +347,8 @@ mod tests {
         assert_eq!(gauge(), 0, "sending a snapshot does not count");
 
         metrics.snapshot_receive_begun(GroupId(2), NodeId(7), now);
-        // A new leader restarts the transfer, and only one end follows.
+        // A new leader (member 8) restarts group 2's transfer. That transfer has now begun twice,
+        // but it ends only once.
         metrics.snapshot_receive_begun(GroupId(2), NodeId(8), now);
         metrics.snapshot_receive_begun(GroupId(3), NodeId(8), now);
         assert_eq!(gauge(), 1);

@@ -2,15 +2,17 @@
 //!
 //! ## Why not the `prometheus` crate?
 //!
-//! It would add code. This writer is about 80 lines, and its seven methods `new`, `finish`,
-//! `family`, `value`, `one`, `buckets` and `histogram` are released, so they would stay as adapters
-//! that build the crate's `MetricFamily` values. The crate also cannot produce the same page: its
-//! encoder rejects a family without samples, such as the alarms of a healthy member, and takes
-//! only `f64` values where `value` takes any `Display`.
+//! It would add code. This writer is about 80 lines. Its seven methods (`new`, `finish`, `family`,
+//! `value`, `one`, `buckets` and `histogram`) are public API in a release, so they would have to
+//! stay, as adapters that build the crate's `MetricFamily` values.
 //!
-//! The crate's registry would not replace the counters either. They are released `AtomicU64` fields
-//! or are read from the member's state at each scrape, and the request counters are sharded by
-//! thread so that requests do not contend on them.
+//! The crate also cannot produce the same output. Its encoder rejects a family without samples,
+//! such as the alarms of a healthy member. And it takes only `f64` values, whereas `value` takes
+//! any `Display`.
+//!
+//! Nor could the crate's registry replace the counters. Some are `AtomicU64` fields that are also
+//! released API, and others are read from the member's state at each scrape. The request counters
+//! are sharded by thread, so that requests do not contend on them.
 
 use super::Histogram;
 use std::fmt::{Display, Write as _};

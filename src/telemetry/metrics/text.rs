@@ -8,8 +8,9 @@ use quorate_engine::runtime::shared::lock;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Writes a family with one sample per peer. `label` holds the peer's ID, and is "To", "From" or
-/// "Remote". "Remote" is accompanied by a "Local" label.
+/// Writes a metric family with one sample per peer. `label` is the name of the label that holds the
+/// peer's ID: "To", "From" or "Remote". With "Remote", each sample also gets a "Local" label with
+/// this member's ID.
 fn by_peer<T>(
     page: &mut Page,
     (name, kind, help, label): (&str, Type, &str, &str),

@@ -154,8 +154,8 @@ fn hash_kv_is_etcds_where_a_restore_has_skipped_revisions() {
     assert_eq!(fixture.keyspace.view().live_keys(), 3);
     fixture.put("x", "y");
     assert_eq!(fixture.keyspace.view().hash_kv(0).unwrap().hash, 2_392_559_016);
-    // `skip_revisions` stored a version of the empty key as a marker, and a later compaction keeps
-    // it. Skipping again replaces the marker, so the record count stays the same.
+    // `skip_revisions` stored a marker record with an empty key, which survives compaction. A
+    // second call replaces that marker, so the number of records stays the same.
     fixture.compact(1012).unwrap();
     fixture.compact_fully();
     assert_eq!(records(&mut fixture), 5);

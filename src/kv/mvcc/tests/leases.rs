@@ -108,11 +108,11 @@ fn a_leader_expires_and_checkpoints_only_grants_it_has_applied() {
     assert!(fixture.apply(&end(granted.0 - 1)).lease_changes.is_empty(), "the first of the two");
     assert!(fixture.apply(&left(granted.0 - 1)).lease_changes.is_empty());
     assert_eq!(fixture.apply(&left(granted.0)).lease_changes.len(), 1);
-    // A restore moves the keyspace to a new Raft log. The lease then counts as granted before that
-    // log's first entry.
+    // Simulate a restore, which moves the keyspace to a new Raft log. Existing leases then count as
+    // granted before the new log's first entry.
     fixture.keyspace.rebase(LogIndex(1), Term(1)).unwrap();
-    // So an expiry takes effect even if its leader's applied index is below `granted`, the index of
-    // the grant in the old log.
+    // After the restore, the grant's index in the old log (`granted`) no longer matters. An expiry
+    // takes effect even if the proposing leader's applied index is lower.
     let at = ApplyContext { index: granted.next(), term: Term(1) };
     let applied = fixture.keyspace.apply_for(None, &end(granted.0 - 1), &at).unwrap();
     assert_eq!(applied.lease_changes, [LeaseChange::Revoked { id: LeaseId(1) }]);

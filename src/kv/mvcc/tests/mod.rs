@@ -46,8 +46,8 @@ impl Fixture {
         let store = Store::create(Arc::clone(&disk), Path::new(PATH), identity, OPTIONS).unwrap();
         Fixture { keyspace: Fixture::open(&store), disk, store, index: 0 }
     }
-    /// Opens the keyspace with its overwrite buffer (`BY_KEY_BUFFER`) in use at any size. In
-    /// production only a large keyspace uses it.
+    /// Opens the keyspace, and makes it buffer overwrites in `BY_KEY_BUFFER` however small it is.
+    /// In production, only a large keyspace uses that buffer.
     fn open(store: &Store) -> Keyspace {
         let mut keyspace = Keyspace::open(GroupId::ROOT, store).unwrap();
         keyspace.set_buffer_bytes(0);
@@ -172,7 +172,8 @@ pub(super) fn range_in_slices(
     Ok(whole)
 }
 
-/// Suspends the read before every step, and resumes it in the view that `next_view` returns.
+/// Runs `read` to completion, but suspends it before each time slice and resumes it in the view
+/// that `next_view` returns.
 pub(super) fn with_suspensions(
     mut read: RangeRead,
     mut next_view: impl FnMut() -> KeyspaceView,
@@ -188,8 +189,8 @@ pub(super) fn with_suspensions(
         if let Some(Totals { more, count }) = totals {
             return Ok(RangeReply { kvs, more, count });
         }
-        // A resumed read starts after the last live key, so it passes over the same deleted keys
-        // again. Double `steps` until it gets beyond them.
+        // A resumed read restarts after the last live key, so a slice that sees only deleted keys
+        // makes no progress. Double the slice's budget until it reaches a live key.
         steps = if kvs.len() > before { 1 } else { steps * 2 };
     }
 }

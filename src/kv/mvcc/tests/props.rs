@@ -35,7 +35,7 @@ fn key_range() -> impl Strategy<Value = KeyRange> {
 }
 
 fn value() -> impl Strategy<Value = Bytes> {
-    // The lengths lie on both sides of `INLINE_VALUE_MAX`.
+    // Include values that are shorter than `INLINE_VALUE_MAX`, and one that is longer.
     (any::<u8>(), prop::sample::select(vec![0_usize, 1, 3, 700]))
         .prop_map(|(byte, len)| Bytes::from(vec![byte; len]))
 }
@@ -140,7 +140,8 @@ fn txn_strategy() -> impl Strategy<Value = TxnRequest> {
     .prop_filter("statically refused", |txn| check_txn(txn, 128).is_ok())
 }
 
-/// A leader that has applied everything.
+/// Returns the `LeaseLeader` of a leader that has applied every entry, so that its commands skip no
+/// lease.
 fn up_to_date_leader(term: u64) -> LeaseLeader {
     LeaseLeader { term: Term(term), applied: LogIndex(u64::MAX) }
 }

@@ -1,4 +1,4 @@
-//! Tests of ranges and pinned roots.
+//! Tests of range reads, and of the old tree roots that are kept for paginated lists (`Pins`).
 
 use super::*;
 use crate::kv::types::command::{SortOrder, SortTarget};

@@ -158,7 +158,8 @@ fn a_key_changed_twice_in_one_revision() {
 
 #[test]
 fn a_delete_of_everything_then_a_put() {
-    // etcd's duplicate-key check takes the range end "\0" literally, and so accepts this txn.
+    // The txn deletes all keys from "a" on and then puts "b". etcd does not reject that as a
+    // duplicate key, because its check takes the range end "\0" literally.
     let mut fixture = Fixture::new();
     fixture.put("b", "1");
     let txn = then(vec![op_delete("a", "\0"), op_put("b", "2")]);

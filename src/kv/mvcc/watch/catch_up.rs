@@ -11,7 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of revisions that one catch-up pass reads, as in etcd.
 const CATCH_UP_REVISIONS_MAX: usize = 1000;
-/// Maximum number of watchers in one pass. It limits how long a pass blocks publishing.
+/// Maximum number of watchers in one catch-up pass. New events cannot be published during a pass,
+/// so this limits their delay.
 const CATCH_UP_WATCHERS_MAX: usize = 256;
 
 impl Hub {
@@ -68,9 +69,9 @@ impl Hub {
         Ok(self.lagging.range(..=(until, WatcherKey::MAX)).any(|(_, key)| self.has_capacity(*key)))
     }
 
-    /// Matches the past events in `revisions` to the `ready` watchers. Returns three things per
-    /// watcher: its events by revision, their size in bytes, and the first revision that did not
-    /// fit into its stream's buffer, if any.
+    /// Works out which of the past events in `revisions` go to each watcher in `ready`. For each
+    /// watcher, returns a tuple of its events grouped by revision, their size in bytes, and the
+    /// first revision that did not fit into its stream's buffer, if any.
     #[allow(clippy::type_complexity)]
     fn distribute(
         &self,
@@ -104,8 +105,9 @@ impl Hub {
                 let bytes = refs_bytes(&refs, watcher.request.prev_kv);
                 let added = added.entry(watcher.stream).or_default();
                 let buffered = self.streams[&watcher.stream].bytes + *added;
-                // A buffer that is less than half full accepts the next revision, however large it
-                // is. Otherwise a revision larger than the buffer could never be sent.
+                // Stop at a revision that would overflow the stream's buffer, but only if the
+                // buffer is at least half full. Without that condition, a revision larger than the
+                // buffer could never be sent.
                 if buffered > 0
                     && buffered >= self.buffer_bytes_max / 2
                     && buffered + bytes > self.buffer_bytes_max
@@ -144,7 +146,8 @@ impl Hub {
         }
     }
 
-    /// Marks a synced watcher as unsynced, so that it reads the feed from `revision` on.
+    /// Marks a synced watcher as unsynced, so that it catches up from the stored history, starting
+    /// at `revision`.
     pub(super) fn fall_behind(&mut self, key: WatcherKey, revision: i64) {
         let watcher = self.watchers.get_mut(&key).expect("a picked watcher exists");
         self.synced.remove(&watcher.request.range, key);

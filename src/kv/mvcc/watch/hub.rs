@@ -19,8 +19,8 @@ use std::sync::Arc;
 /// Bytes charged to a stream's buffer per message, in addition to its events.
 const MESSAGE_BYTES: usize = 96;
 
-/// Maximum size to which a watcher's queued message grows by appending new events. Appending is
-/// cheaper than sending another message. The size is far below any client's message size limit.
+/// Maximum bytes of a queued message to which a watcher's new events are appended. Appending is
+/// cheaper than sending another message. This limit is far below any client's message size limit.
 const COALESCED_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum number of watchers for which `Hub::check` runs in debug builds.
@@ -42,11 +42,11 @@ pub struct HubCounts {
 #[derive(Debug)]
 pub(super) struct Watcher {
     pub(super) stream: StreamId,
-    /// The create request, with the assigned watch ID. No progress is reported before its start
-    /// revision.
+    /// The request that created the watcher, with the assigned watch ID filled in. The watcher gets
+    /// no progress notifications until the keyspace reaches the request's start revision.
     pub(super) request: CreateRequest,
-    /// The first revision that the watcher may still need. Matching events before it have been
-    /// queued.
+    /// The first revision that the watcher may still need. All of its events from earlier revisions
+    /// have been queued on its stream.
     pub(super) next: i64,
     /// Whether the watcher is in `Hub::synced`. Otherwise it is in `Hub::unsynced` and
     /// `Hub::lagging`.
@@ -68,17 +68,19 @@ pub(super) struct Stream {
     pub(super) queue: VecDeque<(WatchOut, usize)>,
     /// Number of messages dequeued so far, which is the sequence number of the front of `queue`.
     pub(super) taken: u64,
-    /// Events may be appended only to queued messages with at least this sequence number. Queuing a
-    /// message without events, such as a progress notification, advances the number, so that later
-    /// events cannot overtake that message.
+    /// The sequence number of the oldest queued message to which events may still be appended. When
+    /// a message without events is queued, such as a progress notification, `open_from` moves past
+    /// it, so that later events cannot overtake it.
     pub(super) open_from: u64,
-    /// The header revision of the last `WatchOut::Events` dequeued. Later headers are raised to at
-    /// least this value, so that they never decrease. They otherwise could, because appending
-    /// events to a queued message raises its revision.
+    /// The header revision of the last `WatchOut::Events` that was dequeued. Later headers are
+    /// raised to at least this value, so that a client never sees them decrease. This is needed
+    /// because appending events to a queued message can raise its revision above that of the
+    /// messages behind it.
     pub(super) header: i64,
     /// Total size of the messages in `queue`.
     pub(super) bytes: usize,
-    /// Whether the stream has been added to `Hub::ready` for its queued messages.
+    /// Whether the stream has already been added to `Hub::ready`, the list of streams that have
+    /// messages to send.
     pub(super) announced: bool,
 }
 
@@ -87,8 +89,8 @@ impl Stream {
     fn next_number(&self) -> u64 {
         self.taken + self.queue.len() as u64
     }
-    /// Returns the queued message with sequence number `number`, and its size in bytes, if events
-    /// may still be appended to it.
+    /// Returns the queued message with sequence number `number`, together with its size in bytes.
+    /// Returns `None` if events may no longer be appended to that message.
     fn open_message(&mut self, number: Option<u64>) -> Option<&mut (WatchOut, usize)> {
         let number = number.filter(|number| *number >= self.open_from)?;
         let at = number.checked_sub(self.taken)?;
@@ -118,17 +120,17 @@ pub struct Hub {
     pub(super) ready: Vec<StreamId>,
     /// Number of watchers that want previous values.
     pub(super) prev_kv_watchers: usize,
-    /// Total number of events taken from the buffers.
+    /// Total number of events that have been dequeued for sending, over all streams.
     pub(super) events_sent: u64,
     /// Total size of all streams' buffers.
     pub(super) buffered_bytes: usize,
-    /// Total bytes of the watchers' keys and range ends. A watcher counts only if its own exceed
-    /// `WATCH_KEY_BYTES_FREE`.
+    /// Total bytes of the keys and range ends that are being watched. A watcher is left out if its
+    /// key and range end total at most `WATCH_KEY_BYTES_FREE`.
     pub(super) key_bytes: usize,
 }
 
-/// Returns the bytes that a watched range counts towards `WATCH_KEYS_BYTES_MAX`. Short ranges count
-/// 0.
+/// Returns how many bytes a watched range counts towards `WATCH_KEYS_BYTES_MAX`: the length of its
+/// key plus its range end, or 0 if that is at most `WATCH_KEY_BYTES_FREE`.
 fn key_bytes(range: &KeyRange) -> usize {
     let bytes = range.key.len() + range.end.len();
     if bytes > WATCH_KEY_BYTES_FREE { bytes } else { 0 }
@@ -380,8 +382,8 @@ impl Hub {
                 watcher.sent_ms = self.now_ms;
                 watcher.due_ms = next_due;
                 let (stream, watch_id) = (watcher.stream, watcher.request.watch_id);
-                // Require an empty queue, so that an unread stream does not fill with
-                // notifications.
+                // Send a progress notification only if the stream's queue is empty. Otherwise
+                // notifications would pile up for a client that is not reading.
                 if current && self.streams[&stream].queue.is_empty() {
                     let revision = self.revision;
                     self.send(stream, WatchOut::Progress { watch_id, revision }, 0);
@@ -393,8 +395,9 @@ impl Hub {
     }
 
     /// Delivers newly applied events to the synced watchers. `events` must be one or more whole
-    /// revisions in order, as apply returns them. If `has_prev_kv` is false, watchers that want
-    /// previous values become unsynced and read them from the feed.
+    /// revisions in order, as apply returns them. `has_prev_kv` says whether the events include
+    /// previous values. If they do not, watchers that want those values become unsynced and read
+    /// the events from the stored history.
     pub fn publish(&mut self, events: Vec<Event>, has_prev_kv: bool) {
         let mut rest = events;
         while let Some(first) = rest.first() {
@@ -435,8 +438,9 @@ impl Hub {
         }
     }
 
-    /// Advances to `revision` without publishing events, after a Raft snapshot was installed.
-    /// Watchers read the skipped revisions from the feed, or are canceled if those are compacted.
+    /// Advances the hub to `revision` without publishing events. Called after a Raft snapshot was
+    /// installed. Watchers catch up on the skipped revisions from the stored history, or are
+    /// canceled if those revisions are compacted.
     pub fn skip_to(&mut self, revision: i64) {
         if revision <= self.revision {
             return;

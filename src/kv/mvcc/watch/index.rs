@@ -137,7 +137,7 @@ fn update(node: &mut Node) {
     };
 }
 
-/// Splits a treap into what sorts before (start, end) and what sorts after.
+/// Splits a treap in two: the ranges that sort before (`start`, `end`), and the remaining ones.
 fn split(link: Link, start: &[u8], end: &End) -> (Link, Link) {
     let Some(mut node) = link else { return (None, None) };
     if compare(&node, start, end) == Ordering::Less {

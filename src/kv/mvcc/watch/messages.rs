@@ -45,7 +45,8 @@ pub struct CreateRequest {
 pub enum WatchRefusal {
     EmptyRange,
     DuplicateId,
-    /// The start revision is negative, which is reported as a compacted revision.
+    /// The start revision is negative. The client gets etcd's "required revision has been
+    /// compacted" error.
     Compacted,
     /// The stream or the member has reached its limit of watchers or of watched key bytes.
     TooMany,
@@ -65,7 +66,8 @@ impl Picked {
     }
 }
 
-/// One watcher's selection of the events of one revision. All watchers share the events themselves.
+/// The events of one revision that one watcher receives. It only refers to the revision's events,
+/// which all watchers share.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EventRefs {
     pub revision: i64,
@@ -117,7 +119,8 @@ pub enum WatchOut {
         prev_kv: bool,
         fragment: bool,
     },
-    /// A progress notification. `watch_id` −1 answers a progress request for the whole stream.
+    /// A progress notification for one watcher or, if `watch_id` is −1, the answer to a progress
+    /// request for the whole stream.
     Progress {
         watch_id: i64,
         revision: i64,

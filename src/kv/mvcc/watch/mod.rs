@@ -2,7 +2,8 @@
 //!
 //! The [`Hub`] does no I/O. Streams and watchers are numeric IDs, time is passed in, and output is
 //! polled. `member` publishes applied events to it and drives catch-up; `api` encodes [`WatchOut`]
-//! as responses.
+//! as responses. A watcher that lags behind is *unsynced*, and reads its events from the *feed*,
+//! which is the stored history.
 //!
 //! ```text
 //!              publish (latest events)

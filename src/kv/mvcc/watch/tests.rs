@@ -223,7 +223,8 @@ fn events_are_coalesced_but_not_across_other_messages() {
     for message in &sent[..2] {
         assert!(matches!(message, WatchOut::Events { revision: 4, .. }), "headers never fall");
     }
-    // Events are not appended to a message that was taken, or beyond the size limit.
+    // A new event starts a new message if the previous one was already dequeued, or would grow
+    // beyond its size limit.
     world.put("a", "");
     assert_eq!(world.sent(), ["0 +a7"]);
     (0..3).for_each(|_| world.put("a", &"v".repeat(40 << 10)));
@@ -449,8 +450,8 @@ impl Client {
             WatchOut::Canceled { watch_id, compact_revision, .. } => {
                 let mut watcher = self.watchers.remove(&watch_id).unwrap();
                 if let Some(at) = compact_revision {
-                    // The watcher received a prefix of its events, and started before the
-                    // compaction.
+                    // A watcher that is canceled by a compaction must have started below the
+                    // compact revision, and must have received its events without gaps until then.
                     let expected_events = watcher.expected_events(history, i64::MAX);
                     assert!(expected_events.starts_with(&watcher.got));
                     assert!(watcher.start < at);
@@ -473,7 +474,8 @@ impl Client {
                         watcher.got.push((batch.revision, bare));
                     }
                     assert!(watcher.got.len() > before, "an empty batch");
-                    // The revision is complete, and no earlier event was skipped.
+                    // The watcher must now have all of its events up to and including this
+                    // revision.
                     assert_eq!(watcher.got, watcher.expected_events(history, batch.revision));
                 }
             }
@@ -491,7 +493,8 @@ proptest! {
         world.hub.close_stream(STREAM, usize::MAX);
         let mut history: Vec<Event> = Vec::new();
         let mut clients: BTreeMap<StreamId, Client> = BTreeMap::new();
-        // Stream IDs must not be reused, so each close starts a new generation.
+        // Stream IDs must not be reused. So count how often each of the three streams was closed,
+        // and make that count part of its ID.
         let mut generation = [0_u64; 3];
         let id = |generation: &[u64; 3], stream: u64| {
             StreamId(stream * 1000 + generation[stream as usize])
