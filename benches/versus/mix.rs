@@ -54,9 +54,9 @@ pub const COLUMNS: [&str; 8] = [
     "write p99, ms",
     "get p99, ms",
     "store, MB",
-    "resident, MB",
-    "written to the device, MB/min",
-    "processor, % of a core",
+    "memory, MB",
+    "written to the disk, MB/min",
+    "CPU, % of a core",
 ];
 
 /// Request latencies of the current minute, in microseconds.
