@@ -1017,7 +1017,7 @@ impl crate::api::routing::rpc_table::Rpc {
 impl crate::api::routing::rpc_table::Counters {
     #[doc(hidden)]
     #[deprecated(note = "use `count_client_version`")]
-    pub fn client(&self, rpc: usize, version: Option<&tonic::codegen::http::HeaderValue>) {
+    pub fn client(&self, rpc: usize, version: Option<&::http::HeaderValue>) {
         self.count_client_version(rpc, version)
     }
 }

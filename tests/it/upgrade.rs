@@ -70,7 +70,7 @@ fn a_held_version_rises_only_by_the_command_and_with_all_members() {
     ok(&cluster.members[0], &["put", "k", "v"]);
     cluster.members[2].kill();
     wait_for_status(&cluster.members[0], "still run an older release: m3.");
-    wait_for(&cluster.members[0], &["upgrade", "finalize"], "members: m3 (not connected)");
+    wait_for(&cluster.members[0], &["upgrade", "finalize"], "upgrade: m3 (not connected)");
     assert!(cluster.members.iter().all(|member| store_format(member) == Some(4)));
 
     cluster.members[2].start();

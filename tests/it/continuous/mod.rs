@@ -219,7 +219,7 @@ fn only_covered_times_are_restored() {
         refused "not covered.*(revision 2)$" restore no --to-time $start
         refused "not covered.*(revision 5)$" restore no --to-time $end
         test ! -e no
-        has "revision 5$" restore nearest --to-time $(grep -o 'covered: [^ ]*' refusal | cut -d' ' -f2)
+        has "revision 5$" restore nearest --to-time $(grep -o 'are: [^ ]*' refusal | cut -d' ' -f2)
         has "revision 3$" restore between --to-revision 3; up between; test "$(value k)" = 2
     "#;
     script("continuous-times", "127.3.66", commands);

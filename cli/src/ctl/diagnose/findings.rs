@@ -91,7 +91,7 @@ fn mismatches(survey: &Survey) -> Vec<Finding> {
         let peers: Vec<String> = mismatched_peers(report).map(name).collect();
         let noun = if peers.len() == 1 { "member" } else { "members" };
         problems.push(format!(
-            "{} was bootstrapped or restored with different data than {noun} {}",
+            "{} started from different data than {noun} {}",
             report.endpoint,
             peers.join(", ")
         ));

@@ -210,7 +210,7 @@ fn fields(table: &mut Table) {
     table.everywhere("version 1", [OK, "is not a CA", OK], |it| it.version = 1);
     table.everywhere("version 2", [OK, "is not a CA", OK], |it| it.version = 2);
     table.everywhere("version 4", ["no X.509 version 4"; 3], |it| it.version = 4);
-    let expired = ["expired at 2021-01-01", "expired at 2021-01-01", "since 2021-01-01"];
+    let expired = ["expired at 2021-01-01", "expired at 2021-01-01", "until 2021-01-01"];
     table.everywhere("a past validity", expired, |it| it.validity[1] = "210101000000Z");
     let future = ["before 2110-01-01"; 3];
     table.everywhere("a future validity", future, |it| it.validity[0] = "21100101000000Z");
