@@ -33,7 +33,7 @@
 //!
 //!   hard state  | term 8 | vote 8 | commit 8 |
 //!   append,     | first index 8 | term 8 | count 4 | kind 1, length 4, crc 4 | ... | data | ... |
-//!   kept                                           '----- per entry -------'
+//!   copied                                         '----- per entry -------'
 //!   truncate    | first removed index 8 |
 //!   log start   | index 8 | term 8 |                     the Raft log is empty after this index
 //!   trim        | index 8 | term 8 |                     entries up to this index are removed
