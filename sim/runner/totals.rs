@@ -51,7 +51,8 @@ pub struct Totals {
     pub derived: u64,
     /// The seeds that passed, excluding variants derived from other seeds.
     pub clean: Vec<u64>,
-    /// Number of passing seeds that are variants of other seeds (see `corpus`).
+    /// Number of passing runs that `corpus` derived from an earlier seed, by reseeding one of its
+    /// random streams.
     pub clean_derived: u64,
 }
 

@@ -90,7 +90,7 @@ pub struct Failure {
     pub tape: String,
     /// The number of injected faults and client requests in the failing run before it was shrunk.
     pub original_decisions: usize,
-    /// The number of injected faults and client requests in the shrunk run, `tape`.
+    /// The number of injected faults and client requests that remain after shrinking.
     pub decisions: usize,
     /// The last important events before the violation, such as commits and role changes, as text.
     pub last_events: String,

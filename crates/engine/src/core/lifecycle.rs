@@ -72,8 +72,8 @@ impl Lifecycle {
         self.orphans.remove(&group);
     }
 
-    /// Tracks whether a group is deleted, given its new life-cycle phase. A group that is undeleted
-    /// and deleted again gets a full grace period.
+    /// Starts or cancels the grace period between a group's deletion and the destruction of its
+    /// data. A group that is undeleted and deleted again gets a full new period.
     pub fn phase_changed(&mut self, group: GroupId, phase: Phase) {
         match phase {
             Phase::Deleted => _ = self.deleted.entry(group).or_default(),

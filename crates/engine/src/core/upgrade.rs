@@ -58,9 +58,9 @@ pub(super) struct Upgrade {
     all_upgraded_since_ms: Option<u64>,
     /// The operators' pending requests to finalize the upgrade, each with its deadline.
     waiting: Vec<(Token, u64)>,
-    /// When this member began waiting for a new `VersionReport` from every peer, to confirm that
-    /// they are all running before it finalizes the upgrade for an operator. `None` once it has
-    /// asked them to prepare for the new version.
+    /// The start time of the first step of a manual finalization, in which this member waits for a
+    /// new `VersionReport` from every peer to confirm that they are all running. `None` in the
+    /// second step, in which it asks the peers to prepare for the new version.
     probing_since_ms: Option<u64>,
     /// When each peer's last `VersionReport` arrived.
     reported_at_ms: BTreeMap<NodeId, u64>,

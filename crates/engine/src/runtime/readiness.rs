@@ -100,7 +100,8 @@ pub(super) struct Readiness {
     any_pending: AtomicBool,
     /// Notified when a replica is added that has to catch up.
     pub added: Notify,
-    /// Notified when a replica has caught up or left this member.
+    /// Notified when a replica is removed from the set of those that are catching up with their
+    /// leader. It has then either caught up, or is no longer on this member.
     pub removed: Notify,
 }
 
