@@ -227,6 +227,9 @@ impl<M: StateMachine> Core<M> {
             && self.is_idle(group)
             && entry.conf.members().iter().all(agrees)
             && !self.is_changing(group)
+            // After a move, `lead_move` needs one more tick to drop the mover and to queue the
+            // group for leader balancing. A quiesced group would not get that tick.
+            && entry.mover.is_none()
     }
 
     fn quiesce(&mut self, group: GroupId) {
