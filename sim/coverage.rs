@@ -86,8 +86,30 @@ const MEMBER_EVENTS: &[&str] = &[
     "ProposalDropped",
 ];
 
+/// Names of the events about damage that are tracked for coverage, like `PROBES`.
+const REPAIR_EVENTS: &[&str] = &[
+    "damage-refused-at-start",
+    "entries-damaged",
+    "entries-unconfirmed",
+    "entry-awaits-peer",
+    "entry-lost",
+    "log-repaired",
+    "loss-accepted",
+    "page-damaged",
+    "page-repaired",
+    "quarantine-ended",
+    "quarantined",
+    "read-refused-for-damage",
+    "resyncing",
+    "scrubbed",
+    "segment-retired",
+    "store-still-damaged",
+    "structure-rebuilt",
+    "tail-discarded",
+];
+
 fn names() -> impl Iterator<Item = &'static str> {
-    PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).copied()
+    PROBES.iter().chain(RAFT_EVENTS).chain(MEMBER_EVENTS).chain(REPAIR_EVENTS).copied()
 }
 
 /// One member's state in one group, before it is abstracted.

@@ -1467,6 +1467,8 @@ mod wrappers {
                 }
                 Err(_) => unreachable!("only `decode` sees foreign bytes, and it checks them"),
             },
+            // The old type cannot express it. An empty batch has no effect, like a lost message.
+            NewMessage::Repair(_) => NodeMessage::Raft(Vec::new()),
         }
     }
 

@@ -66,6 +66,7 @@ impl World {
         self.calls.are_stopped = true;
         self.wait_for_placement()?;
         self.crash_replica_holder()?;
+        self.check_repaired()?;
         self.settle()?;
         self.free_space()?;
         // Compare now, while the replicas are caught up. If more time passed, an expiring lease
@@ -90,6 +91,7 @@ impl World {
         self.read_everything()?;
         self.finalize_upgrade()?;
         self.wait_for_placement()?;
+        self.check_repaired()?;
         self.settle()?;
         self.compare_with_model()?;
         self.watchers_catch_up(self.bound_us())?;
@@ -304,11 +306,6 @@ impl World {
                     model.revision(),
                     found.0
                 );
-                if self.slots[m].damaged.is_some() {
-                    // Skip the remaining checks for a member with injected disk damage. They might
-                    // read a damaged page, and have no way to report the storage error.
-                    continue;
-                }
                 let leases = live.leases(group);
                 ensure!(
                     leases == model.leases(),
@@ -333,10 +330,6 @@ impl World {
         for m in 0..self.slots.len() {
             let Some(live) = &self.slots[m].live else { continue };
             if let Err(error) = live.verify_store() {
-                if let Some(fault) = self.slots[m].damaged {
-                    self.report.faults.mattered(fault);
-                    continue;
-                }
                 return broken!("store-structure", format!("member {m}: {error}"));
             }
         }

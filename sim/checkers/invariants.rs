@@ -74,6 +74,8 @@ rules! {
     "log-before-store": "the WAL discards only entries that are durable in the store",
     "store-structure": "the store's B-trees pass verification",
     "storage-error": "a storage operation fails only because of an injected fault",
+    "damage-unrepaired": "a running member never stops because of damage, and repairs all of it while a good copy exists",
+    "false-damage": "a member reports no damage on an undamaged disk; in particular, it never takes a torn write for damage",
     "damage-unnamed": "a member that stops because of corruption names one of its own files in the error",
     "unbounded": "memory, queues, open files and the WAL stay within their limits",
     // Responses, checked against the committed log.

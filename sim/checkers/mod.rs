@@ -13,5 +13,6 @@ pub mod older_checkpoint;
 pub mod quorum_liveness;
 pub mod quota;
 pub mod raft;
+mod repair;
 pub mod storage;
 pub mod watch;

@@ -1,10 +1,10 @@
 //! Checks that a member could recover from the older of its store's two checkpoints.
 
+use super::raft::LogShape;
 use quorate::kv::types::{GroupId, StorageError};
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_storage::btree::{Store, StoreOptions};
-use quorate_storage::wal::GroupLog;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -18,7 +18,7 @@ pub fn without_newest_meta(
     disk: &MemDisk,
     path: &Path,
     options: StoreOptions,
-    logs: Option<&BTreeMap<GroupId, GroupLog>>,
+    logs: Option<&BTreeMap<GroupId, LogShape>>,
 ) -> Result<(), String> {
     let arc: Arc<dyn Disk> = Arc::new(disk.clone());
     let newest = Store::open(arc.clone(), path, options).map_err(|error| error.to_string())?;

@@ -57,6 +57,8 @@ impl World {
             format!("the quorum {core:?} is healed, and {rest:?} stay faulty permanently")
         });
         self.heal_all()?;
+        // Only an absent voter may know whether an entry was torn, so a quorum alone may have to wait.
+        self.wait_for_torn_entries()?;
         let mut may_lead = false;
         for m in rest {
             self.report.faults.fired(Fault::CoreOnly);

@@ -39,6 +39,10 @@ impl World {
     pub fn check_log_length(&self, m: usize) -> Checked {
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
+        // A damaged entry cannot be copied forward, so it holds its segment until it is repaired.
+        if !live.member.log.wal.damaged_entries().is_empty() {
+            return Ok(());
+        }
         let sizes = live.member.log.wal.sizes();
         ensure!(
             sizes.segments <= SEGMENTS_ALWAYS_ALLOWED

@@ -62,11 +62,12 @@ quorate_dst::faults! {
     ApplyStall "apply-stall": "a member's apply worker stalls for 50 ms to 10 s while its core keeps running",
     IoError "io-error": "one disk operation of any kind fails; the member must stop, and nothing may depend on the failed operation",
     NoSpace "no-space": "a disk fills up and is freed later; the member must delay its writes and keep running",
-    BitRot "bit-rot": "bits of synced data are flipped; the member must never serve or silently truncate the data, and must report the location and stop",
+    BitRot "bit-rot": "bits of synced data are flipped; the member must never serve or silently truncate the data; it repairs the data from its peers, or refuses to start and reports the location",
     LatentSector "latent-sector": "a sector of synced data becomes unreadable; the member must react as for bit-rot",
     ZeroedPage "zeroed-page": "a page of synced data is replaced by zeros; the member must react as for bit-rot",
     StalePage "stale-page": "a page of synced data reverts to an older version; the member must react as for bit-rot",
     Misdirected "misdirected-write": "a page is written to the location of another page; the member must react as for bit-rot",
+    ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once, but one good copy of each remains; all members must recover",
     DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
     Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.

@@ -97,6 +97,7 @@ impl Nemesis {
             | Fault::LatentSector
             | Fault::ZeroedPage
             | Fault::StalePage
+            | Fault::ScatteredDamage
             | Fault::Misdirected) => Act::LookAtDisk { member, fault, draw: c, wait_us: time },
             Fault::TickStarvation => Act::StarveTicks { member, for_us: time },
             Fault::LeaderStall => Act::LeaderStall { for_us: log_uniform(c, SECOND, 60 * SECOND) },

@@ -332,7 +332,7 @@ impl World {
         let verdict = match live.permits(group, caller, demand) {
             Ok(verdict) => verdict,
             Err(error) => {
-                self.storage_error(m, "a read of a lease's keys", &error)?;
+                self.read_failed(m, None, &error)?;
                 return Ok(Err(ApiError::Stopped));
             }
         };
@@ -345,7 +345,7 @@ impl World {
     }
 
     /// Fails the call with `error`. `never` guarantees that the call will not take effect later.
-    pub(super) fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
+    pub fn refuse(&mut self, call: CallId, error: ApiError, never: bool) -> Checked {
         self.answer(call, Answer::Failed { error, never });
         Ok(())
     }
@@ -377,7 +377,7 @@ impl World {
                 self.check_lease_list(m, group, &answer)?;
                 self.answer(call, answer);
             }
-            Err(error) => return self.storage_error(m, "read", &error),
+            Err(error) => return self.read_failed(m, Some(call), &error),
         }
         Ok(())
     }

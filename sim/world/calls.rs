@@ -127,6 +127,10 @@ impl World {
         }
         self.report.trace.word(call);
         self.report.trace.call_arrives(self.now_us, call);
+        // Production refuses requests until a replica has caught up, which a placeholder never has.
+        if self.live(m).applier().placeholder_view(group).is_some() {
+            return self.refuse(call, ApiError::Damaged, false);
+        }
         self.admit(m, call, group, what, by, false)
     }
 

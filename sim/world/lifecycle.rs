@@ -84,10 +84,7 @@ impl World {
         let (live, found) = match booted {
             Ok(booted) => booted,
             Err(BootError::Storage(error)) => return self.storage_error(m, "boot", &error),
-            Err(error) if slot.damaged.is_some() => {
-                self.refuses_damage(m, &error);
-                return Ok(());
-            }
+            Err(error) if slot.damaged.is_some() => return self.refuses_damage(m, &error),
             Err(error) => return broken!("boot", format!("member {m}: {error}")),
         };
         let (node, wiped) = (slot.node, slot.wiped);
@@ -548,7 +545,7 @@ impl World {
         let Engine { log, state, store, .. } = &live.member;
         let log_us = match log.next() {
             Some(WalJob::Write(_) | WalJob::Read(_) | WalJob::Measure { .. }) => Some(write_us),
-            Some(WalJob::Sync(_)) => Some(sync_us),
+            Some(WalJob::Sync(_) | WalJob::Repair(_)) => Some(sync_us),
             None => log.needs_upkeep().then_some(sync_us),
         };
         let step = if live.busy[1] { None } else { state.next(now_ms) };

@@ -34,11 +34,12 @@ use quorate_engine::core::quiescence::QuiescenceConfig;
 use quorate_engine::core::upgrade::UpgradeConfig;
 use quorate_engine::io::{Disk, MemDisk};
 use quorate_engine::multiraft::TrimPolicy;
+use quorate_engine::repair::ScrubConfig;
 use quorate_engine::transport::{LocalIdentity, PeerBook, Refusal};
 use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::{PeerState, PeerStatus};
 use quorate_storage::btree::{Store, StoreOptions};
-use quorate_storage::wal::{Wal, WalOptions};
+use quorate_storage::wal::WalOptions;
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
@@ -133,6 +134,9 @@ pub struct Live {
     /// Each keyspace's stored state as of the last time it was evicted from memory. Readers and
     /// checkers use this copy, so that they do not load the keyspace again.
     evicted: BTreeMap<GroupId, (LogIndex, Keyspace)>,
+    /// Each group's applied index, state hash and view before the apply worker's last step. Readers
+    /// use it while the group is quarantined. It is kept only on a damaged member.
+    published: BTreeMap<GroupId, ((LogIndex, u64), KeyspaceView)>,
     watch: WatchPlan,
     /// Each group's simple auth tokens, as of the last published index.
     tokens: BTreeMap<GroupId, (LogIndex, Tokens)>,
@@ -160,6 +164,17 @@ impl Live {
         disk: &MemDisk,
         process: u64,
     ) -> Result<(Live, DurableState), BootError> {
+        let config = Live::config(plan, setup, incarnation, process);
+        Live::start(plan, setup, incarnation, disk, config)
+    }
+
+    /// Returns the settings with which `process` opens the member's data directory.
+    pub fn config(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        process: u64,
+    ) -> BootConfig {
         let origin =
             quorate_raft::types::prng::Prng::stream(plan.seed ^ process, "origin").next_u64();
         let mut core = CoreConfig::new(setup.cluster, setup.node, incarnation, origin);
@@ -183,17 +198,33 @@ impl Live {
         let mut config = with_small_limits(plan, BootConfig::new("/data", core, bootstrap));
         config.extension.lease_checkpoint_ms = lease_checkpoint_ms;
         config.extension.auto_compaction = crate::checkers::auto_compaction::retention(plan);
-        let (wal_options, store_options) = (config.wal, config.store);
+        config
+    }
+
+    fn start(
+        plan: &Plan,
+        setup: &MemberSetup,
+        incarnation: Incarnation,
+        disk: &MemDisk,
+        config: BootConfig,
+    ) -> Result<(Live, DurableState), BootError> {
+        let store_options = config.store;
         let arc: Arc<dyn Disk> = Arc::new(disk.clone());
         let mut member = boot::boot(arc, config)?;
         member.state.bounds = plan.state_bounds();
+        // A third of the seeds scrub all the time. In the others, reads have to find the damage.
+        let mut scrub = ScrubConfig::default();
+        if plan.seed.is_multiple_of(3) {
+            scrub.interval_ms = 5 * plan.election_us() / 1000;
+        }
+        scrub.bytes_per_second = (64 << 10) * 1_000_000 / plan.tick_us;
+        member.core.configure_scrub(scrub);
         // Read the state that would survive a power failure right now. The caller checks that the
         // member's in-memory state equals it, because a member must start only from durable state.
         let durable: Arc<dyn Disk> = Arc::new(disk.fork());
         let checkpoint = durable_checkpoint(&durable, store_options);
-        let (_, logs) = Wal::open(durable, Path::new(WAL_DIR), wal_options)?;
+        let logs = LogShape::read_all(durable, Path::new(WAL_DIR))?;
         let older = without_newest_meta(&disk.fork(), Path::new(STORE), store_options, Some(&logs));
-        let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
         let found = DurableState { logs, checkpoint, older };
         let identity = LocalIdentity {
             cluster: setup.cluster,
@@ -214,6 +245,7 @@ impl Live {
             publishing: Vec::new(),
             watch_hubs: BTreeMap::new(),
             evicted: BTreeMap::new(),
+            published: BTreeMap::new(),
             watch: plan.watch.clone(),
             tokens: BTreeMap::new(),
             token_ttl_ms: plan.auth.token_ttl_ms,
@@ -252,11 +284,20 @@ impl Live {
             .collect();
         applier.evict(now_ms, |_| true);
         before.retain(|group, _| applier.is_evicted(*group));
+        let mut unreadable = Vec::new();
         for &group in before.keys() {
             let meta =
                 applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
             let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
-            self.evicted.insert(group, (applied, Keyspace::open(group, applier.store())?));
+            match Keyspace::open(group, applier.store()) {
+                // There is no copy for the readers, so do what a reader would make the member do.
+                Err(error) if error.is_damaged_page() => unreadable.push(group),
+                opened => _ = self.evicted.insert(group, (applied, opened?)),
+            }
+        }
+        for group in unreadable {
+            before.remove(&group);
+            self.member.state.applier.load(group)?;
         }
         Ok(before)
     }
@@ -264,12 +305,35 @@ impl Live {
     fn evicted_state(&self, group: GroupId) -> Option<&(LogIndex, Keyspace)> {
         self.evicted.get(&group).filter(|_| self.applier().is_evicted(group))
     }
+
+    /// Keeps each group's current view, in case the apply worker's next step quarantines the group.
+    pub fn keep_views(&mut self) {
+        let current = |group| Some((group, (self.state_hash(group)?, self.view(group)?)));
+        self.published = self
+            .member
+            .core
+            .group_ids()
+            .chain(self.applier().groups())
+            .filter_map(current)
+            .collect();
+    }
+    /// Drops the kept views that no reader needs, so that they do not hold on to pages.
+    pub fn drop_views(&mut self) {
+        self.published.retain(|group, _| self.member.state.applier.is_quarantined(*group));
+    }
+    fn quarantined_state(&self, group: GroupId) -> Option<&((LogIndex, u64), KeyspaceView)> {
+        self.published.get(&group).filter(|_| self.applier().is_quarantined(group))
+    }
     pub fn view(&self, group: GroupId) -> Option<KeyspaceView> {
-        self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()))
+        let view = self.applier().view(group).or_else(|| Some(self.evicted_state(group)?.1.view()));
+        view.or_else(|| Some(self.quarantined_state(group)?.1.clone()))
     }
     pub fn state_hash(&self, group: GroupId) -> Option<(LogIndex, u64)> {
         let evicted = || self.evicted_state(group).map(|(applied, it)| (*applied, it.state_hash()));
-        self.applier().state_hash(group).or_else(evicted)
+        self.applier()
+            .state_hash(group)
+            .or_else(evicted)
+            .or_else(|| Some(self.quarantined_state(group)?.0))
     }
     /// Returns the number of key versions that each group holds.
     pub fn versions(&self) -> impl Iterator<Item = (GroupId, u64)> {

@@ -199,7 +199,7 @@ impl World {
                 self.answer(call, answer);
             }
             Err(ReadError::Api(error)) => return self.refuse(call, error, false),
-            Err(ReadError::Storage(error)) => return self.storage_error(m, "read", &error),
+            Err(ReadError::Storage(error)) => return self.read_failed(m, Some(call), &error),
         }
         Ok(())
     }

@@ -225,7 +225,15 @@ fn files() {
     with_corrupted_world("damage-unnamed", |world, corrupt| {
         world.slots[0].damaged = Some(Fault::BitRot);
         let path = if corrupt { "/elsewhere" } else { STORE };
-        world.storage_error(0, "a self-test", &error(path))
+        world.storage_error(0, "boot", &error(path))
+    });
+    with_corrupted_world("damage-unrepaired", |world, corrupt| {
+        world.slots[0].damaged = Some(Fault::BitRot);
+        world.storage_error(0, if corrupt { "apply" } else { "boot" }, &error(STORE))
+    });
+    with_corrupted_world("false-damage", |world, corrupt| {
+        world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
+        world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))
     });
 }
 

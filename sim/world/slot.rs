@@ -89,6 +89,8 @@ pub struct Slot {
     pub full_until_us: u64,
     /// The fault that corrupted data already on the member's disk, if any.
     pub damaged: Option<Fault>,
+    /// Whether the injected damage is of a kind that must not keep the member from starting.
+    pub must_restart: bool,
     /// An earlier copy of the disk, which supplies stale data when damage is injected.
     pub earlier: Option<MemDisk>,
     /// Whether the disk was wiped. No peer may then accept the member's messages.
@@ -174,6 +176,7 @@ impl Slot {
             slow_until_us: 0,
             full_until_us: 0,
             damaged: None,
+            must_restart: false,
             earlier: None,
             wiped: false,
             settled: matches!(setup.origin, Origin::New { .. }),

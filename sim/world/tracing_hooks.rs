@@ -104,6 +104,7 @@ impl World {
                 Some(WalJob::Sync(id)) => format!("sync batch {}", id.0),
                 Some(WalJob::Read(r)) => format!("read g{} {}..{}", r.group, r.from, r.to),
                 Some(WalJob::Measure { .. }) => "measure free space".to_owned(),
+                Some(WalJob::Repair(_)) => "repair or scrub".to_owned(),
                 None => "upkeep".to_owned(),
             },
             Work::State => match state.next(self.slots[m].now_ms(self.now_us)) {

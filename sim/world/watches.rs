@@ -308,7 +308,7 @@ impl World {
             match fed {
                 Ok(true) => {}
                 Ok(false) => break,
-                Err(ReadError::Storage(error)) => return self.storage_error(m, "feed", &error),
+                Err(ReadError::Storage(error)) => return self.read_failed(m, None, &error),
                 Err(ReadError::Api(error)) => {
                     return broken!(
                         "watch-feed",

@@ -1,6 +1,6 @@
 //! Runs a member's workers as events, one step at a time. In production they run on threads.
 
-use super::live_member::Work;
+use super::live_member::{Live, Work};
 use crate::checkers::raft::{Checked, Violation, broken, ensure};
 use crate::faults::Fault;
 use crate::faults::crash_points::Moment;
@@ -11,6 +11,7 @@ use quorate::kv::types::{LogIndex, StorageError};
 use quorate::kv::{Action, Effect};
 use quorate_engine::core::effect::publish;
 use quorate_engine::core::events::Event as EngineEvent;
+use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::{StoreJob, StoreStep};
 use quorate_engine::workers::wal::{Maintenance, WalJob};
@@ -85,7 +86,7 @@ impl World {
                 Some(WalJob::Write(_)) => Moment::LogWrite,
                 Some(WalJob::Sync(_)) => Moment::LogSync,
                 Some(WalJob::Read(_)) => Moment::LogRead,
-                Some(WalJob::Measure { .. }) | None => Moment::LogUpkeep,
+                Some(WalJob::Measure { .. } | WalJob::Repair(_)) | None => Moment::LogUpkeep,
             },
             Work::State => match live.member.state.next(now_ms) {
                 Some(ApplyWorkerStep::Job(_)) => Moment::Apply,
@@ -137,7 +138,12 @@ impl World {
                     self.checkers.safety.on_write(node, &records);
                 }
             }
-            Some(WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. }) => {}
+            Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
+                self.checkers.safety.on_discard(node, group, from)?;
+            }
+            Some(
+                WalJob::Sync(_) | WalJob::Read(_) | WalJob::Measure { .. } | WalJob::Repair(_),
+            ) => {}
         }
         let outcome = match self.live(m).member.log.step() {
             Ok(outcome) => outcome,
@@ -150,6 +156,9 @@ impl World {
             self.stall_log(m, enters_term);
         }
         let Some(action) = outcome else { return Ok(Ok(false)) };
+        if let Action::Repair(RepairAction::EntriesReplaced(group, entries)) = &action {
+            self.checkers.safety.on_repaired(node, *group, entries);
+        }
         if self.crashes_before(m, Moment::Tell) {
             return Ok(Ok(true));
         }
@@ -170,7 +179,12 @@ impl World {
     /// Evicts unused keyspaces, and checks that the store holds the state that was evicted.
     fn evict(&mut self, m: usize) -> Done {
         let now_ms = self.slots[m].now_ms(self.now_us);
-        let evicted = match self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose() {
+        if self.slots[m].damaged.is_some() {
+            self.slots[m].live.iter_mut().for_each(Live::keep_views);
+        }
+        let evicted = self.slots[m].live.as_mut().map(|live| live.evict(now_ms)).transpose();
+        self.slots[m].live.iter_mut().for_each(Live::drop_views);
+        let evicted = match evicted {
             Ok(evicted) => evicted.unwrap_or_default(),
             Err(error) => return Ok(Err(error)),
         };
@@ -192,6 +206,7 @@ impl World {
             return Ok(Err(error));
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
+        let is_damaged = self.slots[m].damaged.is_some();
         let live = self.live(m);
         let mut before = LogIndex::ZERO;
         if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
@@ -204,7 +219,12 @@ impl World {
                 keyspace.want_prev_kv(wanted);
             }
         }
-        let effects = match live.member.state.step(now_ms) {
+        if is_damaged {
+            live.keep_views();
+        }
+        let effects = live.member.state.step(now_ms);
+        live.drop_views();
+        let effects = match effects {
             Ok(effects) => effects,
             Err(error) => return Ok(Err(error)),
         };
@@ -315,6 +335,7 @@ impl World {
             EngineEvent::SnapshotTooLarge(group) => {
                 self.note(|| format!("{m} has no free space for group {group}"))
             }
+            EngineEvent::Repair(event) => self.on_repair_event(m, event)?,
             EngineEvent::Raft(group, note) => self.on_raft_event(m, *group, note)?,
 
             EngineEvent::HashMismatch(..)

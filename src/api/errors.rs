@@ -109,6 +109,7 @@ table! {
     /// The message that the client gets also names the required version and the members that block
     /// the upgrade.
     ClusterVersionTooLow { needed: ClusterVersion::V2, held_back_by: String::new() } => FailedPrecondition, "quorate: the cluster version is too low";
+    Damaged => Unavailable, "quorate: the data is damaged on this member and is not repaired yet";
     OnlyInDefaultKeyspace => PermissionDenied, "quorate: cluster-wide requests are not allowed in a named keyspace: ask in the default keyspace";
     /// etcd defines no gRPC code for this error. It therefore sends `Unknown`, with the text of the
     /// internal Go error.

@@ -104,7 +104,11 @@ pub(super) fn count(
     let group = counting.request.group;
     applier.load(group)?;
     if let Some(keyspace) = applier.machine(group) {
-        counting.cost = keyspace.delete_cost(&counting.deletion, counting.limit)?;
+        match keyspace.delete_cost(&counting.deletion, counting.limit) {
+            // Let the deletion proceed. Applying it meets the same page, and waits for its repair.
+            Err(error) if error.is_damaged_page() => {}
+            cost => counting.cost = cost?,
+        }
     }
     Ok(Effect::Core(Action::Extension(KvAction::DeletionCounted(counting))))
 }

@@ -27,7 +27,7 @@ use quorate_engine::core::action::Token;
 use quorate_engine::core::upgrade::UpgradeStatus;
 use quorate_engine::io::{BoxFuture, Mono, TaskKind};
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
-use quorate_engine::runtime::shared::{ExitReason, lock};
+use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
 use quorate_engine::transport::book::Release;
 use quorate_engine::transport::{Peers, Tunnel};
@@ -440,15 +440,15 @@ impl NodeHandle {
         self.shared.io.clock.wall_ms()
     }
 
-    /// Converts a read error into the error for the client. A storage error also stops the member.
+    /// Converts a read error into the error for the client. A damaged page starts a repair, and any
+    /// other storage error stops the member.
     pub fn read_failed(&self, error: ReadError) -> ApiError {
         match error {
             ReadError::Api(error) => error,
-            ReadError::Storage(error) => {
-                tracing::error!(%error, "a read from the store failed; stopping the member");
-                self.shared.end(ExitReason::Storage(error));
-                ApiError::Stopped
-            }
+            ReadError::Storage(error) => match self.shared.read_failed(error) {
+                true => ApiError::Damaged,
+                false => ApiError::Stopped,
+            },
         }
     }
 

@@ -191,7 +191,8 @@ fn store_file(
     let snap_dir = data_dir.join("member/snap");
     let (path, restoring) = (snap_dir.join("db"), snap_dir.join("db.restoring"));
     let identity = |path: &Path| {
-        Store::open_to_read(disk.clone(), path, StoreOptions::default()).map(|it| it.identity())
+        Store::open_or_older(disk.clone(), path, StoreOptions::default(), OpenMode::Read)
+            .map(|it| it.identity())
     };
     if disk.exists(&restoring)? {
         return Ok((StoreFile::Restoring, identity(&restoring).ok()));
@@ -250,7 +251,7 @@ fn wal_in(
 }
 
 fn batches(disk: &Arc<dyn Disk>, wal_dir: &Path) -> Option<u64> {
-    let scanned = Wal::scan(disk.clone(), wal_dir, WalOptions::default());
+    let scanned = Wal::scan_with_damage(disk.clone(), wal_dir, WalOptions::default());
     scanned.ok().map(|(scan, _)| scan.batches())
 }
 

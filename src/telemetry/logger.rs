@@ -191,6 +191,7 @@ impl EventLogger {
             | Event::SnapshotInstalled { .. }
             | Event::Checkpointed(_)
             | Event::Compacted(_)
+            | Event::Repair(_)
             | Event::DefragmentationStarted { .. }
             | Event::Defragmented { .. } => {}
         }

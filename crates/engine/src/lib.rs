@@ -72,6 +72,7 @@ mod machine;
 mod memory;
 pub mod multiraft;
 mod node;
+pub mod repair;
 pub mod runtime;
 pub mod tls;
 pub mod transport;

@@ -33,6 +33,10 @@ impl Apply {
         self.applied
     }
 
+    pub fn handed_out(&self) -> LogIndex {
+        self.handed_out
+    }
+
     /// Emits as many committed entries as `Bounds::apply_bytes_max` allows.
     pub fn emit_committed(
         &mut self,
@@ -100,7 +104,7 @@ impl Apply {
 
     /// Resets the state after a snapshot at `index` has replaced the state machine.
     pub fn restart(&mut self, index: LogIndex) {
-        assert!(index > self.applied, "a snapshot after what is applied");
+        assert!(index >= self.handed_out, "a snapshot lacks entries that were handed out");
         *self = Apply::new(index);
     }
 

@@ -39,6 +39,8 @@ pub struct Common {
     /// The disk has lost acknowledged entries, so this replica no longer takes part in the group.
     /// See "Disks that lose acknowledged writes" in the crate's documentation.
     pub is_older_copy: bool,
+    /// The state machine is damaged, so this replica emits no entries for applying.
+    pub is_suspended: bool,
 }
 
 impl Common {
@@ -81,6 +83,7 @@ impl Common {
             campaign_wanted: false,
             leap_wait: 0,
             is_older_copy: false,
+            is_suspended: false,
             saved: hard,
             hard,
             log,
@@ -101,6 +104,12 @@ impl Common {
     }
     pub fn commit(&self) -> LogIndex {
         self.hard.commit
+    }
+
+    /// Returns the index up to which entries are committed and can be read.
+    pub fn applicable(&self) -> LogIndex {
+        let damaged = self.log.first_damaged_after(self.apply.handed_out());
+        damaged.map_or(self.commit(), |index| self.commit().min(index.prev()))
     }
 
     pub fn is_voter(&self, id: NodeId) -> bool {
@@ -189,6 +198,8 @@ impl Common {
             Some("not a voter")
         } else if self.installing.is_some() {
             Some("a snapshot is being installed")
+        } else if self.log.first_damaged_after(self.apply.applied()).is_some() {
+            Some("its log has a damaged entry")
         } else if self.log.has_conf_change(self.apply.applied(), self.commit()) {
             Some("a committed configuration change has not been applied yet")
         } else {

@@ -106,6 +106,11 @@ pub fn on_append(
 }
 
 fn accept(common: &Common, leader: NodeId, index: LogIndex, fx: &mut Effects) {
+    // A damaged entry must not count toward a quorum. The leader keeps sending empty appends, so it
+    // gets its reply once the entry is repaired.
+    if common.log.first_damaged_after(common.commit()).is_some_and(|damaged| damaged <= index) {
+        return;
+    }
     common.send_once_persisted(leader, MessageBody::AppendReply { index, reject: None }, fx);
 }
 
@@ -171,10 +176,17 @@ pub fn on_snapshot_installed(common: &mut Common, meta: SnapshotMeta, fx: &mut E
     let (from, requested) = common.installing.take().expect("no snapshot was asked for");
     assert_eq!(requested, meta, "another snapshot was asked for");
     let SnapshotMeta { index, term, conf } = meta;
-    common.log.restart(index, term);
+    if common.log.matches(index, term) {
+        // The snapshot has replaced damaged state (`Replica::restore_from`). The entries after it
+        // may have been acknowledged, so they stay.
+        common.log.conf_change_decided(index);
+    } else {
+        assert!(index > common.commit(), "a snapshot contradicts a committed entry");
+        common.log.restart(index, term);
+        fx.push(Effect::LogStart { index, term });
+    }
     common.apply.restart(index);
-    assert!(common.commit_to(index), "a snapshot after the commit index");
-    fx.push(Effect::LogStart { index, term });
+    common.commit_to(index);
     common.conf = conf;
     fx.push(Effect::Conf(common.conf.clone()));
     fx.push(Effect::Note(Note::SnapshotInstalled { index, term }));

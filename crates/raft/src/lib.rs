@@ -133,6 +133,12 @@
 //! different times: the most up-to-date log wins the election.) And a replica that forwards a read
 //! before the loss is detected confirms its leader's leadership like any other follower.
 //!
+//! # Damaged storage
+//!
+//! A host that loses an entry's data, or the state machine's state, reports that through the
+//! methods of `Replica` that begin with [`Replica::mark_damaged`]. The replica keeps voting, and
+//! holds back whatever would need the lost data until the host has replaced it.
+//!
 //! # Invariants
 //!
 //! The invariants are asserted where they could break. `Replica::step` ends by checking those that
@@ -207,7 +213,7 @@ pub mod types;
 mod tests;
 
 pub use note::Note;
-pub use replica::{EvictedReplica, Replica};
+pub use replica::{Damage, EvictedReplica, Replica};
 
 use crate::types::message::SnapshotMeta;
 use crate::types::{

@@ -18,7 +18,7 @@
 //!   entries.
 
 use crate::types::{Entry, EntryKind, LogIndex, Term};
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 
 /// The validated entries of an append message. Their indexes are consecutive from `prev.0 + 1`, and
 /// their terms start at `prev.1` or higher and never decrease.
@@ -103,6 +103,8 @@ pub struct Log {
     /// Entries up to this index were not loaded at startup, so any of them may be a configuration
     /// change.
     unloaded_through: LogIndex,
+    /// The entries whose data the WAL has lost, each with whether it is known to have been synced.
+    damaged: BTreeMap<LogIndex, bool>,
 }
 
 impl Log {
@@ -133,6 +135,7 @@ impl Log {
             persisted: last,
             writes: VecDeque::new(),
             conf_changes: VecDeque::new(),
+            damaged: BTreeMap::new(),
             unloaded_through: tail.first().map_or(last, |entry| entry.index.prev()),
         };
         let seen = log.unloaded_through;
@@ -307,7 +310,7 @@ impl Log {
     }
 
     /// Removes everything from `from` on.
-    fn truncate(&mut self, from: LogIndex) {
+    pub fn truncate(&mut self, from: LogIndex) {
         assert!(self.start.0 < from && from <= self.last, "truncating at {from}");
         while self.runs.back().is_some_and(|run| run.0 >= from) {
             self.runs.pop_back();
@@ -323,6 +326,7 @@ impl Log {
             self.conf_changes.pop_back();
         }
         self.unloaded_through = self.unloaded_through.min(from.prev());
+        self.damaged.retain(|index, _| *index < from);
         self.last = from.prev();
         self.persisted = self.persisted.min(self.last);
     }
@@ -379,6 +383,7 @@ impl Log {
         assert!(index <= self.persisted, "trimming what the disk does not hold yet");
         let term = self.term(index).expect("a persisted entry has a term");
         self.start = (index, term);
+        self.damaged.retain(|damaged, _| *damaged > index);
         let first = index.next();
         while self.runs.get(1).is_some_and(|run| run.0 <= first) {
             self.runs.pop_front();
@@ -406,6 +411,7 @@ impl Log {
         self.cache.clear();
         self.cache_bytes = 0;
         self.conf_changes.clear();
+        self.damaged.clear();
         self.unloaded_through = LogIndex::ZERO;
         // The host may still report WAL writes from before the snapshot as durable. Such a report
         // must not count for a later entry with the same index and term. Queue an empty write after
@@ -431,6 +437,26 @@ impl Log {
     /// rejected yet.
     pub fn first_conf_change(&self) -> Option<LogIndex> {
         self.conf_changes.front().copied()
+    }
+
+    /// Records that the WAL has lost an entry's data. Returns false if that was already known.
+    pub fn mark_damaged(&mut self, index: LogIndex, was_synced: bool) -> bool {
+        self.damaged.insert(index, was_synced).is_none()
+    }
+
+    /// Records that the WAL has an entry's data again. Returns false if it was not damaged.
+    pub fn mark_repaired(&mut self, index: LogIndex) -> bool {
+        self.damaged.remove(&index).is_some()
+    }
+
+    /// Returns the damaged entries from `from` on, each with whether it is known to have been
+    /// synced.
+    pub fn damaged_from(&self, from: LogIndex) -> impl Iterator<Item = (LogIndex, bool)> {
+        self.damaged.range(from..).map(|(index, was_synced)| (*index, *was_synced))
+    }
+
+    pub fn first_damaged_after(&self, index: LogIndex) -> Option<LogIndex> {
+        self.damaged_from(index.next()).next().map(|(index, _)| index)
     }
 
     /// Evicts all persisted entries and releases spare capacity.

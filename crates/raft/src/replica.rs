@@ -5,14 +5,16 @@
 //! replica's. Then the role's handler runs. Finally `finish` emits newly committed entries, saves a
 //! changed commit index, and reports a change of leader or role.
 //!
-//! `election` holds the changes of role, `status` the accessors, and `eviction` the compact form of
-//! an idle replica.
+//! `election` holds the changes of role, `status` the accessors, `eviction` the compact form of an
+//! idle replica, and `repair` the handling of damaged storage.
 
 mod election;
 mod eviction;
+mod repair;
 mod status;
 
 pub use eviction::EvictedReplica;
+pub use repair::Damage;
 
 use crate::candidate::{self, Candidate};
 use crate::common::Common;
@@ -101,6 +103,10 @@ impl Replica {
                 follower::on_snapshot_refused(&mut self.common, index, fx);
             }
             Input::EntriesRead { purpose: ReadFor::Apply, from, entries } => {
+                // Discard the entries if the state is about to be replaced. They are read again if
+                // that fails.
+                let is_paused = self.common.is_suspended || self.common.installing.is_some();
+                let entries = if is_paused { Vec::new() } else { entries };
                 let commit = self.common.commit();
                 let Common { apply, log, .. } = &mut self.common;
                 apply.entries_read(from, entries, log, commit, fx);
@@ -136,8 +142,8 @@ impl Replica {
 
     fn finish(&mut self, fx: &mut Effects) {
         let common = &mut self.common;
-        if common.installing.is_none() {
-            let commit = common.commit();
+        if common.installing.is_none() && !common.is_suspended {
+            let commit = common.applicable();
             common.apply.emit_committed(&common.log, commit, &common.config.bounds, fx);
         }
         common.save(fx);

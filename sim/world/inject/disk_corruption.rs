@@ -1,13 +1,11 @@
-//! Damage at rest: corrupts bytes that had been written and synced correctly.
+//! Damage at rest on one member: corrupts bytes that had been written and synced correctly.
 //!
-//! The cluster always stays recoverable. A member is damaged only if every active configuration
-//! keeps a quorum without it and without the other damaged, wiped or gone members. The damage hits
-//! durable data. In the WAL it always precedes data that was synced later, because a damaged tail
-//! is indistinguishable from a write torn by a power failure.
+//! A member is damaged only if every active configuration keeps a quorum without it and without the
+//! other damaged, wiped or gone members. Damaged data must never be served or truncated away.
 //!
-//! Damaged data must never be served or truncated away. The member either does not need those
-//! bytes, or stops with the file and offset and stays down until an operator replaces it. The other
-//! members continue.
+//! A running member must repair whatever it finds (`checkers::repair`). A start may be refused, with
+//! the file and offset, if the damage has hit data that only this member had. One damaged sector of
+//! a WAL segment with mirrors is never such a case, even at the end of the WAL.
 
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::{Act, Fault};
@@ -15,6 +13,7 @@ use crate::world::live_member::STORE;
 use crate::world::{Condition, Event, Gone, World};
 use quorate::kv::types::StorageError;
 use quorate_engine::boot::BootError;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_raft::types::prng::Prng;
 use std::path::{Path, PathBuf};
 
@@ -23,6 +22,8 @@ const SECTOR: usize = 512;
 const META_PAGES: usize = 2;
 /// Bit rot corrupts up to 2^n locations in a file, where n is a random number below this constant.
 const ROT_DOUBLINGS: u64 = 6;
+/// Offset of the format number in a WAL segment.
+const FORMAT_AT: usize = 8;
 const EIO: i32 = 5;
 const DAMAGES: [Fault; 5] =
     [Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
@@ -32,10 +33,11 @@ impl World {
     /// `wait_us` later.
     ///
     /// The copy is a source of stale pages. Comparing it with the disk also shows where the WAL has
-    /// grown in the meantime. Only older WAL data is corrupted, because damage at the end of the
-    /// WAL would look like a torn write.
+    /// grown in the meantime (see `safe_end`).
     pub(super) fn schedule_damage(&mut self, member: usize, fault: Fault, draw: u64, wait_us: u64) {
-        if self.may_damage(member) {
+        if fault == Fault::ScatteredDamage {
+            self.after(wait_us, Event::Act { act: Act::Damage { member, fault, draw } });
+        } else if self.may_damage(member) {
             let old = self.slots[member].disk.fork();
             self.slots[member].earlier = Some(old);
             self.after(wait_us, Event::Act { act: Act::Damage { member, fault, draw } });
@@ -51,7 +53,9 @@ impl World {
         // learner.
         let whole = slot.damaged.is_none() && !slot.wiped && !slot.is_gone();
         let quiet = slot.armed_disk_fault.is_none() && whole;
-        fresh && quiet && self.has_quorum_without(&lost)
+        // The previous release cannot repair anything.
+        let can_repair = self.chaos.roster.root.version >= ClusterVersion::V2;
+        fresh && quiet && can_repair && self.has_quorum_without(&lost)
     }
 
     pub(super) fn damage(&mut self, m: usize, fault: Fault, draw: u64) {
@@ -62,7 +66,7 @@ impl World {
         let mut rng = Prng::new(draw);
         let disk = self.slots[m].disk.clone();
         let now = disk.fork();
-        let in_log = fault != Fault::StalePage && rng.chance(1, 2);
+        let in_log = rng.chance(1, 2);
         let path = if in_log {
             let mut logs: Vec<PathBuf> =
                 now.files().into_iter().filter(|p| p.starts_with("/data/member/wal")).collect();
@@ -81,7 +85,8 @@ impl World {
             return;
         }
         let unit = if in_log { SECTOR } else { PAGE };
-        let places: Vec<usize> = if in_log {
+        let is_one_mirrored_sector = in_log && new.get(FORMAT_AT) == Some(&2) && rng.chance(3, 4);
+        let places: Vec<usize> = if in_log && !is_one_mirrored_sector {
             let Some(end) = safe_end(&old, &new) else { return };
             (0..end / unit).collect()
         } else {
@@ -113,7 +118,7 @@ impl World {
                 disk.flip_bit(&path, (offset * 8) + rng.below(unit as u64 * 8));
                 // Bit rot usually hits several locations. The extra ones avoid the store's two meta
                 // pages, because the store is lost if both are damaged.
-                chosen.retain(|i| in_log || *i >= META_PAGES);
+                chosen.retain(|i| !is_one_mirrored_sector && (in_log || *i >= META_PAGES));
                 for _ in 1..1u64 << rng.below(ROT_DOUBLINGS) {
                     let Some(more) = pop_any(&mut chosen, &mut rng) else { break };
                     disk.flip_bit(&path, ((more * unit) as u64 * 8) + rng.below(unit as u64 * 8));
@@ -134,6 +139,7 @@ impl World {
         }
         self.report.faults.fired(fault);
         self.slots[m].damaged = Some(fault);
+        self.slots[m].must_restart = is_one_mirrored_sector;
         self.note(|| format!("{m}: {} in {} at {offset}", fault.name(), path.display()));
         // Restart the member half of the time, so that it reads the damaged bytes. A running member
         // has most data cached, and would usually overwrite them unread.
@@ -197,19 +203,29 @@ impl World {
             "damage-unnamed",
             "member {m} failed during {doing} with an error that names none of its files: {error}"
         );
-        self.gone_damaged(m, fault);
-        Ok(())
+        ensure!(
+            doing == "boot",
+            "damage-unrepaired",
+            "member {m} stops during {doing} instead of repairing the damage: {error}"
+        );
+        self.gone_damaged(m, fault)
     }
 
     /// Takes a member down permanently after it has refused to start. Injected disk damage has made
     /// its files inconsistent with each other.
-    pub fn refuses_damage(&mut self, m: usize, error: &BootError) {
+    pub fn refuses_damage(&mut self, m: usize, error: &BootError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
-        self.gone_damaged(m, fault);
+        self.gone_damaged(m, fault)
     }
 
-    fn gone_damaged(&mut self, m: usize, fault: Fault) {
+    fn gone_damaged(&mut self, m: usize, fault: Fault) -> Checked {
+        ensure!(
+            !self.slots[m].must_restart,
+            "damage-unrepaired",
+            "member {m} refuses to start, although its damage can be repaired"
+        );
+        self.report.coverage.reached("damage-refused-at-start");
         self.report.faults.mattered(fault);
         self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();
@@ -217,6 +233,7 @@ impl World {
             self.stop_process(m);
         }
         self.slots[m].condition = Condition::Gone(Gone::Damaged);
+        Ok(())
     }
 }
 
@@ -225,9 +242,9 @@ fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {
     (at < from.len()).then(|| from.swap_remove(at))
 }
 
-/// Returns the end of the part of a WAL file that may be corrupted. That is the first offset at
-/// which the file (`new`) differs from its earlier copy (`old`), if any. Newer data follows that
-/// part, so the member cannot mistake damage in it for a torn final write.
+/// Returns the end of the part of a WAL file in which any amount of damage is noticed. That is the
+/// first offset at which the file (`new`) differs from its earlier copy (`old`), if any. Newer data
+/// follows that part, so the member cannot mistake damage in it for a torn final write.
 fn safe_end(old: &[u8], new: &[u8]) -> Option<usize> {
     old.iter().zip(new).position(|(a, b)| a != b)
 }

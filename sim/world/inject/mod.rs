@@ -20,6 +20,7 @@ mod quorum_loss;
 mod restored_cluster;
 mod restored_start;
 mod roster;
+mod scattered_damage;
 mod upgrade;
 mod wiped_disks;
 mod wrong_data_dirs;
@@ -200,6 +201,7 @@ impl World {
             Act::LookAtDisk { member, fault, draw, wait_us } => {
                 self.schedule_damage(member, fault, draw, wait_us);
             }
+            Act::Damage { fault: Fault::ScatteredDamage, draw, .. } => self.scatter_damage(draw),
             Act::Damage { member, fault, draw } => self.damage(member, fault, draw),
             Act::LeaderStall { for_us } => self.leader_stall(for_us),
             Act::Crash { member, down_us } => {

@@ -202,12 +202,16 @@ impl World {
 
     /// Returns whether the release that member `to` runs understands the message.
     ///
-    /// Only version negotiation messages may be too new for their receiver, which drops them. Their
-    /// sender may not know yet that the receiver was rolled back.
+    /// Only version negotiation and repair messages may be too new for their receiver, which drops
+    /// them. Their sender may not know yet that the receiver was rolled back.
     pub fn is_understood(&self, to: usize, message: &NodeMessage) -> Result<bool, Violation> {
         let is_known = self.runs(to).is_none_or(|supported| message.min_version() <= supported);
-        let negotiates =
-            matches!(message, NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. });
+        let negotiates = matches!(
+            message,
+            NodeMessage::VersionReport(_)
+                | NodeMessage::PrepareVersion { .. }
+                | NodeMessage::Repair(_)
+        );
         ensure!(
             is_known || negotiates,
             "version-gate",

@@ -168,6 +168,8 @@ pub enum ApiError {
         /// are none.
         held_back_by: String,
     },
+    /// The request needs data that is damaged on this member and not repaired yet.
+    Damaged,
 }
 
 impl From<Error> for ApiError {
@@ -204,6 +206,7 @@ impl From<Error> for ApiError {
             Error::BadGroupName => ApiError::BadKeyspaceName,
             Error::BadReplicaCount => ApiError::BadCopies,
             Error::TooManyGroups => ApiError::TooManyKeyspaces,
+            Error::Damaged => ApiError::Damaged,
             Error::ClusterVersionTooLow { needed, held_back_by } => {
                 ApiError::ClusterVersionTooLow { needed, held_back_by }
             }

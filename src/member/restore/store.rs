@@ -104,9 +104,9 @@ impl StoreSource {
     fn replay(&mut self, disk: &Arc<dyn Disk>, dir: PathBuf) -> Result<(), RestoreError> {
         let unusable = |why: String| RestoreError::WalUnusable { wal: dir.clone(), why };
         let overlay = Arc::new(OverlayDisk::new(disk.clone()));
-        let scanned = Wal::scan(overlay, &dir, WalOptions::default());
+        let scanned = Wal::scan_with_damage(overlay, &dir, WalOptions::default());
         let (scan, logs) = scanned.map_err(|error| unusable(error.to_string()))?;
-        let torn_tail = scan.torn_tail();
+        let (torn_tail, damaged) = (scan.torn_tail(), scan.damaged_entries());
         let wal = scan.open().map_err(|error| unusable(error.to_string()))?;
         let StoreIdentity { cluster, node, incarnation } = self.applier.store().identity();
         if *wal.identity() != (WalIdentity { cluster, node, incarnation }) {
@@ -131,16 +131,30 @@ impl StoreSource {
             let before = self.meta(group).clone();
             match logs.get(&group) {
                 Some(log) if continues(log, &before) => {
-                    while self.meta(group).applied < log.last {
+                    // The last write before a crash may be torn. Any other damage fails the read.
+                    let torn = damaged.iter().find(|it| {
+                        it.group == group && !it.was_synced && it.index > before.applied
+                    });
+                    let last = torn.map_or(log.last, |it| it.index.prev());
+                    self.warnings.extend(torn.map(|it| {
+                        format!(
+                            "skipped the log of one keyspace (internal ID {group}) from entry {} \
+                             on: the WAL's last write is incomplete. This is harmless after a \
+                             power failure. Otherwise the disk may be faulty, and the restore may \
+                             lack acknowledged writes",
+                            it.index
+                        )
+                    }));
+                    while self.meta(group).applied < last {
                         let from = self.meta(group).applied.next();
-                        let batch = wal.read(group, from, log.last, REPLAY_BYTES);
+                        let batch = wal.read(group, from, last, REPLAY_BYTES);
                         let batch = batch.map_err(|error| unusable(error.to_string()))?;
                         self.applier.apply(group, &batch)?;
                     }
-                    entries += log.last.0 - before.applied.0;
+                    entries += last.0 - before.applied.0;
                     if before.conf.voters.len() > 1 {
                         let committed = log.hard.commit.max(before.applied);
-                        undecided += log.last.0.saturating_sub(committed.0);
+                        undecided += last.0.saturating_sub(committed.0);
                     }
                 }
                 Some(log) if before.applied < log.start.0 && !before.is_empty() => {

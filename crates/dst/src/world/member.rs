@@ -9,13 +9,15 @@ use crate::kit::invariants::{Checked, Violation, ensure};
 use crate::kit::raft::LogShape;
 use crate::plan::Plan;
 use crate::{Fault, Machine};
+use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::boot::engine::Engine;
 use quorate_engine::boot::{BootConfig, BootError, Bootstrap, boot};
 use quorate_engine::core::action::{Action, StopReason};
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::core::effect::{Effect, publish};
 use quorate_engine::core::events::Event as EngineEvent;
-use quorate_engine::io::MemDisk;
+use quorate_engine::io::{Disk, MemDisk};
+use quorate_engine::repair::RepairEvent;
 use quorate_engine::transport::LocalIdentity;
 use quorate_engine::types::version::ClusterVersion;
 use quorate_engine::types::{self, ClusterId, Incarnation};
@@ -23,7 +25,7 @@ use quorate_engine::workers::apply::ApplyWorkerJob;
 use quorate_engine::workers::wal::WalJob;
 use quorate_engine::{GroupId, NodeId, StorageError};
 use quorate_raft::{Note, Role};
-use quorate_storage::wal::{Record, Wal};
+use quorate_storage::wal::Record;
 use std::sync::Arc;
 
 /// Time for a worker's result to reach the core's thread. It is constant, so that results arrive in
@@ -42,6 +44,8 @@ pub struct Member<M: Machine> {
     pub live: Option<Live<M>>,
     /// Whether the member has stopped permanently, because it was removed or its peers refused it.
     pub is_gone: bool,
+    /// Whether the operator discards the damaged entries before the next start.
+    pub discards_damage: bool,
     pub is_wiped: bool,
     /// Set while this member is down and a member of another cluster is listening at its address.
     pub foreign: Option<Endpoint>,
@@ -100,6 +104,7 @@ impl<M: Machine> Member<M> {
             process: 0,
             live: None,
             is_gone: false,
+            discards_damage: false,
             is_wiped: false,
             foreign: None,
             slow_until_us: 0,
@@ -156,12 +161,18 @@ impl<M: Machine> World<'_, M> {
         let core = CoreConfig::new(CLUSTER, member.node, member.incarnation, origin);
         let mut config = BootConfig::new("/data", core, member.bootstrap.clone());
         let bounds = self.plan.set_limits(&mut config);
-        let (wal_path, wal_options) = (config.wal_path(), config.wal);
+        let wal_path = config.wal_path();
         let failed = |error: BootError| Violation {
             rule: "boot",
             detail: format!("member {m} does not start: {error}"),
         };
-        let mut engine = boot::<M>(Arc::new(member.disk.clone()), config).map_err(failed)?;
+        let disk: Arc<dyn Disk> = Arc::new(member.disk.clone());
+        if std::mem::take(&mut member.discards_damage) {
+            for it in discard_damaged_entries(&disk, &config, false).map_err(failed)? {
+                self.safety.on_discard(member.node, it.first.group, it.first.index)?;
+            }
+        }
+        let mut engine = boot::<M>(disk, config).map_err(failed)?;
         engine.state.bounds = bounds;
         let groups: Vec<GroupId> = engine.state.applier.groups().collect();
         let mut endpoint = member.endpoint(CLUSTER);
@@ -179,15 +190,27 @@ impl<M: Machine> World<'_, M> {
             // Check that the WAL still has everything that the member synced before it stopped.
             // Read the WAL from a copy of the disk without unsynced writes, because the member must
             // not rely on data that is not durable.
-            let durable = Wal::open(Arc::new(member.disk.fork()), &wal_path, wal_options);
-            let (_, logs) = durable.map_err(|error| failed(error.into()))?;
-            let logs = logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
+            let logs = LogShape::read_all(Arc::new(member.disk.fork()), &wal_path);
+            let logs = logs.map_err(|error| failed(error.into()))?;
             self.safety.on_recovered(member.node, logs)?;
         }
         self.note(|| format!("{m} starts"));
         groups.into_iter().try_for_each(|group| self.check_replica(m, group))?;
         self.input_after(1 + origin % self.plan.tick_us, m, Input::Tick);
         self.end_iteration(m)
+    }
+
+    /// Acts as the operator when member `m` waits for the members in `silent` to say whether an
+    /// entry was torn. If they have lost their disks, it restarts `m` without the entry.
+    fn on_entry_missing(&mut self, m: usize, silent: &[NodeId]) {
+        let is_lost = |id: &NodeId| {
+            self.members.iter().any(|it| it.node == *id && (it.is_wiped || it.is_gone))
+        };
+        if !silent.is_empty() && silent.iter().all(is_lost) {
+            self.members[m].discards_damage = true;
+            self.stop(m);
+            self.after(MS, Event::Start { m });
+        }
     }
 
     /// Cuts the power of member `m` if it is running, and starts it again after `down_us`.
@@ -348,6 +371,9 @@ impl<M: Machine> World<'_, M> {
                 root.removed.iter().for_each(|peer| self.disconnect(m, *peer));
             }
             Effect::Refuse(peer, _) => self.disconnect(m, peer),
+            Effect::Report(EngineEvent::Repair(RepairEvent::EntryMissing { silent, .. })) => {
+                self.on_entry_missing(m, &silent);
+            }
             Effect::Report(event) => self.on_log_event(m, &event)?,
             Effect::Stop(reason) => self.stops_itself(m, reason)?,
             // The simulator ignores these effects. It does not need the read-only view in

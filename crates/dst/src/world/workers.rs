@@ -11,6 +11,7 @@ use quorate_engine::apply::AppliedBatch;
 use quorate_engine::core::action::Action;
 use quorate_engine::core::effect::Effect;
 use quorate_engine::multiraft::output::ApplyJob;
+use quorate_engine::repair::{RepairAction, WalRepairJob};
 use quorate_engine::types::{LogIndex, Term};
 use quorate_engine::workers::apply::{ApplyWorkerJob, ApplyWorkerStep};
 use quorate_engine::workers::store::StoreStep;
@@ -101,8 +102,15 @@ impl<M: Machine> World<'_, M> {
                 self.safety.on_write(node, &batch.batch.records);
                 wal.step()
             }
+            Some(&WalJob::Repair(WalRepairJob::Discard(group, from))) => {
+                self.safety.on_discard(node, group, from)?;
+                wal.step()
+            }
             _ => wal.step(),
         };
+        if let Ok(Some(Action::Repair(RepairAction::EntriesReplaced(group, entries)))) = &result {
+            self.safety.on_repaired(node, *group, entries);
+        }
         match result {
             Ok(Some(action @ Action::Persisted { .. })) => {
                 if is_checked {

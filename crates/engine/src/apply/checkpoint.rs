@@ -105,9 +105,15 @@ impl<M: StateMachine> Applier<M> {
             self.has_changes_to_checkpoint() || !self.pending_snapshots.is_empty();
     }
 
+    /// Makes a checkpoint that includes `group` due now, even if nothing has changed.
+    pub fn force_checkpoint(&mut self, group: GroupId) -> Result<(), StorageError> {
+        self.checkpoint_wanted = true;
+        self.load(group)
+    }
+
     /// Returns whether a checkpoint should begin now.
     pub fn is_checkpoint_due(&self) -> bool {
-        if self.running.is_some() {
+        if self.running.is_some() || self.is_frozen() {
             return false;
         }
         self.checkpoint_wanted
@@ -224,13 +230,21 @@ impl<M: StateMachine> Applier<M> {
         &mut self,
     ) -> Result<Vec<(GroupId, TreeKind, View)>, StorageError> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
-        let mut trees = Vec::new();
+        let (mut trees, mut failed) = (Vec::new(), Vec::new());
         for (&group, state) in &mut self.groups {
-            for (kind, view) in flushed_trees(&mut state.machine)? {
-                trees.push((group, kind, view));
+            match flushed_trees(&mut state.machine) {
+                Ok(views) => {
+                    trees.extend(views.into_iter().map(|(kind, view)| (group, kind, view)))
+                }
+                Err(error) => failed.push((group, state.meta.applied, error)),
             }
         }
-        trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
+        for (group, applied, error) in failed {
+            self.guard::<()>(group, applied, Err(error))?;
+        }
+        if !self.is_quarantined(GroupId::ROOT) {
+            trees.push((GroupId::ROOT, TreeKind(ROOT_TREE), self.root_tree.view()));
+        }
         Ok(trees)
     }
 
@@ -241,7 +255,10 @@ impl<M: StateMachine> Applier<M> {
         let metas: BTreeMap<_, _> =
             self.groups.iter().map(|(&group, state)| (group, state.meta.encode())).collect();
         let left = std::mem::take(&mut self.eviction.left);
-        let ended = left.iter().copied().filter(|group| !self.is_evicted(*group));
+        let ended = left
+            .iter()
+            .copied()
+            .filter(|group| !self.is_evicted(*group) && !self.is_quarantined(*group));
         let part = self.groups().chain(ended).collect();
         let mut dirty = std::mem::take(&mut self.dirtied);
         dirty.requests = self.store.sizes().dirty_bytes.saturating_sub(dirty.background_bytes());
@@ -255,6 +272,7 @@ impl<M: StateMachine> Applier<M> {
         });
         self.checkpoint_wanted = false;
         self.eviction.rounds = 0;
+        self.quarantines.has_unsaved_groups = false;
         self.store.begin_checkpoint_of(part, trees, metas)
     }
 
@@ -279,7 +297,8 @@ impl<M: StateMachine> Applier<M> {
         self.defragment_if_worth_it();
         let mut held = Vec::new();
         let mut to_report = running.left;
-        to_report.extend(self.groups.keys().chain(&self.eviction.left));
+        to_report
+            .extend(self.groups.keys().chain(&self.eviction.left).chain(self.quarantines.groups()));
         for group in to_report {
             match self.store.metas_of(group) {
                 (_, Some(older)) => {
@@ -303,6 +322,14 @@ impl<M: StateMachine> Applier<M> {
     pub(super) fn checkpoint_if_replica_left(&mut self) {
         let mut left = self.root.catalogue.left_by(self.store.identity().node);
         self.checkpoint_wanted |= left.any(|(_, at)| at > self.root_checkpointed);
+    }
+
+    /// Removes and returns the group's installed Raft snapshot, if no checkpoint has begun to write
+    /// it.
+    pub(super) fn take_unsaved_snapshot(&mut self, group: GroupId) -> Option<SnapshotMeta> {
+        let begun = self.running.as_ref().map_or(0, |running| running.pending_snapshots);
+        let at = self.pending_snapshots.iter().position(|(other, _)| *other == group)?;
+        (at >= begun).then(|| self.pending_snapshots.remove(at).1)
     }
 
     /// Stops waiting for a checkpoint of the group's installed Raft snapshot, if there is one.

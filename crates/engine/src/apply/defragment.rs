@@ -117,7 +117,9 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether `defragment_step` has work to do now. It has none while the defragmentation
     /// is waiting for a checkpoint or a compaction, which the apply worker runs as separate steps.
     pub fn has_defragment_step(&self) -> bool {
-        let Some(running) = &self.defragmentation else { return false };
+        let Some(running) = self.defragmentation.as_ref().filter(|_| !self.is_frozen()) else {
+            return false;
+        };
         if self.is_checkpoint_postponed() {
             // A checkpoint lacks disk space, so the next step would abandon the defragmentation.
             // Delay that step while compactions are running, because they may free enough space.
@@ -211,13 +213,18 @@ impl<M: StateMachine> Applier<M> {
                 // `from` is a position in the trees of `group`. If that group is gone or finished,
                 // `found` is a later group, so start at the beginning of its first tree.
                 let from = if found == group { from } else { (0, Vec::new()) };
-                let from = relocate(&mut state.machine, offset, from, step_pages)?;
+                let from = relocate(&mut state.machine, offset, from, step_pages);
+                // A damaged page leaves the tree intact. Skip the rest of its group.
+                let from = self.unless_damaged(from)?.flatten();
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
             }
             // The trees of all groups have been moved. Finish the pass with the tree that holds the
             // membership and the catalogue.
             None => {
-                self.root_tree.relocate(offset, b"", usize::MAX)?;
+                if !self.is_quarantined(GroupId::ROOT) {
+                    let moved = self.root_tree.relocate(offset, b"", usize::MAX);
+                    self.unless_damaged(moved)?;
+                }
                 self.count_background_step(1, dirty, |by| &mut by.defragmentation);
                 return Ok(self.settle());
             }

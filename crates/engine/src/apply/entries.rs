@@ -6,7 +6,7 @@ use crate::cluster::state::ClusterState;
 use crate::codec::raft::decode_conf_change;
 use crate::extension::ApplyHooks;
 use crate::types::{
-    ConfChange, ConfState, Entry, Error, Payload, Proposal, RequestId, StorageError,
+    ConfChange, ConfState, Entry, EntryKind, Error, Payload, Proposal, RequestId, StorageError,
 };
 use crate::{ApplyContext, StateMachine};
 use quorate_raft::conf_change;
@@ -24,7 +24,27 @@ impl<M: StateMachine> GroupState<M> {
         StorageError::UnknownEntry { group, index, cause: cause.to_string() }
     }
 
-    pub(super) fn command(
+    /// Applies the entry that follows the applied index.
+    pub(super) fn apply_entry(
+        &mut self,
+        entry: &Entry,
+        origin: u64,
+        root: Option<&mut Membership>,
+        batch: &mut BatchBuilder<M>,
+    ) -> Result<(), StorageError> {
+        let group = self.group;
+        assert_eq!(entry.index, self.meta.applied.next(), "group {group}: a gap in the log");
+        assert!(entry.term >= self.meta.term, "group {group}: the term falls in the log");
+        match entry.kind {
+            EntryKind::Empty => {}
+            EntryKind::Command => self.command(entry, origin, root, batch)?,
+            EntryKind::ConfChange => self.conf_change(entry, origin, root, batch)?,
+        }
+        (self.meta.applied, self.meta.term) = (entry.index, entry.term);
+        Ok(())
+    }
+
+    fn command(
         &mut self,
         entry: &Entry,
         origin: u64,
@@ -72,7 +92,7 @@ impl<M: StateMachine> GroupState<M> {
 
     /// Applies a configuration change: decides whether Raft should adopt it, and in the root group
     /// also updates the membership.
-    pub(super) fn conf_change(
+    fn conf_change(
         &mut self,
         entry: &Entry,
         origin: u64,

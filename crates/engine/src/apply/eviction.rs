@@ -90,11 +90,13 @@ impl<M: StateMachine> Applier<M> {
         }
     }
 
-    /// Loads the group's state machine into memory if it is evicted.
+    /// Loads the group's state machine into memory if it is evicted. That may quarantine it.
     pub fn load(&mut self, group: GroupId) -> Result<(), StorageError> {
         if !self.groups.contains_key(&group) && self.eviction.evicted.remove(&group) {
             let meta = self.store.metas_of(group).0.expect("an evicted group is in the store");
-            self.open_group(group, GroupMeta::decode(&meta, &self.path)?)?;
+            let meta = GroupMeta::decode(&meta, &self.path)?;
+            let (applied, opened) = (meta.applied, self.open_group(group, meta));
+            self.guard(group, applied, opened)?;
         }
         Ok(())
     }

@@ -3,8 +3,8 @@
 //!
 //! The same entries produce the same state and results on every node. An entry at or below the
 //! applied index is skipped, since entries are replayed after a crash. A gap in the entries'
-//! indexes is a bug, and panics. A `StorageError` stops the member, and no request of that batch is
-//! answered. An entry that cannot be decoded is such an error too. It must not be skipped, because
+//! indexes is a bug, and panics. A damaged page quarantines its group (`quarantine`). Any other
+//! `StorageError` stops the member, and no request of that batch is answered. An entry that cannot be decoded is such an error too. It must not be skipped, because
 //! a member on another release may be able to apply it.
 //!
 //! The applier knows nothing of leaders, clocks or waiting clients. It returns an entry's result
@@ -18,12 +18,14 @@ mod entries;
 mod eviction;
 pub mod meta;
 pub mod policy;
+mod quarantine;
 pub mod reports;
 pub mod snapshot_steps;
 pub mod snapshots;
 pub mod space;
 
 pub use batch::{AppliedBatch, AppliedEntry, BatchBuilder, Outcome};
+pub use quarantine::QuarantineChange;
 pub use reports::Pressure;
 
 use crate::StateMachine;
@@ -36,6 +38,7 @@ use entries::Membership;
 use eviction::Eviction;
 use meta::GroupMeta;
 use policy::CheckpointPolicy;
+use quarantine::Quarantines;
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
 use reports::Causes;
@@ -111,6 +114,7 @@ pub struct Applier<M: StateMachine> {
     /// The groups that are loaded in memory, as opposed to evicted.
     groups: BTreeMap<GroupId, Box<GroupState<M>>>,
     eviction: Eviction,
+    quarantines: Quarantines<M>,
     root: Arc<ClusterState>,
     root_tree: Tree,
     policy: CheckpointPolicy,
@@ -158,24 +162,31 @@ impl<M: StateMachine> Applier<M> {
         policy: CheckpointPolicy,
         cache_bytes_max: u64,
     ) -> Result<Applier<M>, StorageError> {
-        let mut groups = BTreeMap::new();
+        Applier::open_with(store, path, origin, policy, cache_bytes_max, false)
+    }
+
+    /// Like `open`. With `quarantines`, a damaged page quarantines its group instead of being an
+    /// error, both now and later.
+    pub(crate) fn open_with(
+        store: Store,
+        path: PathBuf,
+        origin: u64,
+        policy: CheckpointPolicy,
+        cache_bytes_max: u64,
+        quarantines: bool,
+    ) -> Result<Applier<M>, StorageError> {
         let mut space = Space::default();
         space.reserve_file_bytes = store.reserve_file_bytes();
-        for (group, bytes) in store.group_metas() {
-            let meta = GroupMeta::decode(&bytes, &path)?;
-            let machine = open_machine(group, &store)?;
-            space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
-            groups.insert(group, GroupState::new(group, machine, meta));
-        }
         let root_tree = store.tree(GroupId::ROOT, TreeKind(ROOT_TREE));
         let root = Arc::new(ClusterState::load(&root_tree)?);
         let mut applier = Applier {
             store,
             path,
             origin,
-            compacting: groups.keys().copied().collect(),
-            groups,
+            compacting: BTreeSet::new(),
+            groups: BTreeMap::new(),
             eviction: Eviction::default(),
+            quarantines: Quarantines::new(quarantines),
             root,
             root_tree,
             policy,
@@ -198,6 +209,17 @@ impl<M: StateMachine> Applier<M> {
             next_pin: origin | 1,
             checkpoints: 0,
         };
+        for (group, bytes) in applier.store.group_metas() {
+            let meta = GroupMeta::decode(&bytes, &applier.path)?;
+            let opened = open_machine(group, &applier.store);
+            let Some(machine) = applier.unless_unrepairable(group, opened)? else {
+                applier.quarantine_unopened(group, &meta)?;
+                continue;
+            };
+            applier.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
+            applier.groups.insert(group, GroupState::new(group, machine, meta));
+            applier.compacting.insert(group);
+        }
         applier.measure_disk();
         applier.checkpoint_if_replica_left();
         Ok(applier)
@@ -248,7 +270,7 @@ impl<M: StateMachine> Applier<M> {
 
     /// Applies committed entries to a group. It stops early if they dirty too much memory, and the
     /// returned batch's `index` is then the last entry processed. Returns `None` if the group no
-    /// longer exists.
+    /// longer exists or is quarantined.
     ///
     /// Calls for one group must come in log order: the last index of `entries` must never be lower
     /// than in the previous call.
@@ -259,50 +281,15 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
         self.load(group)?;
-        let Some(state) = self.groups.get_mut(&group) else {
-            // The group was destroyed while the job was queued.
+        let Some(before) = self.groups.get(&group).map(|state| state.meta.applied) else {
             return Ok(None);
         };
-        state.is_used = true;
-        M::Extension::begin_batch(&mut state.machine, &self.policy);
-        let mut last = entries.first().expect("an apply job has entries");
-        // Limit the memory that this call dirties. Even a small entry can dirty several pages, and
-        // each stays in memory in full until it is checkpointed.
-        let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
-        let before = state.meta.applied;
-        let mut batch = BatchBuilder::new(Default::default());
-        let mut root = (group == GroupId::ROOT)
-            .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
-        for entry in entries {
-            if self.store.sizes().dirty_bytes > dirty_max {
-                break;
-            }
-            last = entry;
-            if entry.index <= state.meta.applied {
-                if entry.kind == EntryKind::ConfChange {
-                    batch.confs.push((entry.index, None));
-                }
-                continue;
-            }
-            assert_eq!(entry.index, state.meta.applied.next(), "group {group}: a gap in the log");
-            assert!(entry.term >= state.meta.term, "group {group}: the term falls in the log");
-            match entry.kind {
-                EntryKind::Empty => {}
-                EntryKind::Command => {
-                    state.command(entry, self.origin, root.as_mut(), &mut batch)?;
-                }
-                EntryKind::ConfChange => {
-                    state.conf_change(entry, self.origin, root.as_mut(), &mut batch)?;
-                }
-            }
-            state.meta.applied = entry.index;
-            state.meta.term = entry.term;
-            self.unsaved_bytes += entry.cost() as u64;
-            self.applied_bytes += entry.cost() as u64;
-            self.unsaved_entries += 1;
+        let root_before = (group == GroupId::ROOT).then(|| self.root.clone());
+        let result = self.apply_loaded(group, entries);
+        if let Some(root) = root_before.filter(|_| result.is_err()) {
+            self.root = root;
         }
-        state.used_bytes = used_bytes(&mut state.machine);
-        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+        let Some((batch, last)) = self.guard(group, before, result)? else { return Ok(None) };
         if batch.starts_compaction {
             self.compacting.insert(group);
         }
@@ -318,10 +305,54 @@ impl<M: StateMachine> Applier<M> {
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
     }
 
+    /// Applies entries to a loaded group. Returns their results and the last entry processed.
+    fn apply_loaded<'e>(
+        &mut self,
+        group: GroupId,
+        entries: &'e [Entry],
+    ) -> Result<(BatchBuilder<M>, &'e Entry), StorageError> {
+        let state = self.groups.get_mut(&group).expect("the group is loaded");
+        state.is_used = true;
+        M::Extension::begin_batch(&mut state.machine, &self.policy);
+        let mut last = entries.first().expect("an apply job has entries");
+        // Limit the memory that this call dirties. Even a small entry can dirty several pages, and
+        // each stays in memory in full until it is checkpointed.
+        let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
+        let mut batch = BatchBuilder::new(Default::default());
+        let mut root = (group == GroupId::ROOT)
+            .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
+        for entry in entries {
+            if self.store.sizes().dirty_bytes > dirty_max {
+                break;
+            }
+            last = entry;
+            if entry.index <= state.meta.applied {
+                if entry.kind == EntryKind::ConfChange {
+                    batch.confs.push((entry.index, None));
+                }
+                continue;
+            }
+            state.apply_entry(entry, self.origin, root.as_mut(), &mut batch)?;
+            self.unsaved_bytes += entry.cost() as u64;
+            self.applied_bytes += entry.cost() as u64;
+            self.unsaved_entries += 1;
+        }
+        state.used_bytes = used_bytes(&mut state.machine);
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+        Ok((batch, last))
+    }
+
+    /// Returns the group's state, or its placeholder if that could not be opened at startup.
+    fn state(&self, group: GroupId) -> &GroupState<M> {
+        let state = self.groups.get(&group).map(|state| &**state);
+        let state = state.or_else(|| self.quarantines.placeholder(group));
+        state.expect("only groups of this store are asked for")
+    }
+
     /// Builds the `AppliedBatch` for the entries after index `before`, from their collected results
     /// and the group's current state.
     fn batch(&self, group: GroupId, built: BatchBuilder<M>, before: LogIndex) -> AppliedBatch<M> {
-        let state = self.groups.get(&group).expect("only groups of this store are asked for");
+        let state = self.state(group);
         let mut batch = AppliedBatch {
             group,
             index: state.meta.applied,
@@ -355,8 +386,13 @@ impl<M: StateMachine> Applier<M> {
         };
         let dirty = self.store.sizes().dirty_bytes;
         let background_steps = u64::from(M::Extension::compaction(&state.machine).is_pending());
-        let more = M::Extension::compact_step(&mut state.machine, budget)?;
-        let answered = if more { Vec::new() } else { std::mem::take(&mut state.deferred) };
+        let (applied, result) =
+            (state.meta.applied, M::Extension::compact_step(&mut state.machine, budget));
+        let answered = match result {
+            Ok(false) => std::mem::take(&mut state.deferred),
+            _ => Vec::new(),
+        };
+        let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
         if !more {
             self.compacting.remove(&group);
         }
@@ -406,7 +442,7 @@ impl<M: StateMachine> Applier<M> {
     /// Returns the groups whose background compaction should run a step. The result is empty while
     /// compaction has to wait for a checkpoint to catch up.
     pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
-        let waits = self.is_overfull() || self.is_background_work_ahead();
+        let waits = self.is_overfull() || self.is_background_work_ahead() || self.is_frozen();
         self.compacting.iter().copied().filter(move |_| !waits)
     }
 }
@@ -420,12 +456,15 @@ impl<M: StateMachine> Applier<M> {
             .groups
             .keys()
             .chain(&self.eviction.evicted)
+            .chain(self.quarantines.groups())
             .copied()
             .filter(|group| !root.catalogue.is_on(*group, node))
             .collect();
         for group in gone {
             self.groups.remove(&group);
             self.eviction.evicted.remove(&group);
+            self.quarantines.end(group);
+            self.quarantines.has_unsaved_groups = true;
             self.space.set_reserved_bytes(group, 0);
             self.eviction.left.insert(group);
             self.compacting.remove(&group);
@@ -435,9 +474,13 @@ impl<M: StateMachine> Applier<M> {
             self.unsaved_entries += 1;
         }
         for (&group, listed) in &root.catalogue.groups {
-            if self.groups.contains_key(&group) || self.is_evicted(group) || !listed.is_on(node) {
+            let exists = self.groups.contains_key(&group)
+                || self.is_evicted(group)
+                || self.is_quarantined(group);
+            if exists || !listed.is_on(node) {
                 continue;
             }
+            self.quarantines.has_unsaved_groups = true;
             self.open_group(group, GroupMeta::born(listed, node))?;
             self.unsaved_entries += 1;
         }
@@ -462,7 +505,7 @@ impl<M: StateMachine> Applier<M> {
         self.follow_catalogue()
     }
 
-    /// Installs a fetched Raft snapshot, unless the group's state is at least as new. It requests a
+    /// Installs a fetched Raft snapshot, unless the group's state is newer. It requests a
     /// checkpoint, which must be durable before the Raft log may restart at the snapshot's index.
     pub fn install(
         &mut self,
@@ -470,9 +513,11 @@ impl<M: StateMachine> Applier<M> {
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         let InstallReady { group, meta, mut trees } = ready;
         self.load(group)?;
-        // Skip the snapshot if the group was destroyed during the fetch, or has already applied up
-        // to the snapshot's index.
-        if self.groups.get(&group).is_none_or(|state| meta.index <= state.meta.applied) {
+        // Skip the snapshot if the group was destroyed during the fetch, or has applied later
+        // entries. A snapshot at the applied index itself replaces damaged trees.
+        let applied = self.groups.get(&group).map(|state| state.meta.applied);
+        if applied.or(self.quarantines.published(group)).is_none_or(|applied| meta.index < applied)
+        {
             return Ok(None);
         }
         if group == GroupId::ROOT {
@@ -493,7 +538,7 @@ impl<M: StateMachine> Applier<M> {
         // state, so that they are sent when its compaction finishes.
         let before = self.groups.remove(&group).map(|state| state.deferred);
         let mut state = GroupState::new(group, machine, known);
-        state.deferred = before.unwrap_or_default();
+        state.deferred = before.or_else(|| self.quarantines.end(group)).unwrap_or_default();
         self.compacting.insert(group);
         self.groups.insert(group, state);
         self.unsaved_entries += 1;
@@ -510,8 +555,35 @@ impl<M: StateMachine> Applier<M> {
         self.describe(group, false)
     }
 
+    /// Like `boot_batch`, but quarantines the group if its state is damaged. The batch then
+    /// describes an empty state at index 0.
+    pub(crate) fn boot_batch_or_placeholder(
+        &mut self,
+        group: GroupId,
+    ) -> Result<AppliedBatch<M>, StorageError> {
+        if let Some(batch) = self.unless_unrepairable(group, self.boot_batch(group))? {
+            return Ok(batch);
+        }
+        let meta = self.state(group).meta.clone();
+        self.quarantine_unopened(group, &meta)?;
+        self.boot_batch(group)
+    }
+
+    /// Like `unless_damaged`, but a member without peers that cannot open its root group could
+    /// never serve anything, so that stays an error.
+    fn unless_unrepairable<T>(
+        &self,
+        group: GroupId,
+        result: Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        match group == GroupId::ROOT && self.root.members.len() == 1 {
+            true => result.map(Some),
+            false => self.unless_damaged(result),
+        }
+    }
+
     fn describe(&self, group: GroupId, is_snapshot: bool) -> Result<AppliedBatch<M>, StorageError> {
-        let state = self.groups.get(&group).expect("only groups of this store are asked for");
+        let state = self.state(group);
         let changes = M::Extension::describe(
             &state.machine,
             state.meta.applied,
@@ -529,16 +601,13 @@ impl<M: StateMachine> Applier<M> {
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(None);
         };
-        let mut trees = M::Extension::snapshot_trees(&mut state.machine)?;
+        let (trees, meta) = (M::Extension::snapshot_trees(&mut state.machine), state.meta.clone());
+        let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };
         if group == GroupId::ROOT {
             trees.push((TreeKind(ROOT_TREE), self.root_tree.view()));
         }
         trees.sort_by_key(|(kind, _)| kind.0);
-        let meta = SnapshotMeta {
-            index: state.meta.applied,
-            term: state.meta.term,
-            conf: state.meta.conf.clone(),
-        };
+        let meta = SnapshotMeta { index: meta.applied, term: meta.term, conf: meta.conf };
         // The IDs of pinned snapshots start at a random number in each process. A follower that
         // began fetching before a restart therefore never matches a snapshot pinned after it.
         let id = self.next_pin;

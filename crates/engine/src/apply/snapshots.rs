@@ -113,7 +113,14 @@ impl SnapshotServer {
             return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
         };
         offered.used_ms = now;
-        let (items, last) = read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)?;
+        let (items, last) = match read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)
+        {
+            // The peer asks for another snapshot, by when the page may have been repaired.
+            Err(error) if error.is_damaged_page() => {
+                return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
+            }
+            read => read?,
+        };
         Ok(NodeMessage::SnapshotChunk(SnapshotChunk {
             group,
             id: offered.pin.id,
@@ -215,6 +222,11 @@ impl Installer {
             local_trees: M::Extension::LOCAL_TREES,
             loading: BTreeMap::new(),
         }
+    }
+
+    /// Returns the store that snapshots are loaded into.
+    pub fn store(&self) -> &Store {
+        &self.store
     }
 
     /// Reserves disk space for a chunk, and returns how many more bytes the disk would need. Pass

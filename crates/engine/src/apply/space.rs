@@ -53,7 +53,8 @@ pub enum CheckpointAttempt {
     /// An empty checkpoint, which writes only a meta page, has begun instead of the requested one.
     /// It releases the pages of the store's older checkpoint, or records a new store format.
     Releasing(CheckpointJob),
-    /// No checkpoint has begun, because the disk lacks the space for it. Try again later.
+    /// No checkpoint has begun, because the disk lacks the space for it or the root group has just
+    /// been quarantined. Try again later.
     HeldBack,
 }
 
@@ -98,6 +99,9 @@ impl<M: StateMachine> Applier<M> {
             self.groups.values().for_each(|state| M::Extension::release_views(&state.machine));
         }
         let trees = self.checkpoint_trees()?;
+        if self.is_frozen() {
+            return Ok(CheckpointAttempt::HeldBack);
+        }
         let groups = self.groups.len() + self.eviction.left.len();
         let mut missing = self.store.reserve_checkpoint(&trees, groups, is_short)?;
         if missing > 0 && self.store.reusable().releasable_bytes > 0 {

@@ -18,7 +18,7 @@
 //!   the same cluster ID.
 
 use super::engine::Engine;
-use super::{BootConfig, BootError, Bootstrap, boot};
+use super::{BootConfig, BootError, Bootstrap, boot_with};
 use crate::StateMachine;
 use crate::apply::Applier;
 use crate::io::Disk;
@@ -48,7 +48,8 @@ pub fn caught_up<M: StateMachine>(
     tail: Tail,
 ) -> Result<Engine<M>, BootError> {
     config.bootstrap = Bootstrap::Never;
-    let mut member = boot(disk, config)?;
+    let mut member = boot_with(disk, config, false)?;
+    let damaged = member.log.wal.damaged_entries();
     // Apply the groups in ascending order of ID, which puts the root group first. Its log must come
     // first, because it may create and destroy the other groups.
     let mut next = Some(GroupId::ROOT);
@@ -56,7 +57,16 @@ pub fn caught_up<M: StateMachine>(
         // Read the entries directly from the WAL. Do not run the Raft replica, because it must not
         // decide or send anything during this offline recovery.
         let (hard, last) = member.core.logged(group).unwrap_or_default();
-        let end = if tail == Tail::Kept { last } else { hard.commit };
+        let mut end = if tail == Tail::Kept { last } else { hard.commit };
+        // The last write before a crash may be torn. Any other damage fails the read below.
+        if let Some(torn) =
+            damaged.iter().find(|it| it.group == group && !it.was_synced && it.index <= end)
+            && member.state.applier.meta(group).is_some_and(|meta| meta.applied < torn.index)
+        {
+            let (file, entry) = (torn.path.display(), torn.index.0);
+            tracing::warn!(%file, entry, "skipping the end of a Raft log, whose last write is incomplete");
+            end = torn.index.prev();
+        }
         while let Some(meta) = member.state.applier.meta(group) {
             let applied = meta.applied;
             let entries = member.log.wal.read(group, applied.next(), end, APPLY_BYTES)?;

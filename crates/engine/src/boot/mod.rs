@@ -24,8 +24,11 @@
 //! | that of a just-created group or just-installed snapshot, and the WAL has no log for the group | the log starts at that index |
 //! | that of an installed snapshot, and is after the log's end or has another term there | the member stopped before writing the log's new start, so that is written now |
 //! | after the log's end or with another term there, and not that of a snapshot | refused: the WAL has lost durable entries |
+//!
+//! Damaged log entries and store pages do not stop a start if peers can repair them (`damage`).
 
 pub mod bootstrap;
+pub mod damage;
 pub mod engine;
 pub mod force_new_cluster;
 pub mod rewrite;
@@ -39,9 +42,10 @@ use crate::apply::{Applier, flushed_trees};
 use crate::cluster::catalogue::{Catalogue, unnamed};
 use crate::cluster::state::{ClusterState, ROOT_TREE};
 use crate::core::config::CoreConfig;
+use crate::core::effect::Effect;
 use crate::core::{Core, GroupStart};
 use crate::extension::ConfigOf;
-use crate::io::{Disk, DiskLock};
+use crate::io::{Disk, DiskLock, OpenMode};
 use crate::multiraft::output::{BOOT_INDEX, hard_state_at};
 use crate::types::{
     ClusterId, ConfState, GroupId, GroupInfo, HardState, Incarnation, LogIndex,
@@ -52,7 +56,9 @@ use crate::workers::store::StoreWorker;
 use crate::workers::wal::WalWorker;
 use engine::Engine;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions, TreeKind};
-use quorate_storage::wal::{Batch, GroupLog, Record, Scan, TornTail, Wal, WalOptions};
+use quorate_storage::wal::{
+    Batch, DamagedEntry, GroupLog, Record, Scan, TornTail, Wal, WalOptions,
+};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -277,6 +283,20 @@ pub enum BootError {
         /// The group without a Raft log.
         group: GroupId,
     },
+    /// The cluster's only member has lost the data of a synced log entry that the store lacks.
+    #[error(
+        "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
+         checksum, and the cluster has no other member to supply a copy. All earlier entries are \
+         intact, and the log ends at entry {last}. Restore a backup, salvage the intact data, or \
+         discard the damaged entries and accept the loss",
+        entry.path.display(), entry.offset, entry.index, entry.group
+    )]
+    EntryLost {
+        /// The first damaged entry.
+        entry: Box<DamagedEntry>,
+        /// Index of the last entry in the same log.
+        last: LogIndex,
+    },
 }
 
 /// Returns a data directory's identity (its cluster, member and directory IDs), and the cluster
@@ -294,7 +314,8 @@ pub fn whose(
     }
     // Hold the lock while reading, because another process could be writing these pages.
     let _lock = lock_existing(&**disk, data_dir)?;
-    let store = Store::open_to_read(disk.clone(), &store_path, StoreOptions::default())?;
+    let store =
+        Store::open_or_older(disk.clone(), &store_path, StoreOptions::default(), OpenMode::Read)?;
     let identity = store.identity();
     let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
     Ok(Some((identity, root)))
@@ -320,6 +341,15 @@ pub fn boot<M: StateMachine>(
     disk: Arc<dyn Disk>,
     config: BootConfig<M>,
 ) -> Result<Engine<M>, BootError> {
+    boot_with(disk, config, true)
+}
+
+/// Like `boot`. Unless the member `has_peers` that can repair it, a damaged page is an error.
+fn boot_with<M: StateMachine>(
+    disk: Arc<dyn Disk>,
+    config: BootConfig<M>,
+    has_peers: bool,
+) -> Result<Engine<M>, BootError> {
     let lock = match lock_existing(&*disk, &config.data_dir)? {
         Some(lock) => lock,
         None => {
@@ -338,7 +368,8 @@ pub fn boot<M: StateMachine>(
             Recovery::plan(&disk, &config)?
         }
     };
-    recovery.run(disk, config, lock)
+    recovery.check_repairable()?;
+    recovery.run(disk, config, lock, has_peers)
 }
 
 /// The result of `check`: a summary of a WAL that has passed all checks.
@@ -349,17 +380,27 @@ pub struct WalReport {
     pub segments: usize,
     /// The incomplete or invalid data at the end of the WAL, if any. `boot` would discard it.
     pub torn_tail: Option<TornTail>,
+    /// The entries whose data is damaged. A member repairs them from its peers after it starts.
+    pub damaged_entries: Vec<DamagedEntry>,
+    /// The segments in which one of the two copies of some metadata is damaged. A member replaces
+    /// them after it starts.
+    pub damaged_segments: Vec<PathBuf>,
 }
 
-/// Runs the checks of `boot` on an existing member, with the same errors, and changes nothing. The
-/// caller must hold the data directory's lock.
+/// Runs the checks of `boot` on an existing member, and changes nothing. It returns the same
+/// errors, except that it lists damaged entries even if there is no peer to repair them. The caller must hold the data directory's lock.
 pub fn check<M: StateMachine>(
     disk: &Arc<dyn Disk>,
     config: &BootConfig<M>,
 ) -> Result<WalReport, BootError> {
     let recovery = examine(disk, config)?;
     let Recovery { wal, .. } = recovery.ok_or(BootError::NoData { path: config.store_path() })?;
-    Ok(WalReport { segments: wal.segments(), torn_tail: wal.torn_tail() })
+    Ok(WalReport {
+        segments: wal.segments(),
+        torn_tail: wal.torn_tail(),
+        damaged_entries: wal.damaged_entries(),
+        damaged_segments: wal.segments_with_damaged_metadata().to_vec(),
+    })
 }
 
 /// Inspects the data directory without changing it. `None` means that there is no member and one
@@ -471,6 +512,8 @@ struct Recovery {
     orphans: BTreeMap<GroupId, GroupLog>,
     /// WAL records that a crash kept from being written. Recovery appends them.
     repair_records: Vec<Record>,
+    /// The cluster's state in the store's checkpoint.
+    root: ClusterState,
 }
 
 impl Recovery {
@@ -480,13 +523,13 @@ impl Recovery {
         config: &BootConfig<M>,
     ) -> Result<Recovery, BootError> {
         let (path, wal_path) = (config.store_path(), config.wal_path());
-        let store = Store::open_to_read(disk.clone(), &path, config.store)?;
+        let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::Read)?;
         let ours = store.identity();
         check_owner(config, &path, ours.cluster, ours.node)?;
         if !Wal::exists(&**disk, &wal_path)? {
             return Err(BootError::LogMissing { path: wal_path });
         }
-        let (wal, mut logs) = Wal::scan(disk.clone(), &wal_path, config.wal)?;
+        let (wal, mut logs) = Wal::scan_with_damage(disk.clone(), &wal_path, config.wal)?;
         let theirs = *wal.identity();
         check_owner(config, &wal_path, theirs.cluster, theirs.node)?;
         if ours.incarnation != theirs.incarnation {
@@ -540,7 +583,7 @@ impl Recovery {
                 return Err(BootError::Gap { group, applied, log_start: log.start.0 });
             }
         }
-        Ok(Recovery { wal, replicas, orphans: logs, repair_records })
+        Ok(Recovery { wal, replicas, orphans: logs, repair_records, root })
     }
 
     fn run<M: StateMachine>(
@@ -548,8 +591,9 @@ impl Recovery {
         disk: Arc<dyn Disk>,
         mut config: BootConfig<M>,
         lock: Box<dyn DiskLock>,
+        has_peers: bool,
     ) -> Result<Engine<M>, BootError> {
-        let Recovery { wal, replicas, orphans, repair_records } = self;
+        let Recovery { wal, replicas, orphans, repair_records, .. } = self;
         let path = config.store_path();
         // Make the rename of the store to `db` durable: a bootstrap or restore may have been killed
         // right after it. If a power failure undid the rename later, a member that has run would
@@ -558,23 +602,28 @@ impl Recovery {
         if !wal.has_space() {
             Store::release_unused_space(&*disk, &path)?;
         }
-        let store = Store::open(disk.clone(), &path, config.store)?;
+        let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;
         config.core.incarnation = store.identity().incarnation;
-        // Opening the applier reads store pages, and fails if they are damaged. Do that before
+        // Opening the applier reads store pages, and may fail if they are damaged. Do that before
         // modifying the WAL, so that such a failure leaves the WAL unchanged.
-        let mut applier = Applier::open(
+        let mut applier = Applier::open_with(
             store.clone(),
             path,
             config.core.origin,
             config.checkpoint,
             config.store.cache_bytes as u64,
+            has_peers,
         )?;
         if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
             applier.prepare_version(config.core.upgrade.supported);
         }
         let mut starts = Vec::new();
         for (group, boot) in replicas {
-            starts.push(GroupStart { group, boot, state: applier.boot_batch(group)? });
+            starts.push(GroupStart {
+                group,
+                boot,
+                state: applier.boot_batch_or_placeholder(group)?,
+            });
         }
         if let Some(tail) = wal.torn_tail() {
             tracing::warn!(
@@ -586,6 +635,8 @@ impl Recovery {
                  acknowledged writes may be damaged"
             );
         }
+        let (damaged, retired) =
+            (wal.damaged_entries(), wal.segments_with_damaged_metadata().to_vec());
         let mut wal = wal.open()?;
         let log_starts_amended = repair_records
             .iter()
@@ -597,14 +648,25 @@ impl Recovery {
         }
         record_wal_dir(&*disk, &config)?;
         let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
-        let mut core = Core::new(config.core, config.extension, starts, applier.root(), orphans);
+        let root = applier.root();
+        let mut core =
+            Core::with_damage(config.core, config.extension, starts, root, orphans, damaged);
         core.recovered(applier.prepared_version(), log_starts_amended);
         let snapshots = SnapshotServer::new(config.chunk_bytes);
         let installer = Installer::new::<M>(store.clone());
+        let (mut state, mut effects) = (ApplyWorker::new(applier), Vec::new());
+        state.follow_quarantines(&mut effects);
+        for effect in effects {
+            let Effect::Core(action) = effect else {
+                unreachable!("quarantines concern only the core")
+            };
+            core.handle(action);
+        }
+        retired.into_iter().for_each(|path| core.segment_retired(path));
         Ok(Engine {
             core,
             log: WalWorker::new(wal),
-            state: ApplyWorker::new(applier),
+            state,
             store: StoreWorker::new(snapshots, installer),
             lock,
         })

@@ -10,6 +10,7 @@ use crate::cluster::membership::MembershipChange;
 use crate::extension::{ActionOf, ErrorOf, QueryAnswerOf, ResponseOf};
 use crate::multiraft::output::BatchId;
 use crate::multiraft::wire::{NodeMessage, VersionReport};
+use crate::repair::RepairAction;
 use crate::types::version::ClusterVersion;
 use crate::types::{
     ClusterCommand, ClusterReply, Entry, GroupId, Incarnation, LogIndex, Member, NodeId, Term,
@@ -225,8 +226,8 @@ pub enum Action<M: StateMachine> {
         /// The snapshot's index, term and configuration.
         meta: SnapshotMeta,
     },
-    /// The applier did not install a fetched Raft snapshot, because the group has already applied
-    /// up to the snapshot's index or no longer exists.
+    /// The applier did not install a fetched Raft snapshot, because the group has applied later
+    /// entries or no longer exists, or the snapshot was damaged before it could be checkpointed.
     SnapshotRefused {
         /// The snapshot's group.
         group: GroupId,
@@ -241,6 +242,8 @@ pub enum Action<M: StateMachine> {
         /// Whether a majority of the other known members have rejected this member.
         agreed: bool,
     },
+    /// An input that concerns damage or the scrubber.
+    Repair(RepairAction),
     /// Starts a graceful shutdown: fails pending requests and transfers leadership.
     Stop,
     /// An input for the state machine's extension.

@@ -21,6 +21,7 @@ use crate::cluster::state::ClusterState;
 use crate::extension::{ApplyHooks, EffectOf};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::multiraft::wire::NodeMessage;
+use crate::repair::WalRepairJob;
 use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::{ApplyWorkerJob, StoreJob, WalJob};
 use std::collections::BTreeMap;
@@ -118,6 +119,8 @@ impl<M: StateMachine> Effect<M> {
             // sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,
+            // A batch of the same iteration may append where the discarded entries were.
+            Effect::Log(WalJob::Repair(WalRepairJob::Discard(..))) => 5,
             Effect::Log(WalJob::Write(_)) => 6,
             Effect::Log(_) => 7,
             Effect::Stop(_) => 8,

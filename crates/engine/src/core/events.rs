@@ -7,6 +7,7 @@
 use super::disk_report::DiskReport;
 use crate::apply::reports::{Causes, Compacted, Defragmented};
 use crate::cluster::state::ClusterState;
+use crate::repair::RepairEvent;
 use crate::types::placement::{Members, Reason};
 use crate::types::version::ClusterVersion;
 use crate::types::{AlarmKind, GroupId, LogIndex, Member, NodeId, Term};
@@ -124,6 +125,8 @@ pub enum Event {
     Checkpointed(Causes),
     /// A background compaction has finished.
     Compacted(Compacted),
+    /// Damage was found or repaired. The runtime logs this itself, and frontends never see it.
+    Repair(RepairEvent),
     /// A defragmentation has begun.
     DefragmentationStarted {
         /// The store file.
@@ -171,6 +174,7 @@ impl Event {
             Event::SnapshotInstalled { .. } => "SnapshotInstalled",
             Event::Checkpointed { .. } => "Checkpointed",
             Event::Compacted { .. } => "Compacted",
+            Event::Repair(event) => event.name(),
             Event::DefragmentationStarted { .. } => "DefragmentationStarted",
             Event::Defragmented { .. } => "Defragmented",
         }

@@ -128,6 +128,7 @@ impl<M: StateMachine> Core<M> {
             self.host.create(config, boot);
         } else {
             self.host.add(config, boot);
+            self.mark_recovered_damage(group);
         }
         if alone {
             self.host.step(group, Input::Campaign);
@@ -159,6 +160,7 @@ impl<M: StateMachine> Core<M> {
         self.lifecycle.orphans.insert(group, quorate_raft::Boot::default());
         self.quiescence.forget(group);
         self.untrimmed.forget(group);
+        self.repair.forget(group);
         for waiting in self.group_mut(group).reads.take_all() {
             self.fail_read(group, waiting, Error::Stopped);
         }

@@ -27,6 +27,7 @@ mod leader_balance;
 mod leaderless;
 mod leadership;
 mod lifecycle;
+mod log_repair;
 mod membership;
 mod peers;
 pub mod quiescence;
@@ -34,10 +35,14 @@ pub mod quota;
 mod raft_output;
 mod read_index;
 pub mod reads;
+mod repair;
 mod replica_moves;
 mod requests;
+mod resync;
+mod scrub;
 mod shutdown;
 mod snapshot_fetch;
+mod store_repair;
 mod tick;
 mod trim;
 pub mod upgrade;
@@ -70,7 +75,9 @@ use membership::Membership;
 use peers::Peers;
 use quiescence::Quiescence;
 use quorate_raft::Input;
+use quorate_storage::wal::DamagedEntry;
 use read_index::ReadRounds;
+use repair::Repair;
 use replica_moves::Moves;
 use requests::Requests;
 use shutdown::Shutdown;
@@ -137,6 +144,7 @@ pub struct Core<M: StateMachine> {
     weights: Weights,
     leaders: Leaders,
     upgrade: Upgrade,
+    repair: Repair,
     shutdown: Shutdown,
 }
 
@@ -161,6 +169,18 @@ impl<M: StateMachine> Core<M> {
         starts: Vec<GroupStart<M>>,
         root: Arc<ClusterState>,
         orphans: BTreeMap<GroupId, quorate_raft::Boot>,
+    ) -> Core<M> {
+        Core::with_damage(config, extension, starts, root, orphans, Vec::new())
+    }
+
+    /// Like `new`, for Raft logs in which the entries in `damaged` cannot be read.
+    pub(crate) fn with_damage(
+        config: CoreConfig,
+        extension: ConfigOf<M>,
+        starts: Vec<GroupStart<M>>,
+        root: Arc<ClusterState>,
+        orphans: BTreeMap<GroupId, quorate_raft::Boot>,
+        damaged: Vec<DamagedEntry>,
     ) -> Core<M> {
         let mut core = Core {
             extension: M::Extension::new(extension, &config),
@@ -188,6 +208,7 @@ impl<M: StateMachine> Core<M> {
             weights: Weights::default(),
             leaders: Leaders::default(),
             upgrade: Upgrade::new(),
+            repair: Repair::new(config.origin, damaged),
             shutdown: Shutdown::new(root.removed.contains(&config.node)),
             config,
             root,
@@ -199,6 +220,8 @@ impl<M: StateMachine> Core<M> {
     fn start_group(&mut self, GroupStart { group, boot, state }: GroupStart<M>) {
         let alone = boot.conf.voters == [self.config.node] && !boot.conf.is_joint();
         let mut entry = Group::new(group, &boot);
+        // This is below Raft's applied index if the state could not be opened. Reads then wait.
+        entry.applied = state.index;
         entry.state_hash = (state.index, state.state_hash);
         entry.follow_hash(state.sampled_hashes);
         entry.alarms = state.alarms.unwrap_or_default();
@@ -207,6 +230,7 @@ impl<M: StateMachine> Core<M> {
         self.groups.insert(group, entry);
         M::Extension::on_changes(self, group, state.changes, false);
         self.host.add(self.config.raft_config(group), boot);
+        self.mark_recovered_damage(group);
         if alone {
             self.host.step(group, Input::Campaign);
         }
@@ -294,12 +318,15 @@ impl<M: StateMachine> Core<M> {
             }
             Action::SnapshotReady { group, to, meta } => self.snapshot_ready(group, to, meta),
             Action::SnapshotFailed { group, to } => {
-                self.host.step(group, Input::SnapshotFailed { to });
+                if !self.offer_for_repair(group, to, None) {
+                    self.host.step(group, Input::SnapshotFailed { to });
+                }
             }
             Action::ChunkInstalled(installed) => self.chunk_installed(installed),
             Action::SnapshotDurable { group, meta } => self.snapshot_durable(group, meta),
             Action::SnapshotRefused { group, meta } => self.refuse_fetch(group, meta.index),
             Action::RemovalReported { by, agreed } => self.peer_reported_removal(by, agreed),
+            Action::Repair(action) => self.on_repair_action(action),
             Action::Stop => self.stop(),
         }
     }

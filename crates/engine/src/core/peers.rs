@@ -104,6 +104,7 @@ impl<M: StateMachine> Core<M> {
                     entry.peer_hashes.record(from, hashes);
                 }
             }
+            NodeMessage::Repair(message) => self.on_repair_message(from, *message),
             NodeMessage::VersionReport(report) => self.version_reported(from, report),
             NodeMessage::PrepareVersion { version, is_automatic } => {
                 self.prepare_version(version, is_automatic);

@@ -215,6 +215,7 @@ impl<M: StateMachine> Core<M> {
             && self.groups[&group].deposed_ticks == 0
             && self.has_leader_or_quorum(group)
             && !self.is_leaving()
+            && self.repair.store.quarantined_since_ms(group).is_none()
     }
 
     fn may_quiesce(&self, group: GroupId) -> bool {

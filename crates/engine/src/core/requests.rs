@@ -281,6 +281,11 @@ impl<M: StateMachine> Core<M> {
             return Err(Error::Stopped);
         }
         self.check_served(group)?;
+        // Most quarantines are over before a waiting request would time out.
+        let quarantined_ms = self.repair.store.quarantined_since_ms(group);
+        if quarantined_ms.is_some_and(|since| self.now_ms >= since + self.config.election_ms()) {
+            return Err(Error::Damaged);
+        }
         if self.requests.pending.len() >= self.config.pending_max {
             return Err(Error::TooManyRequests);
         }

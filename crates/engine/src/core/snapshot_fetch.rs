@@ -86,7 +86,12 @@ impl<M: StateMachine> Core<M> {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
         let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
-        for (group, _) in queued.into_iter().take(FETCHES_MAX.saturating_sub(busy.len())) {
+        // The other groups' fetches may be waiting for the root group's repair, so that one never
+        // waits for them. It is the first in `queued`.
+        let is_urgent =
+            self.repair.store.is_damaged(GroupId::ROOT) && queued.contains(&(GroupId::ROOT, true));
+        let free = FETCHES_MAX.saturating_sub(busy.len()).max(usize::from(is_urgent));
+        for (group, _) in queued.into_iter().take(free) {
             let now = self.now_ms;
             let fetch = self.group_mut(group).fetch.as_mut().expect("it was just looked up");
             fetch.state = State::Asking;
@@ -148,7 +153,7 @@ impl<M: StateMachine> Core<M> {
         }
         // The snapshot is obsolete if the Raft log has caught up to its index in the meantime.
         let commit = self.host.replica(group).map(|replica| replica.commit());
-        if commit.is_none_or(|commit| commit >= index) {
+        if commit.is_none_or(|commit| commit >= index) && !self.repair.resyncs.is_fetching(group) {
             return self.refuse_fetch(group, index);
         }
         self.group_mut(group).fetch.as_mut().expect("it was just looked up").state =
@@ -166,6 +171,7 @@ impl<M: StateMachine> Core<M> {
             entry.conf = meta.conf.clone();
         }
         self.host.step(group, Input::SnapshotInstalled { meta });
+        self.fetch_ended(group, true);
         self.start_fetches();
     }
 
@@ -195,6 +201,7 @@ impl<M: StateMachine> Core<M> {
         {
             entry.fetch = None;
             self.install(InstallStep::Abort { group });
+            self.fetch_ended(group, false);
         }
         self.host.step(group, Input::SnapshotRefused { index });
         self.start_fetches();
@@ -209,7 +216,12 @@ impl<M: StateMachine> Core<M> {
         // fetches, but the new leader may need it for a quorum. If a snapshot is still needed, the
         // new leader offers its own.
         let leader = self.groups[&group].soft.leader;
-        if fetch.state != State::Finishing && !leader.is_none() && leader != fetch.from {
+        let is_obsolete = match self.repair.resyncs.is_fetching(group) {
+            // A snapshot for a repair can come from any peer.
+            true => self.peers.is_down(fetch.from),
+            false => !leader.is_none() && leader != fetch.from,
+        };
+        if fetch.state != State::Finishing && is_obsolete {
             let index = fetch.meta.index;
             return self.refuse_fetch(group, index);
         }
@@ -224,8 +236,11 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// On the leader: records that the snapshot `meta` is pinned for `to`, and notifies Raft.
+    /// Records that the snapshot `meta` is pinned for `to`, and notifies whoever asked for it.
     pub(super) fn snapshot_ready(&mut self, group: GroupId, to: NodeId, meta: SnapshotMeta) {
+        if self.offer_for_repair(group, to, Some(&meta)) {
+            return;
+        }
         let until = self.now_ms + SENDING_MS;
         if let Some(entry) = self.groups.get_mut(&group) {
             entry.sending.insert(to, (meta.index, until));

@@ -65,6 +65,7 @@ impl<M: StateMachine> Core<M> {
         self.publish();
         self.release_throttled();
         self.tick_upgrade();
+        self.tick_repair();
         self.tick_removal();
 
         self.tick_stop();

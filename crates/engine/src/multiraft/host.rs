@@ -353,6 +353,9 @@ impl Host {
             self.wake(group);
         }
         let Some(slot) = self.slots.get_mut(&group) else { return };
+        if let Input::SnapshotInstalled { meta } = &input {
+            slot.waiting.retain(|entry| entry.index > meta.index);
+        }
         let may_be_routine = matches!(input, Input::Tick | Input::Message(_));
         let mut effects = std::mem::take(&mut self.effects);
         slot.replica.step(input, &mut effects);
@@ -363,6 +366,36 @@ impl Host {
             self.perform(group, effect);
         }
         self.effects = effects;
+    }
+
+    /// Wakes a group and calls a method of its replica that has no `Input`, such as one that
+    /// concerns damage. Panics without a local replica.
+    pub fn with_replica<R>(
+        &mut self,
+        group: GroupId,
+        call: impl FnOnce(&mut Replica, &mut Effects) -> R,
+    ) -> R {
+        self.wake(group);
+        let mut effects = Effects::new();
+        let slot = self.slots.get_mut(&group).expect("this node has a replica of the group");
+        let result = call(&mut slot.replica, &mut effects);
+        self.stepped.insert(group, slot.stepped());
+        effects.drain().for_each(|effect| self.perform(group, effect));
+        result
+    }
+
+    /// Returns whether the batch that is still collecting records has entries or a vote of the
+    /// group.
+    pub fn has_unsealed_writes(&self, group: GroupId) -> bool {
+        self.slots[&group].forming
+    }
+
+    /// Removes the group's log from the damaged entry at `from` on. The caller must make the WAL do
+    /// the same before the next batch, which must not have any of the group's entries yet.
+    pub fn discard_damaged(&mut self, group: GroupId, from: LogIndex) {
+        assert!(!self.has_unsealed_writes(group), "group {group}: a write would follow the cut");
+        self.slot(group).cut_back(from.prev());
+        self.with_replica(group, |replica, effects| replica.discard_damaged(from, effects));
     }
 
     /// Takes the groups whose Raft state may have changed since the last call. A tick or an
@@ -426,9 +459,13 @@ impl Host {
         let applied = slot.replica.applied();
         let by_entries = LogIndex(applied.0.saturating_sub(policy.keep_entries));
         let by_bytes = slot.sizes.index_with_at_most(policy.keep_bytes);
-        let index = held.min(by_entries.max(by_bytes)).min(applied);
+        // A damaged entry is of no use to a follower, so it goes as soon as the store allows.
+        let damaged = slot.replica.damaged_from(LogIndex::ZERO).map(|damage| damage.index);
+        let damaged = damaged.take_while(|index| *index <= held.min(applied)).last();
+        let index =
+            held.min(by_entries.max(by_bytes)).min(applied).max(damaged.unwrap_or_default());
         let first = slot.replica.log_start().0;
-        if index.0 >= first.0.saturating_add(policy.step_entries.max(1)) {
+        if damaged.is_some() || index.0 >= first.0.saturating_add(policy.step_entries.max(1)) {
             slot.sizes.trim(index);
             self.step(group, Input::Trim { index });
         }
@@ -618,7 +655,6 @@ impl Host {
     fn start_log(&mut self, group: GroupId, index: LogIndex, term: Term) {
         let slot = self.slots.get_mut(&group).expect("effects come from groups of this host");
         slot.cut_back(index);
-        slot.waiting.retain(|entry| entry.index > index);
         slot.sizes.restart();
         slot.append_at = None;
         slot.forming = true;

@@ -8,6 +8,7 @@
 use crate::codec::raft::{decode_message, encode_message};
 use crate::codec::varint::{put_bool, put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
+use crate::repair::RepairMessage;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, GroupId, LogIndex, Message, RequestId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
@@ -72,6 +73,8 @@ pub enum NodeMessage {
         /// operator requested it.
         is_automatic: bool,
     },
+    /// Asks for or supplies a good copy of damaged data.
+    Repair(Box<RepairMessage>),
 }
 
 /// The sender's state in an upgrade that is not finalized.
@@ -166,9 +169,9 @@ impl NodeMessage {
             | NodeMessage::StateHashes { .. }
             | NodeMessage::MembershipRefused { .. }
             | NodeMessage::NodeHeartbeat(_) => ClusterVersion::V1,
-            NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
-                ClusterVersion::V2
-            }
+            NodeMessage::VersionReport(_)
+            | NodeMessage::PrepareVersion { .. }
+            | NodeMessage::Repair(_) => ClusterVersion::V2,
         }
     }
 
@@ -250,6 +253,10 @@ impl NodeMessage {
                 out.put_u32_le(version.0);
                 put_bool(out, *is_automatic);
             }
+            NodeMessage::Repair(message) => {
+                out.put_u8(13);
+                message.encode(out);
+            }
         }
     }
 
@@ -319,6 +326,7 @@ impl NodeMessage {
                 version: ClusterVersion(r.u32_le("cluster version")?),
                 is_automatic: r.bool("automatic flag")?,
             },
+            13 => NodeMessage::Repair(Box::new(RepairMessage::read(r)?)),
             _ => return Err(r.error("kind of node message")),
         })
     }

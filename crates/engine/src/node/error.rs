@@ -124,6 +124,15 @@ fn describe(error: &BootError) -> String {
         | BootError::NotAMember { .. }
         | BootError::RestoreUnfinished { .. }
         | BootError::StoreEmpty { .. } => error.to_string(),
+        BootError::EntryLost { entry, last } => format!(
+            "{} is damaged at offset {}: log entry {} of Raft group {} fails its checksum, and the \
+             cluster has no other member to supply a copy. All earlier entries are intact, and the \
+             log ends at entry {last}",
+            entry.path.display(),
+            entry.offset,
+            entry.index,
+            entry.group
+        ),
     }
 }
 

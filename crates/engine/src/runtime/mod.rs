@@ -15,6 +15,7 @@ mod frontend;
 pub mod mailbox;
 pub mod peers;
 pub mod readiness;
+mod repair;
 pub mod shared;
 pub mod slots;
 mod start;

@@ -8,6 +8,7 @@ pub use super::lock;
 use super::mailbox::Mailbox;
 use super::peers::Streams;
 use super::readiness::Readiness;
+use super::repair::Repairs;
 use super::slots::Slots;
 use super::wake_queue::{AnswerSender, WakeBatch, WakeQueue, Wakeup};
 use crate::StateMachine;
@@ -112,7 +113,7 @@ pub enum ExitReason {
         /// The last index of this member's Raft log.
         last: LogIndex,
     },
-    /// A disk operation failed or a file is damaged. Such failures are never retried.
+    /// A disk operation failed, or a file is damaged beyond repair. Failed writes are never retried.
     Storage(StorageError),
 }
 
@@ -134,6 +135,7 @@ pub struct Shared<F: Frontend> {
     pub waiters: Waiters<F::Machine>,
     pub(super) slots: Slots<F>,
     pub(super) readiness: Readiness,
+    pub(super) repairs: Repairs,
     /// The membership and the catalogue, as last published.
     pub root: Mutex<Arc<ClusterState>>,
     /// The store's space usage, as last published.
@@ -171,6 +173,7 @@ impl<F: Frontend> Shared<F> {
             state: Mailbox::default(),
             slots: Slots::default(),
             readiness: Readiness::default(),
+            repairs: Repairs::default(),
             root: Mutex::new(root),
             pressure: Mutex::new(pressure),
             streams: OnceLock::new(),

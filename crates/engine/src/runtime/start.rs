@@ -58,8 +58,9 @@ pub async fn start<F: Frontend>(
     let applier = &engine.state.applier;
     let shared =
         Shared::new(io.clone(), cluster, node, applier.root(), applier.pressure(), frontend);
-    for group in applier.groups() {
-        let view = applier.view(group).expect("the applier named the group");
+    for group in engine.core.group_ids() {
+        let view = applier.view(group).or_else(|| applier.placeholder_view(group));
+        let view = view.expect("the core has the applier's groups");
         shared.publish_view(group, engine.core.applied_index(group).unwrap_or_default(), view);
     }
     F::observe(&shared, Observation::ClusterChanged(&applier.root()));

@@ -30,6 +30,7 @@ use crate::boot::engine::Engine;
 use crate::core::Core;
 use crate::core::action::{Action, StopReason};
 use crate::core::effect::{Effect, publish};
+use crate::core::events::Event;
 use crate::io::{Clock, DiskLock, Mono, TaskHandle, TaskKind, biased_select};
 use crate::multiraft::output::{SoftState, Stepped};
 use crate::types::{GroupId, LogIndex, StorageError};
@@ -199,6 +200,7 @@ impl<F: Frontend> Router<F> {
                 answered.wake();
                 F::after_publish(shared, group);
             }
+            Effect::Report(Event::Repair(event)) => shared.on_repair_event(event),
             Effect::Report(event) => F::observe(shared, Observation::Event(event)),
             Effect::Stop(reason) => shared.end(match reason {
                 StopReason::Asked => ExitReason::Asked,
@@ -286,6 +288,7 @@ impl<F: Frontend> CoreTask<F> {
             self.run_wal_jobs()?;
             shared.iterations.fetch_add(1, Ordering::Relaxed);
             if is_tick {
+                shared.repairs.tick();
                 F::observe(&shared, Observation::Ticked(self.core.awake_groups()));
                 let before = std::mem::replace(&mut appended, self.log.wal.appended_bytes());
                 self.maintain_wal(appended - before)?;

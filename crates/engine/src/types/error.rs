@@ -117,4 +117,7 @@ pub enum Error {
         /// The members that prevent the cluster from upgrading to version `needed`.
         held_back_by: String,
     },
+    /// The request needs a page of this member's store that is damaged and not yet repaired.
+    #[error("the request needs damaged data on this member, which is being repaired")]
+    Damaged,
 }

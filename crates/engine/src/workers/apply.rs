@@ -14,12 +14,13 @@ use super::jobs::StoreJob;
 use crate::StateMachine;
 pub use crate::apply::reports::Compacted;
 use crate::apply::space::{CheckpointAttempt, StoreSpace};
-use crate::apply::{AppliedBatch, Applier, Pressure};
+use crate::apply::{AppliedBatch, Applier, Pressure, QuarantineChange};
 use crate::core::action::Action;
 use crate::core::effect::{Effect, answer};
 use crate::core::events::Event;
 use crate::extension::ApplyHooks;
 use crate::multiraft::output::ApplyJob;
+use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
 use std::collections::{BTreeMap, VecDeque};
@@ -89,6 +90,8 @@ pub struct ApplyWorker<M: StateMachine> {
     /// The queued jobs that change a group's state: applying entries, installing a snapshot, or
     /// loading an evicted group. Each group's jobs run in order.
     changes: VecDeque<ApplyWorkerJob>,
+    /// The jobs that were taken out of `changes` because of a quarantine, in order.
+    parked: Vec<ApplyWorkerJob>,
     /// The group whose entries were applied last, and how many were applied consecutively.
     turn: (GroupId, usize),
     /// The queued jobs that change no group's state, such as `Saved` and `Stop`. They run before
@@ -124,6 +127,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             applier,
             bounds: ApplyWorkerLimits::default(),
             changes: VecDeque::new(),
+            parked: Vec::new(),
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
@@ -145,9 +149,43 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Queues a job.
     pub fn add(&mut self, job: ApplyWorkerJob) {
         match job {
+            _ if self.must_wait(&job) => self.parked.push(job),
             _ if job.changes().is_some() => self.changes.push_back(job),
             job => self.others.push_back(job),
         }
+    }
+
+    /// Returns whether `job` has to wait until a quarantine ends.
+    fn must_wait(&self, job: &ApplyWorkerJob) -> bool {
+        let is_install = matches!(job, ApplyWorkerJob::Install(_));
+        job.changes().is_some_and(|group| {
+            self.applier.is_quarantined(group) && !is_install
+                || self.applier.is_frozen() && group != GroupId::ROOT
+        })
+    }
+
+    /// Reports the quarantines that have begun or ended, and parks or resumes the affected jobs.
+    pub(crate) fn follow_quarantines(&mut self, effects: &mut Vec<Effect<M>>) {
+        let changes = self.applier.take_quarantine_changes();
+        if changes.is_empty() {
+            return;
+        }
+        effects.extend(changes.into_iter().map(|change| {
+            Effect::Core(Action::Repair(match change {
+                QuarantineChange::Began { group, can_reopen } => {
+                    RepairAction::Quarantined { group, can_reopen }
+                }
+                QuarantineChange::ReplayWanted(group, from, to) => {
+                    RepairAction::ReplayWanted { group, from, to }
+                }
+                QuarantineChange::Ended(group) => RepairAction::Released(group),
+                QuarantineChange::SnapshotLost(group, meta) => {
+                    return Effect::Core(Action::SnapshotRefused { group, meta });
+                }
+            }))
+        }));
+        let jobs: Vec<_> = self.parked.drain(..).chain(self.changes.drain(..)).collect();
+        jobs.into_iter().for_each(|job| self.add(job));
     }
 
     /// Returns the number of queued jobs.
@@ -187,7 +225,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             true => Some(self.retry_ms),
             false => self.age.begin_at_ms(base_ms),
         };
-        let begin_at_ms = begin_at_ms.filter(|_| !self.applier.is_checkpoint_running());
+        let begin_at_ms = begin_at_ms
+            .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());
         let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms)];
         timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
     }
@@ -225,7 +264,7 @@ impl<M: StateMachine> ApplyWorker<M> {
 
     fn should_checkpoint(&self, now_ms: u64) -> bool {
         let is_due = self.applier.is_checkpoint_due() || self.is_entry_count_due(now_ms);
-        now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms))
+        now_ms >= self.retry_ms && (is_due || self.is_too_old(now_ms)) && !self.applier.is_frozen()
     }
 
     fn is_too_old(&self, now_ms: u64) -> bool {
@@ -296,6 +335,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         if self.is_stopping && self.changes.is_empty() && !self.applier.is_checkpoint_running() {
             self.applier.request_checkpoint();
         }
+        self.follow_quarantines(&mut effects);
         // If this step created or loaded groups, publish their read-only views before its other
         // effects. A client that created a group then finds it as soon as the response arrives, and
         // the group's watchers miss no events.
@@ -355,7 +395,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
                 let now = if ends_turn { &job.entries[..left] } else { &job.entries };
                 self.turn = (job.group, had.saturating_add(now.len()));
-                // `apply` returns `None` if the group was destroyed while the job was queued.
+                // `apply` returns `None` if the group was destroyed while the job was queued, or if
+                // the job has quarantined it.
                 if let Some(batch) = self.applier.apply(job.group, now)? {
                     let done = job.entries.partition_point(|entry| entry.index <= batch.index);
                     let entries = job.entries.split_off(done);
@@ -373,6 +414,9 @@ impl<M: StateMachine> ApplyWorker<M> {
                         self.changes.append(&mut own);
                     }
                     self.publish(batch, effects);
+                } else if self.applier.is_quarantined(job.group) {
+                    self.changes.push_front(ApplyWorkerJob::Apply(job));
+                    return Ok(());
                 }
                 self.newest = Some(job);
             }
@@ -380,6 +424,8 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let (group, meta) = (ready.group, ready.meta.clone());
                 match self.applier.install(*ready)? {
                     Some(batch) => {
+                        // The snapshot covers every entry that has waited for the group's repair.
+                        self.parked.retain(|job| job.changes() != Some(group));
                         effects.push(Effect::Report(Event::SnapshotInstalled { group, meta }));
                         self.publish(batch, effects);
                     }
@@ -436,6 +482,19 @@ impl<M: StateMachine> ApplyWorker<M> {
                 self.applier.refill_reserve_file()?;
             }
             ApplyWorkerJob::PrepareVersion(version) => self.applier.prepare_version(version),
+            ApplyWorkerJob::Repair(ApplyRepairJob::Checkpoint(group)) => {
+                self.applier.force_checkpoint(group)?
+            }
+            ApplyWorkerJob::Repair(ApplyRepairJob::Reopen(group)) => {
+                if let Some(batch) = self.applier.reopen(group, &[])? {
+                    self.publish(batch, effects);
+                }
+            }
+            ApplyWorkerJob::Repair(ApplyRepairJob::Replay(group, entries)) => {
+                if let Some(batch) = self.applier.reopen(group, &entries)? {
+                    self.publish(batch, effects);
+                }
+            }
             ApplyWorkerJob::Stop => {
                 self.retry_ms = 0;
                 self.is_stopping = true;
@@ -483,7 +542,7 @@ impl<M: StateMachine> ApplyWorker<M> {
         let (more, mut answered) = self.applier.compact_step(group, entries)?;
         self.publish_view(group, effects);
         self.report_pressure(effects);
-        if before.is_pending() {
+        if before.is_pending() && !self.applier.is_quarantined(group) {
             let (target, held) = (before.target, before.records);
             let so_far = self.compactions.entry(group).or_insert((target, 0, now_ms));
             so_far.0 = target;

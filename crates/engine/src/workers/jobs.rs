@@ -4,6 +4,7 @@ use crate::apply::policy::SpacePolicy;
 use crate::apply::snapshot_steps::{InstallReady, InstallStep, Pin};
 use crate::multiraft::output::{ApplyJob, BatchId, LogRead, WalBatch};
 use crate::multiraft::wire::SnapshotFetch;
+use crate::repair::{ApplyRepairJob, StoreRepairJob, WalRepairJob};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, NodeId};
 use quorate_storage::btree::{CheckpointDone, CheckpointJob};
@@ -24,6 +25,8 @@ pub enum WalJob {
         /// Whether disk space is short.
         is_short: bool,
     },
+    /// A job that concerns damage.
+    Repair(WalRepairJob),
 }
 
 /// A job for the apply worker.
@@ -52,6 +55,8 @@ pub enum ApplyWorkerJob {
     SpacePolicy(SpacePolicy),
     /// Raises the store format, and notifies the core once that is durable.
     PrepareVersion(ClusterVersion),
+    /// A job that concerns damage.
+    Repair(ApplyRepairJob),
     /// Checkpoints all applied entries, then exits.
     Stop,
     /// Exits without a checkpoint, because the store worker has failed.
@@ -88,6 +93,8 @@ pub enum StoreJob {
     },
     /// Runs one step of installing a fetched Raft snapshot.
     Install(InstallStep),
+    /// A job that concerns damage.
+    Repair(StoreRepairJob),
     /// Stops the worker. Sent once the apply worker has exited.
     Stop,
 }

@@ -1,5 +1,5 @@
 //! The store worker. It does the slow I/O on the store file: writing checkpoints, serving Raft
-//! snapshots to followers, and installing fetched ones.
+//! snapshots to followers, installing fetched ones, scrubbing, and repairing pages.
 
 use super::jobs::ApplyWorkerJob;
 pub use super::jobs::StoreJob;
@@ -7,8 +7,10 @@ use crate::StateMachine;
 use crate::apply::snapshots::{InstallOutcome, InstallStep, Installer, SnapshotServer};
 use crate::core::action::Action;
 use crate::core::effect::Effect;
+use crate::multiraft::wire::NodeMessage;
+use crate::repair::{RepairAction, RepairMessage, StoreRepairJob};
 use crate::types::StorageError;
-use quorate_storage::btree::{CheckpointJob, Step};
+use quorate_storage::btree::{CheckpointJob, Step, StoreScrub, StoreScrubStep};
 use std::collections::VecDeque;
 
 /// The next step of the store worker.
@@ -32,6 +34,7 @@ pub struct StoreWorker {
     /// alternate, so that neither delays the other for long.
     is_checkpoints_turn: bool,
     is_over: bool,
+    scrub: StoreScrub,
 }
 
 impl StoreWorker {
@@ -45,6 +48,7 @@ impl StoreWorker {
             checkpoint,
             is_checkpoints_turn: false,
             is_over: false,
+            scrub: StoreScrub::default(),
         }
     }
 
@@ -55,8 +59,13 @@ impl StoreWorker {
                 assert!(self.checkpoint.is_none(), "one checkpoint runs at a time");
                 self.checkpoint = Some(job);
             }
+            StoreJob::Repair(StoreRepairJob::Examine) if self.will_examine() => {}
             job => self.jobs.push_back(job),
         }
+    }
+
+    fn will_examine(&self) -> bool {
+        self.jobs.iter().any(|job| matches!(job, StoreJob::Repair(StoreRepairJob::Examine)))
     }
 
     /// Returns whether the worker has processed `StoreJob::Stop`.
@@ -123,9 +132,37 @@ impl StoreWorker {
                     Some(Effect::SendChunk { to, message: self.server.serve(&fetch)? })
                 }
                 Some(StoreJob::Install(step)) => self.install(step)?,
+                Some(StoreJob::Repair(job)) => Some(self.repair(job)?),
             }
         };
+        if self.installer.store().has_new_damage() {
+            self.add(StoreJob::Repair(StoreRepairJob::Examine));
+        }
         Ok(effect.into_iter().collect())
+    }
+
+    fn repair<M: StateMachine>(&mut self, job: StoreRepairJob) -> Result<Effect<M>, StorageError> {
+        let store = self.installer.store();
+        let action = match job {
+            StoreRepairJob::Examine => RepairAction::Examined(store.examine_damage()?),
+            StoreRepairJob::Rebuild(to, leaf) => {
+                let reply = RepairMessage::LeafReply { image: store.rebuild_leaf(&leaf)?, leaf };
+                return Ok(Effect::Send { to, message: NodeMessage::Repair(Box::new(reply)) });
+            }
+            StoreRepairJob::Replace(leaf, image) => {
+                let is_written = store.repair_leaf(&leaf, &image)?;
+                RepairAction::LeafReplaced(leaf, is_written)
+            }
+            StoreRepairJob::Scrub { is_first, bytes } => {
+                if is_first {
+                    self.scrub = StoreScrub::default();
+                }
+                let StoreScrubStep { bytes, rebuilt, is_done, .. } =
+                    store.scrub_step(&mut self.scrub, bytes)?;
+                RepairAction::Scrubbed { bytes, is_done, rebuilt, retired: None }
+            }
+        };
+        Ok(Effect::Core(Action::Repair(action)))
     }
 
     fn install<M: StateMachine>(

@@ -6,8 +6,9 @@ pub use super::jobs::WalJob;
 use crate::StateMachine;
 use crate::core::action::Action;
 use crate::multiraft::output::LogRead;
-use crate::types::StorageError;
-use quorate_storage::wal::Wal;
+use crate::repair::{RepairAction, WalRepairJob};
+use crate::types::{StorageError, limits};
+use quorate_storage::wal::{Wal, WalScrub, WalScrubStep};
 use std::collections::VecDeque;
 
 /// The result of one WAL maintenance step.
@@ -34,6 +35,7 @@ pub struct WalWorker {
     /// Bytes of free disk space that the WAL had when it last failed to preallocate a segment. It
     /// tries again once it has more.
     free_at_failure: Option<u64>,
+    scrub: WalScrub,
 }
 
 impl WalWorker {
@@ -46,6 +48,7 @@ impl WalWorker {
             needs_upkeep: true,
             is_blocked: false,
             free_at_failure: None,
+            scrub: WalScrub::default(),
         }
     }
 
@@ -76,13 +79,7 @@ impl WalWorker {
             None => None,
             Some(WalJob::Write(batch)) => {
                 if !self.wal.try_write(&batch.batch)? {
-                    self.is_blocked = true;
-                    self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));
-                    self.jobs.push_front(WalJob::Write(batch));
-                    return Ok(Some(Action::WalMeasured {
-                        space: self.wal.space(),
-                        is_blocked: true,
-                    }));
+                    return Ok(Some(self.block(WalJob::Write(batch))));
                 }
                 self.jobs.push_front(WalJob::Sync(batch.id));
                 None
@@ -90,11 +87,18 @@ impl WalWorker {
             Some(WalJob::Sync(batch)) => {
                 self.wal.sync()?;
                 self.needs_upkeep = true;
+                self.queue_damage_report();
                 Some(Action::Persisted { batch })
             }
             Some(WalJob::Read(LogRead { group, purpose, from, to, bytes_max })) => {
-                let entries = self.wal.read(group, from, to, bytes_max)?;
+                let entries = self.wal.read_intact(group, from, to, bytes_max)?;
+                self.queue_damage_report();
                 Some(Action::EntriesRead { group, purpose, from, entries })
+            }
+            Some(WalJob::Repair(job)) => {
+                let action = self.repair(job)?;
+                self.queue_damage_report();
+                action
             }
             Some(WalJob::Measure { is_short }) => {
                 if is_short {
@@ -109,6 +113,68 @@ impl WalWorker {
         })
     }
 
+    /// Puts back a job for which the disk has no space, and stops until the next `Measure`.
+    fn block<M: StateMachine>(&mut self, job: WalJob) -> Action<M> {
+        self.is_blocked = true;
+        self.jobs.retain(|job| !matches!(job, WalJob::Measure { .. }));
+        self.jobs.push_front(job);
+        Action::WalMeasured { space: self.wal.space(), is_blocked: true }
+    }
+
+    /// Makes reporting newly found damage the next job. No batch may be waiting for its sync.
+    fn queue_damage_report(&mut self) {
+        let damaged = self.wal.take_new_damage();
+        if !damaged.is_empty() {
+            self.jobs.push_front(WalJob::Repair(WalRepairJob::Report(damaged)));
+        }
+    }
+
+    fn repair<M: StateMachine>(
+        &mut self,
+        job: WalRepairJob,
+    ) -> Result<Option<Action<M>>, StorageError> {
+        let bytes_max = limits::APPEND_BYTES_MAX;
+        let action = match job {
+            WalRepairJob::RaiseFormat => {
+                self.needs_upkeep = true;
+                return self.wal.raise_format().map(|()| None);
+            }
+            WalRepairJob::Report(entries) => RepairAction::EntriesDamaged(entries),
+            WalRepairJob::ReadForPeer(peer, it) => RepairAction::ReadForPeer(
+                peer,
+                it,
+                self.wal.read_intact(it.group, it.from, it.to, bytes_max)?,
+            ),
+            WalRepairJob::ReadForReplay { group, from, to } => {
+                let entries = self.wal.read_intact(group, from, to, bytes_max)?;
+                if entries.is_empty() {
+                    return Ok(None);
+                }
+                RepairAction::ReadForReplay(group, entries)
+            }
+            WalRepairJob::Replace(group, entries) => {
+                self.needs_upkeep = true;
+                RepairAction::EntriesReplaced(group, self.wal.repair(group, entries)?)
+            }
+            WalRepairJob::Discard(group, from) => {
+                self.needs_upkeep = true;
+                let is_done = self.wal.truncate(group, from)?;
+                return Ok((!is_done)
+                    .then(|| self.block(WalJob::Repair(WalRepairJob::Discard(group, from)))));
+            }
+            WalRepairJob::Scrub { is_first, bytes } => {
+                if is_first {
+                    self.scrub = WalScrub::default();
+                }
+                let WalScrubStep { bytes, retired, is_done, .. } =
+                    self.wal.scrub_step(&mut self.scrub, bytes as usize)?;
+                self.needs_upkeep |= retired.is_some();
+                RepairAction::Scrubbed { bytes, is_done, rebuilt: Vec::new(), retired }
+            }
+        };
+        Ok(Some(Action::Repair(action)))
+    }
+
     /// Returns whether maintenance is pending and the queue is empty.
     pub fn needs_upkeep(&self) -> bool {
         self.needs_upkeep && self.jobs.is_empty()
@@ -116,7 +182,11 @@ impl WalWorker {
 
     /// Runs one bounded maintenance step, which zero-fills future segments or deletes old ones.
     pub fn maintain(&mut self) -> Result<Maintenance, StorageError> {
-        match self.wal.prepare_spare() {
+        let prepared = self.wal.prepare_spare();
+        if self.jobs.is_empty() {
+            self.queue_damage_report();
+        }
+        match prepared {
             Ok(true) => return Ok(Maintenance::More),
             Ok(false) => self.needs_upkeep = false,
             // Running out of space is harmless, unless a failed write has made the WAL unusable.

@@ -102,6 +102,8 @@ impl Replica {
             && common.apply.applied() == common.commit()
             && common.commit() == common.log.last()
             && common.installing.is_none()
+            && !common.is_suspended
+            && common.log.first_damaged_after(LogIndex::ZERO).is_none()
             && common.leap_wait == 0;
         idle && match &self.state {
             State::Leader(leader) => leader.is_quiet(common, is_present),

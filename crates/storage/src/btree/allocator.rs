@@ -20,7 +20,7 @@
 
 use super::meta::{META_PAGES, Meta};
 use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, u32_at};
-use super::pager::Pager;
+use super::pager::{Pager, unless_damaged};
 use crate::types::StorageError;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::atomic::Ordering;
@@ -103,6 +103,8 @@ pub(super) struct Allocator {
     index: Option<PageRef>,
     /// The chunks of the free-space map whose stored bits differ from those in memory.
     dirty: BTreeSet<usize>,
+    /// Whether `used` may have pages that nothing references (see `reclaim`).
+    pub has_leaks: bool,
 }
 
 /// The encoded free-space map of one checkpoint.
@@ -133,13 +135,21 @@ impl Allocator {
             chunks: Vec::new(),
             index: None,
             dirty: BTreeSet::new(),
+            has_leaks: false,
         }
     }
 
     /// Reads the free-space map from the file, unless it has been read already.
     pub fn ensure_read(&mut self, pager: &Pager) -> Result<(), StorageError> {
         let Some((newest, older)) = &self.source else { return Ok(()) };
-        let mut map = StoredMap::read(pager, newest)?;
+        // Without its map, a checkpoint has to count as using every page.
+        let stored = unless_damaged(StoredMap::read(pager, newest))?;
+        self.has_leaks |= stored.is_none();
+        let index = newest.space.filter(|_| stored.is_some());
+        let mut map = stored.unwrap_or_else(|| {
+            self.dirty.extend(0..newest.high.div_ceil(CHUNK_PAGES) as usize);
+            StoredMap::full(newest)
+        });
         for page in 0..META_PAGES {
             if map.used.set(page, true) {
                 self.dirty.insert(0);
@@ -147,7 +157,8 @@ impl Allocator {
         }
         let mut freed: Vec<(u64, u32)> = Vec::new();
         if let Some(older) = older {
-            let before = StoredMap::read(pager, older)?;
+            let before = unless_damaged(StoredMap::read(pager, older))?;
+            let before = before.unwrap_or_else(|| StoredMap::full(older));
             for index in 0..before.used.0.len() {
                 let gone = before.used.word(index) & !map.used.word(index);
                 for bit in (0..64).filter(|bit| gone >> bit & 1 != 0) {
@@ -161,7 +172,7 @@ impl Allocator {
             }
         }
         let checkpoint = newest.checkpoint;
-        (self.used, self.chunks, self.index) = (map.used, map.chunks, newest.space);
+        (self.used, self.chunks, self.index) = (map.used, map.chunks, index);
         self.pages = self.pages.max(self.used.top()).max(self.held.top());
         self.free = self.pages - self.used.count() - self.held.count();
         if !freed.is_empty() {
@@ -169,6 +180,30 @@ impl Allocator {
         }
         self.source = None;
         Ok(())
+    }
+
+    /// Returns the extents that hold the stored free-space map.
+    pub fn map_pages(&self) -> impl Iterator<Item = PageRef> + '_ {
+        self.chunks.iter().chain([&self.index]).flatten().copied()
+    }
+
+    /// Makes the next checkpoint write the whole free-space map to new pages.
+    pub fn rewrite_map(&mut self) {
+        self.dirty.extend(0..self.chunks.len());
+    }
+
+    /// Frees every used page that is not in `referenced`, the pages of all trees in checkpoint
+    /// number `checkpoint`.
+    pub fn free_unreferenced(&mut self, checkpoint: u64, mut referenced: Bits) {
+        for at in self.map_pages() {
+            (at.page..at.page + u64::from(at.pages))
+                .for_each(|page| _ = referenced.set(page, true));
+        }
+        for page in META_PAGES..self.used.top() {
+            if self.used.get(page) && !self.loose.get(page) && !referenced.get(page) {
+                self.defer(checkpoint, page, 1);
+            }
+        }
     }
 
     fn is_free(&self, page: u64) -> bool {
@@ -554,6 +589,13 @@ pub(super) struct StoredMap {
 }
 
 impl StoredMap {
+    /// Returns a map in which every page that the checkpoint could use is marked as used.
+    fn full(meta: &Meta) -> StoredMap {
+        let mut used = Bits::default();
+        (0..meta.high).for_each(|page| _ = used.set(page, true));
+        StoredMap { used, chunks: Vec::new() }
+    }
+
     pub fn read(pager: &Pager, meta: &Meta) -> Result<StoredMap, StorageError> {
         let mut map = StoredMap { used: Bits::default(), chunks: Vec::new() };
         let Some(index) = meta.space else { return Ok(map) };

@@ -6,6 +6,7 @@
 //!                    free the pages that only the stored tree had
 //! trees not listed   free all their pages
 //! catalogue          put the new roots and metas, then write and free in the same way
+//! reclaim            only after damage: free the pages that no tree references
 //! free-space map     write the chunks that changed, and their index
 //! sync               everything that the new meta references is durable
 //! meta, sync         the new meta is durable: this is the commit point
@@ -27,6 +28,8 @@ use super::loose::BulkLoadedPages;
 use super::meta::Meta;
 use super::node::{Node, Root, stored_root};
 use super::page::{PAGE_BYTES, PageRef};
+use super::pager::unless_damaged;
+use super::reclaim;
 use super::relocate;
 use super::store::{Store, StoreInner};
 use super::view::View;
@@ -93,6 +96,7 @@ enum Phase {
     Tree(Changed, Walk),
     Freeing { then_catalogue: bool, diff: Diff },
     Catalogue(Walk, Root),
+    Reclaim,
     FreeMap,
     Flush(VecDeque<(u64, Vec<u8>)>, Meta),
     Sync(Meta),
@@ -338,7 +342,7 @@ impl CheckpointJob {
             Phase::Freeing { then_catalogue, mut diff } => {
                 match diff.advance(store, self.checkpoint)? {
                     Some(read) => Ok((Phase::Freeing { then_catalogue, diff }, read)),
-                    None if then_catalogue => Ok((Phase::FreeMap, false)),
+                    None if then_catalogue => Ok((Phase::Reclaim, false)),
                     None => Ok((Phase::NextTree, false)),
                 }
             }
@@ -354,6 +358,7 @@ impl CheckpointJob {
                 let diff = Diff { old, kept: walk.kept, new: self.catalogue.root.page() };
                 Ok((Phase::Freeing { then_catalogue: true, diff }, false))
             }
+            Phase::Reclaim => self.reclaim(store).map(|was_needed| (Phase::FreeMap, was_needed)),
             Phase::FreeMap => Ok((self.finish_free_map(store)?, false)),
             Phase::Flush(mut images, meta) => {
                 if let Some((page, image)) = images.pop_front() {
@@ -431,7 +436,12 @@ impl CheckpointJob {
         let tail = store.space().tail_start();
         if let Some(tail) = tail {
             let root = &mut self.catalogue.root;
-            relocate::relocate(&store.pager, root, tail, b"", NODES_PER_STEP)?;
+            let moved = relocate::relocate(&store.pager, root, tail, b"", NODES_PER_STEP);
+            store.state().is_catalogue_damaged |= unless_damaged(moved)?.is_none();
+        }
+        let is_damaged = std::mem::take(&mut store.state().is_catalogue_damaged);
+        if is_damaged {
+            self.rebuild_catalogue(store)?;
         }
         Ok(Phase::Catalogue(
             Walk { caches_leaves: false, ..Walk::new(&self.catalogue.root) },
@@ -440,10 +450,63 @@ impl CheckpointJob {
     }
 
     fn put(&mut self, store: &StoreInner, key: &[u8], value: &[u8]) -> Result<(), StorageError> {
-        insert::put(&store.pager, &mut self.catalogue.root, key, value, false).map(|_| ())
+        let put = insert::put(&store.pager, &mut self.catalogue.root, key, value, false);
+        self.note_damage(store, put)
     }
     fn remove(&mut self, store: &StoreInner, key: &[u8]) -> Result<(), StorageError> {
-        delete::remove(&store.pager, &mut self.catalogue.root, key).map(|_| ())
+        let removed = delete::remove(&store.pager, &mut self.catalogue.root, key);
+        self.note_damage(store, removed)
+    }
+
+    /// Gives up the catalogue's tree if a change to it has met a damaged page. The tree is then
+    /// rebuilt from the catalogue in memory.
+    fn note_damage<T>(
+        &mut self,
+        store: &StoreInner,
+        change: Result<T, StorageError>,
+    ) -> Result<(), StorageError> {
+        if unless_damaged(change)?.is_none() {
+            self.catalogue.root = Root::default();
+            store.state().is_catalogue_damaged = true;
+        }
+        Ok(())
+    }
+
+    /// Returns the new catalogue of all groups, including those that this checkpoint skips.
+    fn whole_catalogue(&self, store: &StoreInner) -> Catalogue {
+        let mut whole = store.state().catalogue.clone();
+        whole.replace(&self.before, self.catalogue.clone());
+        whole
+    }
+
+    fn rebuild_catalogue(&mut self, store: &StoreInner) -> Result<(), StorageError> {
+        let whole = self.whole_catalogue(store);
+        self.catalogue.root = Root::default();
+        for (group, meta) in &whole.metas {
+            self.put(store, &catalogue::meta_key(*group), meta)?;
+        }
+        for (&(group, kind), root) in &whole.trees {
+            let value =
+                catalogue::encode_root(root.page().expect("a listed tree is written"), root);
+            self.put(store, &catalogue::tree_key(group, kind), &value)?;
+        }
+        Ok(())
+    }
+
+    /// Frees leaked pages, if there may be any. If an inner node is still damaged, that has to wait
+    /// until its tree is replaced, which triggers another attempt.
+    fn reclaim(&mut self, store: &StoreInner) -> Result<bool, StorageError> {
+        store.space().ensure_read(&store.pager)?;
+        if !std::mem::take(&mut store.space().has_leaks) {
+            return Ok(false);
+        }
+        self.writer.flush(store)?;
+        let whole = self.whole_catalogue(store);
+        let roots = whole.trees.values().chain([&whole.root]);
+        if let Some(referenced) = reclaim::referenced(&store.pager, roots)? {
+            store.space().free_unreferenced(self.checkpoint, referenced);
+        }
+        Ok(true)
     }
 
     fn finish_free_map(&mut self, store: &StoreInner) -> Result<Phase, StorageError> {
@@ -616,8 +679,9 @@ impl Diff {
             return Ok(Some(false));
         }
         let mut freed = vec![at];
-        if level > 0 {
-            let node = store.pager.load_once(&at, level)?;
+        let inner = (level > 0).then(|| unless_damaged(store.pager.load_once(&at, level)));
+        let inner = inner.transpose()?;
+        if let Some(Some(node)) = &inner {
             for i in 0..node.body.len() {
                 let child = node.body.record(i).page;
                 if level > 1 {
@@ -632,6 +696,8 @@ impl Diff {
         freed.iter().for_each(|at| store.pager.cache.remove(at));
         let mut space = store.space();
         space.ensure_read(&store.pager)?;
+        // The children of a damaged node are unknown, so they cannot be freed here.
+        space.has_leaks |= matches!(inner, Some(None));
         for page in freed {
             space.defer(checkpoint, page.page, page.pages);
         }

@@ -100,6 +100,7 @@
 //! - Reading: `view`, `finder` and `cursor`.
 //! - Writing: `tree`, `writer` and `checkpoint`.
 //! - Then `bulk`, `loose`, `buffered`, `reserve` and `verify`.
+//! - Damage: `damage`, `repair`, `reclaim` and `scrub`.
 //!
 //! # Rejected alternatives
 //!
@@ -120,6 +121,7 @@ mod cache;
 mod catalogue;
 mod checkpoint;
 mod cursor;
+mod damage;
 mod delete;
 mod epoch;
 mod finder;
@@ -133,8 +135,11 @@ mod node;
 mod pack;
 mod page;
 mod pager;
+mod reclaim;
 mod relocate;
+mod repair;
 mod reserve;
+mod scrub;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -154,7 +159,9 @@ pub use finder::Finder;
 pub use harness::{fuzz_input, fuzz_open};
 pub use meta::{FORMAT, StoreIdentity, format_of};
 pub use node::Item;
+pub use repair::{DamagedPage, Examination, LostLeaf};
 pub use reserve::Reusable;
+pub use scrub::{StoreScrub, StoreScrubStep};
 pub use store::{Sizes, Store, StoreOptions};
 pub use tree::Tree;
 pub use verify::{Problem, VerifyReport};

@@ -201,6 +201,10 @@ impl Slotted {
     pub fn live(&self) -> usize {
         self.live
     }
+    /// Returns the whole buffer. For a node that was read from the file, it is the node's extent.
+    pub fn buffer(&self) -> &[u8] {
+        &self.buf
+    }
     /// Returns the length of the buffer, including unused space.
     pub fn buffer_bytes(&self) -> usize {
         self.buf.len()
@@ -516,14 +520,9 @@ impl Slotted {
         let bytes = self.pages() as usize * PAGE_BYTES;
         out.resize(from + bytes, 0);
         let image = &mut out[from..];
-        let heap = if self.dead == 0 {
-            let slots = HEADER_BYTES..HEADER_BYTES + SLOT_BYTES * self.count;
-            image[slots.clone()].copy_from_slice(&self.buf[slots]);
-            image[bytes - self.heap..].copy_from_slice(&self.buf[self.buf.len() - self.heap..]);
-            self.heap
-        } else {
-            self.pack_into(image)
-        };
+        // Always store the entries in key order, so that equal entries give equal bytes whatever
+        // the node's history. Repair depends on that.
+        let heap = self.pack_into(image);
         if level > 0 {
             for i in 0..self.count {
                 if let Some(record) = record(i) {

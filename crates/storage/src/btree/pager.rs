@@ -1,9 +1,11 @@
 //! Resolves page references to nodes, from the cache or by reading and validating the file.
 
 use super::cache::Cache;
+use super::damage::DamageList;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
 use crate::io::File;
+use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::StorageError;
 use bytes::Bytes;
 use std::sync::Arc;
@@ -19,6 +21,15 @@ pub(super) struct Pager {
     pub cache_bytes: usize,
     /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
+    pub damage: DamageList,
+}
+
+/// Returns `None` if a read failed because a page is damaged.
+pub(super) fn unless_damaged<T>(read: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(error) if error.is_damaged_page() => Ok(None),
+        read => read.map(Some),
+    }
 }
 
 impl Pager {
@@ -82,13 +93,15 @@ impl Pager {
             return Err(self.corrupt(at.offset(), format!("an extent below page {pages}"), found));
         }
         let mut buf = vec![0; at.pages as usize * PAGE_BYTES];
-        self.file.read_exact_at(&mut buf, at.offset())?;
-        let crc = crc32fast::hash(&buf);
-        if crc != at.crc {
-            let expected = format!("CRC {:08x} of checkpoint {}", at.crc, at.checkpoint);
-            return Err(self.corrupt(at.offset(), expected, format!("CRC {crc:08x}")));
-        }
-        Ok(Bytes::from(buf))
+        let found =
+            match read_twice(&*self.file, &mut buf, at.offset()).map(|()| crc32fast::hash(&buf)) {
+                Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),
+                Ok(crc) => format!("checksum {crc:08x}"),
+                Err(error) if is_medium_error(&error) => "an unreadable sector".to_owned(),
+                Err(error) => return Err(error),
+            };
+        self.damage.add(*at);
+        Err(StorageError::damaged_page(self.file.path(), at.offset(), at.crc, found))
     }
 
     pub fn corrupt(&self, offset: u64, expected: String, found: String) -> StorageError {

@@ -11,6 +11,7 @@ use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
 use super::node::{Counters, Shape};
 use super::page::PAGE_BYTES;
 use super::pager::Pager;
+use crate::io::reread::is_medium_error;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::StorageError;
 use crate::types::{GroupId, limits};
@@ -86,6 +87,8 @@ pub(super) struct State {
     /// The groups whose trees the most recently begun checkpoint writes (see
     /// `begin_checkpoint_of`), or `None` for all groups.
     pub part: Option<BTreeSet<GroupId>>,
+    /// Whether the next checkpoint must write the whole catalogue to new pages.
+    pub is_catalogue_damaged: bool,
 }
 
 /// The writes for which disk space is reserved: those of the next checkpoint, and those of bulk
@@ -184,6 +187,33 @@ impl Store {
         Store::open_file(disk, file, options, Shape::DEFAULT)
     }
 
+    /// Like `open` or `open_to_read`, depending on `mode`, for a caller that can replay its WAL
+    /// from the older checkpoint. If the newest checkpoint's catalogue is damaged, this gives that
+    /// checkpoint up and opens the older one.
+    pub fn open_or_older(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: StoreOptions,
+        mode: OpenMode,
+    ) -> Result<Store, StorageError> {
+        let open = if mode == OpenMode::Read { Store::open_to_read } else { Store::open };
+        let error = match open(disk.clone(), path, options) {
+            Err(error) if error.is_damaged_page() => error,
+            opened => return opened,
+        };
+        let file = disk.open(path, mode)?;
+        let pages = file.len()? / PAGE_BYTES as u64;
+        let (newest, Some(older)) = read_metas(&*file, pages)? else { return Err(error) };
+        let metas = (older, None);
+        let store = Store::open_at(disk, file.clone(), metas, options, Shape::DEFAULT)?;
+        if mode != OpenMode::Read {
+            // The newest checkpoint's pages are about to be reused, so it must never open again.
+            file.write_at(&[&[0; PAGE_BYTES]], newest.page() * PAGE_BYTES as u64)?;
+            file.sync_data()?;
+        }
+        Ok(store)
+    }
+
     pub(super) fn open_shaped(
         disk: Arc<dyn Disk>,
         path: &Path,
@@ -225,8 +255,18 @@ impl Store {
         options: StoreOptions,
         shape: Shape,
     ) -> Result<Store, StorageError> {
+        let metas = read_metas(&*file, file.len()? / PAGE_BYTES as u64)?;
+        Store::open_at(disk, file, metas, options, shape)
+    }
+
+    fn open_at(
+        disk: Arc<dyn Disk>,
+        file: Arc<dyn File>,
+        (newest, older): (Meta, Option<Meta>),
+        options: StoreOptions,
+        shape: Shape,
+    ) -> Result<Store, StorageError> {
         let pages = file.len()? / PAGE_BYTES as u64;
-        let (newest, older) = read_metas(&*file, pages)?;
         let pager = Pager {
             file,
             cache: Cache::new(),
@@ -234,6 +274,7 @@ impl Store {
             shape,
             cache_bytes: options.cache_bytes,
             file_pages: AtomicU64::new(pages),
+            damage: Default::default(),
         };
         let catalogue = catalogue::read(&pager, &newest)?;
         let older_format = older.as_ref().map_or(BASE_FORMAT, |older| older.format);
@@ -252,6 +293,7 @@ impl Store {
             catalogue,
             older_metas,
             part: None,
+            is_catalogue_damaged: false,
         };
         Ok(Store(Arc::new(StoreInner {
             disk,
@@ -413,7 +455,11 @@ pub(super) fn read_metas(
     let mut wrong = Vec::new();
     for page in 0..META_PAGES {
         let mut bytes = vec![0; PAGE_BYTES];
-        let read = file.read_at(&mut bytes, page * PAGE_BYTES as u64)?;
+        let mut read = || file.read_at(&mut bytes, page * PAGE_BYTES as u64);
+        let read = match read().or_else(|_| read()) {
+            Err(error) if is_medium_error(&error) => 0,
+            read => read?,
+        };
         match Meta::decode(&bytes[..read], page) {
             Ok(meta) => valid.push(meta),
             Err(what) => wrong.push(format!("page {page}: {what}")),

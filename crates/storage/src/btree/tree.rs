@@ -52,6 +52,14 @@ impl Store {
     }
 }
 
+impl Store {
+    /// Returns an empty tree, whatever the store holds. It must not be checkpointed, unless it is to
+    /// replace the stored one.
+    pub fn empty_tree(&self, group: GroupId, kind: TreeKind) -> Tree {
+        Tree::new(self.clone(), group, kind, Root::default(), None)
+    }
+}
+
 impl Tree {
     pub(super) fn new(
         store: Store,

@@ -110,6 +110,9 @@ pub trait File: Send + Sync + Debug {
     /// Hints that this range will be synced and will not be read soon, so the operating system may
     /// start writing it back. It guarantees nothing.
     fn write_out(&self, _offset: u64, _len: u64) {}
+    /// Hints that the operating system should forget its cached copy of this range, so that the
+    /// next read comes from the device.
+    fn drop_cache(&self, _offset: u64, _len: u64) {}
     /// Truncates the file or extends it with zeros. Running out of space does not poison the
     /// handle.
     fn set_len(&self, len: u64) -> Result<(), StorageError>;

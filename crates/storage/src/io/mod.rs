@@ -8,6 +8,7 @@ pub mod disk;
 pub mod mem_disk;
 pub mod os_disk;
 pub mod overlay;
+pub(crate) mod reread;
 pub mod unsynced;
 
 pub use disk::{Disk, DiskLock, File, OpenMode, SECTOR_BYTES};

@@ -237,6 +237,11 @@ impl File for OsFile {
         let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::DontNeed);
     }
 
+    fn drop_cache(&self, offset: u64, len: u64) {
+        // The advice that starts writing dirty pages also evicts the clean ones.
+        self.write_out(offset, len);
+    }
+
     fn set_len(&self, len: u64) -> Result<(), StorageError> {
         self.check()?;
         self.file.set_len(len).map_err(|e| self.poison_unless_full("truncate", e))

@@ -3,7 +3,11 @@
 use super::{GroupId, LogIndex};
 use std::path::PathBuf;
 
-/// A disk failure or a damaged file. A member that encounters one stops.
+/// How the `expected` text of a store page's checksum error begins.
+const PAGE_CHECKSUM: &str = "a page with checksum ";
+
+/// A disk failure or a damaged file. A member that encounters one stops, unless it can repair the
+/// damage.
 #[derive(Debug, thiserror::Error)]
 pub enum StorageError {
     /// A file system operation failed.
@@ -89,6 +93,20 @@ impl StorageError {
             expected: expected.into(),
             found: found.into(),
         }
+    }
+    /// Creates the `Corrupt` error for a store page that does not have the checksum `crc`.
+    pub(crate) fn damaged_page(
+        path: impl Into<PathBuf>,
+        offset: u64,
+        crc: u32,
+        found: String,
+    ) -> StorageError {
+        StorageError::corrupt(path, offset, format!("{PAGE_CHECKSUM}{crc:08x}"), found)
+    }
+    /// Returns whether a page of the store failed its checksum or is unreadable. The store has
+    /// recorded the page for repair, and all other pages can still be used.
+    pub fn is_damaged_page(&self) -> bool {
+        matches!(self, StorageError::Corrupt { expected, .. } if expected.starts_with(PAGE_CHECKSUM))
     }
     /// Returns whether the disk was full. The caller may then free some space and continue.
     pub fn is_no_space(&self) -> bool {

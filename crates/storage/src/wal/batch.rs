@@ -7,14 +7,20 @@
 
 use super::location::EntryLocation;
 use super::record::{
-    DecodedRecord, Kind, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, checksum,
-    put_run_table, record_head, u32_at, u64_at,
+    DecodedRecord, Kind, RECORD_HEAD_BYTES, RUN_FIXED_BYTES, RUN_ROW_BYTES, RawRecord, Run,
+    checksum, put_run_table, record_head, u32_at, u64_at,
 };
 use crate::types::{Entry, GroupId};
 use bytes::Bytes;
 use crc32fast::Hasher;
+use quorate_raft::types::variants::Numbered as _;
+use std::ops::Range;
 
 pub(super) const HEAD_MAGIC: u32 = 0x4843_5442; // "BTCH"
+/// Replaces `HEAD_MAGIC` in a batch that has damaged entries and may never have been synced.
+pub(super) const UNCONFIRMED_MAGIC: u32 = 0x5543_5442; // "BTCU"
+/// Begins the trailer of a mirror, the second copy of a batch's metadata.
+pub(super) const MIRROR_MAGIC: u32 = 0x5252_494d; // "MIRR"
 pub(super) const HEAD_BYTES: usize = 24;
 pub(super) const COMMIT_BYTES: usize = RECORD_HEAD_BYTES + 4;
 /// Alignment of batches in a segment, in bytes.
@@ -48,6 +54,8 @@ pub(super) struct BatchWriter {
     /// which the data belongs, and the data.
     gathered: Vec<(usize, Bytes)>,
     gathered_bytes: usize,
+    /// The parts of `buffer` that hold entries' data.
+    data: Vec<Range<usize>>,
     /// Running checksum over the checksums of all records so far.
     sum: Hasher,
     /// The locations of the entries that the last `put_run` added.
@@ -74,6 +82,7 @@ impl BatchWriter {
             buffer,
             gathered: Vec::new(),
             gathered_bytes: 0,
+            data: Vec::new(),
             sum: Hasher::new_with_initial(seed),
             slots: Vec::new(),
         }
@@ -118,6 +127,7 @@ impl BatchWriter {
         self.sum.update(&crc.to_le_bytes());
         let first_row_at = table_at + RUN_FIXED_BYTES;
         self.slots.clear();
+        let first_data_at = self.buffer.len();
         for (row, entry) in run.iter().enumerate() {
             let crc = u32_at(&self.buffer, first_row_at + row * RUN_ROW_BYTES + 5);
             let data_at = self.at + self.bytes() as u64;
@@ -130,6 +140,7 @@ impl BatchWriter {
                 self.gathered_bytes += bytes;
             }
         }
+        self.data.push(first_data_at..self.buffer.len());
         self.buffer[head_at..table_at].copy_from_slice(&head);
         &self.slots
     }
@@ -139,16 +150,20 @@ impl BatchWriter {
         assert!(!self.is_empty(), "a batch without records");
         let sum = self.sum.clone().finalize();
         self.put_payload(Kind::Commit, GroupId(0), &sum.to_le_bytes());
-        let bytes = self.bytes().next_multiple_of(ALIGN);
+        let (unpadded, bytes) = (self.buffer.len(), self.bytes().next_multiple_of(ALIGN));
         self.buffer.resize(bytes - self.gathered_bytes, 0);
-        self.buffer[..HEAD_BYTES].copy_from_slice(&head(self.seed, self.number, bytes as u64));
-        FinishedBatch { buffer: self.buffer, gathered: self.gathered, bytes: bytes as u64 }
+        let head = marker(HEAD_MAGIC, self.seed, self.number, bytes as u64);
+        self.buffer[..HEAD_BYTES].copy_from_slice(&head);
+        let BatchWriter { buffer, gathered, data, .. } = self;
+        FinishedBatch { buffer, gathered, data, unpadded, bytes: bytes as u64 }
     }
 }
 
-fn head(seed: u32, number: u64, bytes: u64) -> [u8; HEAD_BYTES] {
+/// Encodes a *marker*: the head of a batch, or the trailer of its mirror. A marker is recognizable
+/// without the bytes around it.
+pub(super) fn marker(magic: u32, seed: u32, number: u64, bytes: u64) -> [u8; HEAD_BYTES] {
     let mut head = [0; HEAD_BYTES];
-    head[0..4].copy_from_slice(&HEAD_MAGIC.to_le_bytes());
+    head[0..4].copy_from_slice(&magic.to_le_bytes());
     head[8..16].copy_from_slice(&number.to_le_bytes());
     head[16..24].copy_from_slice(&bytes.to_le_bytes());
     let crc = head_checksum(seed, &head);
@@ -165,10 +180,19 @@ pub(super) fn head_checksum(seed: u32, head: &[u8]) -> u32 {
 pub(super) struct FinishedBatch {
     pub buffer: Vec<u8>,
     gathered: Vec<(usize, Bytes)>,
+    /// The parts of `buffer` that hold entries' data.
+    data: Vec<Range<usize>>,
+    /// Length of `buffer` without the padding.
+    unpadded: usize,
     pub bytes: u64,
 }
 
 impl FinishedBatch {
+    /// Returns the batch's bytes without the entries' data and the padding.
+    pub fn metadata(&self) -> Vec<u8> {
+        without(&self.buffer, 0..self.unpadded, self.data.iter().cloned())
+    }
+
     /// Returns the batch's buffers in order, for one vectored write.
     pub fn slices(&self) -> Vec<&[u8]> {
         let mut slices = Vec::with_capacity(self.gathered.len() * 2 + 1);
@@ -192,28 +216,32 @@ pub(super) struct Invalid {
     pub what: &'static str,
 }
 
-/// A batch whose checksums have all been verified.
+/// The position of a batch whose metadata is verified. The entries' data has separate checksums.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct ValidBatch<'a> {
-    bytes: &'a [u8],
-    first: usize,
+pub(super) struct ValidBatch {
+    /// Offset of the batch's head.
+    pub at: usize,
     commit_at: usize,
     seed: u32,
     /// Offset of the next batch.
     pub end: usize,
+    /// Whether a recovery found damaged entries here while this was the WAL's last batch.
+    pub is_unconfirmed: bool,
 }
 
-impl<'a> ValidBatch<'a> {
-    /// Validates the batch at offset `at` of the segment `bytes`. It must be complete and have the
-    /// batch number `number`.
+impl ValidBatch {
+    /// Validates the metadata of the batch at offset `at` of the segment `bytes`. It must be
+    /// complete and have the batch number `number`.
     pub fn check(
-        bytes: &'a [u8],
+        bytes: &[u8],
         segment_seed: u32,
         at: usize,
         number: u64,
-    ) -> Result<ValidBatch<'a>, Invalid> {
+    ) -> Result<ValidBatch, Invalid> {
         let invalid = |offset, what| Invalid { offset, what };
-        let Some((found, length)) = head_at(bytes, segment_seed, at) else {
+        let Some((magic @ (HEAD_MAGIC | UNCONFIRMED_MAGIC), found, length)) =
+            marker_at(bytes, segment_seed, at)
+        else {
             return Err(invalid(at, "no batch header"));
         };
         if found != number {
@@ -224,72 +252,101 @@ impl<'a> ValidBatch<'a> {
         if length < smallest || length > bytes.len() - at || !length.is_multiple_of(ALIGN) {
             return Err(invalid(at + 16, "a batch with an invalid length"));
         }
-        let seed = batch_seed(segment_seed, at);
-        let (first, end) = (at + HEAD_BYTES, at + length);
+        let (seed, end) = (batch_seed(segment_seed, at), at + length);
         let mut sum = Hasher::new_with_initial(seed);
-        let mut next = first;
+        let mut next = at + HEAD_BYTES;
         loop {
             let raw =
                 RawRecord::parse(bytes, next, end, seed).map_err(|what| invalid(next, what))?;
-            match DecodedRecord::decode(&raw).map_err(|what| invalid(next, what))? {
-                DecodedRecord::Commit { sum: expected } => {
-                    if sum.finalize() != expected {
-                        return Err(invalid(
-                            next,
-                            "a batch of WAL records that does not match the checksum in its \
-                             commit record",
-                        ));
-                    }
-                    if end - raw.end() >= ALIGN {
-                        return Err(invalid(raw.end(), "extra data after a commit record"));
-                    }
-                    return Ok(ValidBatch { bytes, first, commit_at: next, seed, end });
+            let record = DecodedRecord::decode(&raw).map_err(|what| invalid(next, what))?;
+            if let DecodedRecord::Commit { sum: expected } = record {
+                if sum.finalize() != expected {
+                    return Err(invalid(
+                        next,
+                        "a batch of WAL records that does not match the checksum in its commit \
+                         record",
+                    ));
                 }
-                DecodedRecord::Append { run, .. } | DecodedRecord::Copied { run, .. } => {
-                    run.check_data()
-                        .map_err(|offset| invalid(offset, "an entry with a wrong checksum"))?;
+                if end - raw.end() >= ALIGN {
+                    return Err(invalid(raw.end(), "extra data after a commit record"));
                 }
-                _ => {}
+                let is_unconfirmed = magic == UNCONFIRMED_MAGIC;
+                return Ok(ValidBatch { at, commit_at: next, seed, end, is_unconfirmed });
             }
             sum.update(&raw.crc.to_le_bytes());
             next = raw.end();
         }
     }
 
-    /// Returns the batch's records with their segment offsets, without the commit record.
-    pub fn records(&self) -> impl Iterator<Item = (usize, DecodedRecord<'a>)> + use<'a> {
-        let batch = *self;
-        let mut next = batch.first;
+    /// Returns the batch's records with their segment offsets, without the commit record. `bytes`
+    /// must be the segment that was checked.
+    pub fn records(self, bytes: &[u8]) -> impl Iterator<Item = (usize, DecodedRecord<'_>)> {
+        let mut next = self.at + HEAD_BYTES;
         std::iter::from_fn(move || {
-            if next >= batch.commit_at {
+            if next >= self.commit_at {
                 return None;
             }
             let at = next;
-            let raw = RawRecord::parse(batch.bytes, at, batch.commit_at, batch.seed);
+            let raw = RawRecord::parse(bytes, at, self.commit_at, self.seed);
             let raw = raw.expect("every record was parsed when the batch was checked");
             next = raw.end();
             Some((at, DecodedRecord::decode(&raw).expect("decoded when the batch was checked")))
         })
     }
-}
 
-/// Returns the batch number and length from the head at `at`, or `None` if there is no valid head.
-pub(super) fn head_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u64, u64)> {
-    let head = bytes.get(at..)?.get(..HEAD_BYTES)?;
-    if u32_at(head, 0) != HEAD_MAGIC {
-        return None;
+    fn runs(self, bytes: &[u8]) -> impl Iterator<Item = Run<'_>> {
+        self.records(bytes).filter_map(|(_, record)| match record {
+            DecodedRecord::Append { run, .. } | DecodedRecord::Copied { run, .. } => Some(run),
+            _ => None,
+        })
     }
-    let (number, length) = (u64_at(head, 8), u64_at(head, 16));
-    (u32_at(head, 4) == head_checksum(batch_seed(segment_seed, at), head))
-        .then_some((number, length))
+
+    /// Returns whether this is the batch that ends its segment.
+    pub fn is_seal(self, bytes: &[u8]) -> bool {
+        bytes[self.at + HEAD_BYTES + 8] == Kind::Seal.number()
+    }
+
+    /// Returns the locations of the entries whose data fails its checksum.
+    pub fn damaged_entries(self, bytes: &[u8], sequence: u64) -> Vec<EntryLocation> {
+        let data = |at: &EntryLocation| &bytes[at.offset() as usize..at.end() as usize];
+        let entries = self.runs(bytes).flat_map(|run| run.slots(sequence));
+        entries.filter(|at| crc32fast::hash(data(at)) != at.crc).collect()
+    }
+
+    /// Returns the batch's bytes without the entries' data and the padding.
+    pub fn metadata(self, bytes: &[u8]) -> Vec<u8> {
+        let data = self.runs(bytes).map(|run| run.data_range());
+        without(bytes, self.at..self.commit_at + COMMIT_BYTES, data)
+    }
 }
 
-/// Searches a segment from offset `from` for the valid head of a batch numbered `number` or higher,
-/// and returns the head's offset.
+/// Returns `bytes[whole]` without the ranges in `gaps`, which must be in ascending order.
+fn without(bytes: &[u8], whole: Range<usize>, gaps: impl Iterator<Item = Range<usize>>) -> Vec<u8> {
+    let (mut kept, mut from) = (Vec::with_capacity(whole.len().min(1024)), whole.start);
+    for gap in gaps {
+        kept.extend_from_slice(&bytes[from..gap.start]);
+        from = gap.end;
+    }
+    kept.extend_from_slice(&bytes[from..whole.end]);
+    kept
+}
+
+/// Returns the magic number, batch number and length from the marker at `at`, or `None` if there is
+/// no valid marker.
+pub(super) fn marker_at(bytes: &[u8], segment_seed: u32, at: usize) -> Option<(u32, u64, u64)> {
+    let marker = bytes.get(at..)?.get(..HEAD_BYTES)?;
+    let magic = u32_at(marker, 0);
+    let is_valid = matches!(magic, HEAD_MAGIC | UNCONFIRMED_MAGIC | MIRROR_MAGIC)
+        && u32_at(marker, 4) == head_checksum(batch_seed(segment_seed, at), marker);
+    is_valid.then(|| (magic, u64_at(marker, 8), u64_at(marker, 16)))
+}
+
+/// Searches a segment from offset `from` for a valid marker of a batch numbered `number` or higher,
+/// and returns the marker's offset.
 ///
-/// A batch is written only after the previous one is durable. Finding such a head therefore proves
-/// that batch `number - 1` was durable, even if the batch that the head belongs to is torn.
-pub(super) fn find_head(
+/// A batch is written only after the previous one is durable. Finding such a marker therefore
+/// proves that batch `number - 1` was durable, even if the batch that it belongs to is torn.
+pub(super) fn find_marker(
     bytes: &[u8],
     segment_seed: u32,
     from: usize,
@@ -297,7 +354,7 @@ pub(super) fn find_head(
 ) -> Option<usize> {
     (from.next_multiple_of(ALIGN)..bytes.len())
         .step_by(ALIGN)
-        .find(|at| head_at(bytes, segment_seed, *at).is_some_and(|(found, _)| found >= number))
+        .find(|at| marker_at(bytes, segment_seed, *at).is_some_and(|(_, found, _)| found >= number))
 }
 
 #[cfg(test)]
@@ -327,7 +384,7 @@ mod tests {
         let bytes = batch(9, 5);
         let valid = ValidBatch::check(&bytes, 9, 64, 5).unwrap();
         assert_eq!(valid.end, bytes.len());
-        let records: Vec<_> = valid.records().map(|(_, logged)| logged).collect();
+        let records: Vec<_> = valid.records(&bytes).map(|(_, logged)| logged).collect();
         assert_eq!(records.len(), 3);
         let DecodedRecord::Append { run, .. } = records[1] else { panic!("{:?}", records[1]) };
         let slots: Vec<EntryLocation> = run.slots(1).collect();
@@ -358,9 +415,9 @@ mod tests {
         assert!(ValidBatch::check(&bytes, 9, 64, 6).is_err(), "another number");
         let moved = [vec![0; 8], bytes.clone()].concat();
         assert!(ValidBatch::check(&moved, 9, 72, 5).is_err(), "another place");
-        assert_eq!(find_head(&bytes, 9, 0, 5), Some(64));
-        assert_eq!(find_head(&bytes, 9, 0, 6), None);
-        assert_eq!(find_head(&moved, 9, 0, 5), None);
+        assert_eq!(find_marker(&bytes, 9, 0, 5), Some(64));
+        assert_eq!(find_marker(&bytes, 9, 0, 6), None);
+        assert_eq!(find_marker(&moved, 9, 0, 5), None);
     }
 
     #[test]
@@ -370,7 +427,8 @@ mod tests {
         for at in 64..bytes.len() - padding {
             let mut bad = bytes.clone();
             bad[at] ^= 1 << (at % 8);
-            assert!(ValidBatch::check(&bad, 9, 64, 5).is_err(), "byte {at}");
+            let checked = ValidBatch::check(&bad, 9, 64, 5);
+            assert!(!checked.is_ok_and(|it| it.damaged_entries(&bad, 1).is_empty()), "byte {at}");
         }
         for length in 0..bytes.len() {
             assert!(ValidBatch::check(&bytes[..length], 9, 64, 5).is_err(), "{length} bytes");
@@ -390,7 +448,9 @@ mod tests {
         let mut whole = 0;
         for cut in 0..=one.len() {
             let mixed = [&one[..cut], &two[cut..]].concat();
-            if ValidBatch::check(&mixed, 9, 0, 5).is_ok() {
+            if ValidBatch::check(&mixed, 9, 0, 5)
+                .is_ok_and(|it| it.damaged_entries(&mixed, 1).is_empty())
+            {
                 assert!(mixed == one || mixed == two, "cut at {cut}");
                 whole += 1;
             }

@@ -58,11 +58,13 @@ impl Wal {
     }
 
     pub(super) fn wants_copying(&self) -> bool {
-        if self.segments.len() <= SEGMENTS_MIN || self.live.count(self.live.oldest()).entries == 0 {
+        if self.live.count(self.live.oldest()).entries == 0 || self.is_oldest_blocked() {
             return false;
         }
-        let taken = self.sizes().taken_bytes;
-        self.live.bytes().saturating_mul(SLACK) < taken
+        // Segments are released oldest first, so removing a damaged one means emptying all before it.
+        self.segments.iter().rev().skip(1).any(|segment| segment.is_damaged)
+            || self.segments.len() > SEGMENTS_MIN
+                && self.live.bytes().saturating_mul(SLACK) < self.sizes().taken_bytes
     }
 
     /// Returns the next entries to copy from the oldest segment to the end of the WAL, or none if
@@ -78,7 +80,7 @@ impl Wal {
         };
         let budget = STEP_BYTES_MAX.min(self.options.segment_bytes as usize / 4);
         let copies = self.take_chunk(&mut job, budget)?;
-        self.copying = Some(job);
+        self.copying = Some(job).filter(|job| !job.left.is_empty());
         Ok(copies)
     }
 
@@ -93,7 +95,11 @@ impl Wal {
         CopyJob { sequence, left }
     }
 
-    fn take_chunk(&self, job: &mut CopyJob, budget: usize) -> Result<Vec<Copies>, StorageError> {
+    fn take_chunk(
+        &mut self,
+        job: &mut CopyJob,
+        budget: usize,
+    ) -> Result<Vec<Copies>, StorageError> {
         let mut copies: Vec<Copies> = Vec::new();
         let mut left = budget;
         while left > 0 {
@@ -110,7 +116,12 @@ impl Wal {
                 indexes.skip_while(|index| !is_in_segment(index)).take_while(is_in_segment);
             let Some(first) = remaining.next() else { continue };
             let until = remaining.last().unwrap_or(first);
-            let entries = self.read(group, first, until, left)?;
+            let entries = self.read_intact(group, first, until, left)?;
+            if entries.is_empty() {
+                // The entry is damaged. A new job copies the rest once it has been repaired.
+                job.left.clear();
+                break;
+            }
             let cost: usize = entries.iter().map(Entry::cost).sum();
             if cost > left && !copies.is_empty() {
                 job.left.push_front((group, first, last));

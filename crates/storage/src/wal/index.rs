@@ -8,7 +8,7 @@
 use super::location::EntryLocation;
 use super::record::ENTRY_OVERHEAD_MAX;
 use super::segment::GroupBounds;
-use crate::types::{GroupId, HardState, LogIndex, Term};
+use crate::types::{EntryKind, GroupId, HardState, LogIndex, Term};
 use std::collections::{BTreeMap, VecDeque};
 
 /// Returns the maximum WAL space in bytes that a copy of the entry at location `slot` would take.
@@ -149,6 +149,17 @@ impl GroupIndex {
     pub fn slot(&self, index: LogIndex) -> Option<EntryLocation> {
         let at = index.0.checked_sub(self.base.0 + 1)?;
         self.slots.get(usize::try_from(at).ok()?).copied()
+    }
+
+    /// Returns whether replay has found a location for the entry at `index` so far.
+    pub fn is_located(&self, index: LogIndex) -> bool {
+        self.slot(index).is_some() || self.copied.contains_key(&index)
+    }
+
+    /// Returns whether any entry after `index` is a configuration change.
+    pub fn has_conf_change_after(&self, index: LogIndex) -> bool {
+        let mut later = self.slots.iter().skip(index.0.saturating_sub(self.base.0) as usize);
+        later.any(|slot| slot.kind() == EntryKind::ConfChange)
     }
 
     /// Returns the term of the entry at `index`, which may be the last trimmed entry.
@@ -339,7 +350,6 @@ impl GroupIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::EntryKind;
     use crate::wal::location::BYTES_MASK;
 
     fn slot(at: u64) -> EntryLocation {

@@ -2,8 +2,8 @@
 //!
 //! Each iteration of the caller's loop produces one `Batch` with the records of all groups.
 //! `Wal::write` writes it with one call, and `Wal::sync` makes it durable with one fdatasync. After
-//! a crash, `Wal::open` recovers every synced batch in full. A batch that was not synced is
-//! recovered either in full or not at all.
+//! a crash, `Wal::open` recovers every synced batch in full. Of a batch that was not synced, it
+//! recovers either all records or none; entries whose data is incomplete are listed as damaged.
 //!
 //! The WAL does not interpret entries, enforce Raft's rules or decide when to trim. It uses no
 //! threads or clocks, and reaches the operating system only through `io::Disk`.
@@ -18,7 +18,8 @@
 //! needs. `spare-<n>.tmp` files are ready for use as segments, and `preparing.tmp` is being filled.
 //!
 //! ```text
-//! segment     | header | batch | batch | ... | seal batch | zeros or old bytes ... |
+//! segment     | header | batch 1 | batch 2 | ... | seal batch | zeros or old bytes ...
+//!                         ... | mirror 2 | mirror 1 | header | length of the header 8 |    format 2
 //!
 //! header      | magic 8 | format 4 | crc 4 | cluster 8 | node 8 | incarnation 8 |
 //!             | sequence 8 | length 8 | oldest needed 8 | previous end 8 | first batch 8 |
@@ -28,6 +29,8 @@
 //! batch       | head | record | record | ... | commit record | 0..7 zeros |    at a multiple of 8
 //!
 //! head        | "BTCH" 4 | crc 4 | number 8 | length of the batch 8 |
+//!
+//! mirror      | the batch without its entries' data | "MIRR" 4 | crc 4 | number 8 | length 8 |
 //!
 //! record      | length of the payload 4 | crc 4 | kind 1 | group 8 | payload |
 //!
@@ -69,7 +72,7 @@
 //! # Crash safety, case by case
 //!
 //! - *A crash while a batch is written or synced.* Any part of the batch may be on disk. Recovery
-//!   checks its head, records and commit record before using any of it, so either the batch is
+//!   checks its head, records and commit record before using any of it, so either its metadata is
 //!   complete or the WAL ends before it. Its sectors may be mixed with those of an earlier attempt
 //!   with the same batch number. The commit record covers a single attempt, so such a mix is
 //!   invalid.
@@ -97,16 +100,29 @@
 //!   either the old or the new content, and that garbage appears only where new content was being
 //!   written.
 //!
-//! # Telling a torn tail from corruption
+//! # Telling a torn tail from damage
 //!
-//! When recovery meets an invalid byte, it must decide whether that data was ever acknowledged. By
-//! invariant 1, it was if a batch with a higher number has been begun, so recovery searches the
-//! rest of the segment for the head of such a batch. If it finds one, or if the segment is sealed
-//! or has a successor, the WAL is corrupt: recovery fails and reports the position. Otherwise the
-//! data is a torn tail that was never reported as durable, and the WAL ends before it.
+//! In format 2, a batch counts as written if either copy of its metadata is valid. One damaged
+//! block therefore never hides a term, a vote or the identity of an entry. It can only make the
+//! data of entries unreadable. Recovery keeps those entries in their logs and lists them
+//! (`DamagedEntry`), so that the caller can replace them (`repair`).
 //!
-//! Corruption of the very last batch cannot be distinguished from a torn tail, because nothing
-//! follows it. Any discarded data is therefore measured (`tail`), so that the caller can report it.
+//! By invariant 1, a batch was synced if a batch with a higher number has been begun. Recovery
+//! searches the rest of the segment for a marker of such a batch.
+//!
+//! | the batch's metadata | a later batch | conclusion |
+//! |---|---|---|
+//! | valid in one or both copies | was begun | Entries that fail their checksums are damaged. |
+//! | valid in one or both copies | was not begun | Such entries are damaged if no torn write can look like that (`torn`). Otherwise they are *unconfirmed*: only the member's peers can tell. |
+//! | invalid in both copies | was begun | The WAL is corrupt, and recovery fails. |
+//! | invalid in both copies | was not begun | The write was torn, and the WAL ends before it. |
+//!
+//! The last row is wrong only if two blocks at opposite ends of the segment are damaged, and both
+//! belong to the last batch. Treating an unconfirmed batch as written is always safe for its other
+//! records, because a crash a moment later would have kept them too.
+//!
+//! Format 1 has no mirrors, so any damage to its last batch counts as a torn write. Discarded data
+//! is measured (`tail`), so that the caller can report it.
 //!
 //! Recovery also detects a missing segment (the seal in its predecessor reveals a missing newest
 //! segment), a file of the wrong length, a file from another WAL and a renamed file.
@@ -125,21 +141,27 @@
 //! # Reading order
 //!
 //! Start with the format in `record`, `batch` and `segment`. Then read `writer` and `recover`,
-//! followed by `index`, `reader`, `recycle` and `copy_forward`. `harness` is for fuzzing.
+//! followed by `index`, `reader`, `recycle` and `copy_forward`. Damage is the subject of `mirror`,
+//! `image`, `torn`, `repair` and `scrub`. `harness` is for fuzzing.
 
 mod batch;
 mod copy_forward;
 #[cfg(any(test, feature = "inside"))]
 pub mod harness;
+mod image;
 mod index;
 mod location;
+mod mirror;
 mod reader;
 mod record;
 mod recover;
 mod recycle;
+mod repair;
+mod scrub;
 mod segment;
 mod space;
 mod tail;
+mod torn;
 mod writer;
 
 #[cfg(test)]
@@ -149,6 +171,8 @@ pub use copy_forward::LogSizes;
 #[cfg(any(test, feature = "inside"))]
 pub use harness::{fuzz_input, fuzz_recover};
 pub use recover::Scan;
+pub use repair::DamagedEntry;
+pub use scrub::{WalScrub, WalScrubStep};
 pub use segment::FORMAT;
 #[cfg(any(test, feature = "inside"))]
 pub use segment::SegmentInfo;
@@ -166,6 +190,7 @@ use segment::Segment;
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use writer::Write;
 
 /// Identifies the member that owns a WAL. It is stored in every segment header and seeds the
 /// checksums of all batches.
@@ -287,6 +312,11 @@ pub struct Wal {
     unsynced: Option<u64>,
     spares: Spares,
     copying: Option<CopyJob>,
+    /// The file format of future segments.
+    format: u32,
+    damaged: repair::Damaged,
+    /// Whether damaged entries were found since the last call of `take_new_damage`.
+    has_new_damage: bool,
     /// Set after an I/O error. The state of the files is then unknown until recovery runs.
     poisoned: bool,
     appended_bytes: u64,
@@ -330,6 +360,20 @@ impl Wal {
     /// Reads and checks the WAL in `dir` without changing anything. Call `Scan::open` on the result
     /// to open the WAL for writing; `Wal::open` does both.
     pub fn scan(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: WalOptions,
+    ) -> Result<(Scan, BTreeMap<GroupId, GroupLog>), StorageError> {
+        let (scan, logs) = Wal::scan_with_damage(disk, dir, options)?;
+        match scan.damaged_entries().first() {
+            Some(entry) => Err(entry.error()),
+            None => Ok((scan, logs)),
+        }
+    }
+
+    /// Like `scan`, but accepts logs with damaged entries. The caller must take those from
+    /// `Scan::damaged_entries`, and repair or remove them.
+    pub fn scan_with_damage(
         disk: Arc<dyn Disk>,
         dir: &Path,
         options: WalOptions,

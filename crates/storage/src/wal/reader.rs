@@ -4,6 +4,7 @@ use super::index::GroupIndex;
 use super::location::EntryLocation;
 use super::segment::damage;
 use super::{GroupLog, Wal};
+use crate::io::reread::read_twice;
 use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
@@ -91,7 +92,7 @@ impl Wal {
         let segment = self.segment(self.live.sequence(first));
         let mut bytes = vec![0; (last.end() - first.offset()) as usize];
         if !bytes.is_empty() {
-            segment.file.read_exact_at(&mut bytes, first.offset())?;
+            read_twice(&*segment.file, &mut bytes, first.offset())?;
         }
         let bytes = Bytes::from(bytes);
         for (at, slot) in span.iter().enumerate() {
@@ -109,13 +110,16 @@ impl Wal {
         Ok(())
     }
 
-    /// Returns a group's Raft log, with as many of the newest entries as a replica caches.
+    /// Returns a group's Raft log, with as many of the newest entries as a replica caches. They
+    /// all come after the last damaged entry.
     pub(super) fn group_log(&self, group: GroupId) -> Result<GroupLog, StorageError> {
         let index = &self.groups[&group];
         let (start, last) = (index.start(), index.last());
         let (mut first, mut left) = (last.next(), LOG_CACHE_BYTES_MAX);
         while let Some(slot) = index.slot(first.prev()) {
-            let Some(rest) = left.checked_sub(slot.cost()) else { break };
+            let is_damaged =
+                self.damaged.get(&(group, first.prev())).is_some_and(|it| it.0 == slot);
+            let Some(rest) = left.checked_sub(slot.cost()).filter(|_| !is_damaged) else { break };
             left = rest;
             first = first.prev();
         }

@@ -20,8 +20,8 @@ pub(super) const RUN_ROW_BYTES: usize = 9;
 /// entry count. The per-entry metadata follows.
 pub(super) const RUN_HEAD_BYTES: usize = RECORD_HEAD_BYTES + RUN_FIXED_BYTES;
 /// Maximum bytes that an entry needs on disk besides its data. It needs that many when it is the
-/// only entry in its record.
-pub(super) const ENTRY_OVERHEAD_MAX: usize = RUN_HEAD_BYTES + RUN_ROW_BYTES;
+/// only entry in its record, and the record's metadata is stored twice.
+pub(super) const ENTRY_OVERHEAD_MAX: usize = 2 * (RUN_HEAD_BYTES + RUN_ROW_BYTES);
 /// Maximum log index. No real log reaches it, and it leaves enough headroom that index arithmetic
 /// cannot overflow.
 pub(super) const INDEX_MAX: u64 = 1 << 60;
@@ -309,18 +309,9 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Verifies the checksum of every entry's data. The error is the segment offset of the first
-    /// bad entry.
-    pub fn check_data(&self) -> Result<(), usize> {
-        let mut at = 0;
-        for row in self.rows {
-            let bytes = u32_at(row, 1) as usize;
-            if crc32fast::hash(&self.data[at..at + bytes]) != u32_at(row, 5) {
-                return Err(self.data_at + at);
-            }
-            at += bytes;
-        }
-        Ok(())
+    /// Returns the segment offsets of the entries' data.
+    pub fn data_range(&self) -> std::ops::Range<usize> {
+        self.data_at..self.data_at + self.data.len()
     }
 
     /// Returns the location of each entry, in order. `sequence` is the segment's sequence number.

@@ -10,20 +10,25 @@
 //! succeeds without writing them. Recovery therefore rewrites the data that it relies on: it copies
 //! the newest segment, syncs the copy and renames it over the original.
 
-use super::batch::{Invalid, ValidBatch, find_head};
+use super::batch::{Invalid, SEAL_BATCH_BYTES, find_marker};
+use super::image::{Found, Image};
 use super::index::{GroupIndex, LiveCounts};
+use super::mirror::SEAL_MIRROR_BYTES;
 use super::record::DecodedRecord;
-use super::recycle::{Spares, fill};
+use super::recycle::Spares;
+use super::repair::{Damaged, DamagedEntry};
 use super::segment::{
     GroupBounds, Header, Segment, damage, mismatch, segment_name, sequence_of_name,
 };
 use super::tail::{self, TornTail};
+use super::torn;
 use super::writer::{rename_to_segment, write_seal};
 use super::{GroupLog, Wal, WalIdentity, WalOptions};
 use crate::io::Disk;
-use crate::types::{GroupId, StorageError};
+use crate::io::reread::{is_medium_error, read_around_errors, read_twice};
+use crate::types::{GroupId, LogIndex, StorageError};
 use std::collections::{BTreeMap, VecDeque};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// A WAL that has been read and checked, but not yet modified. The caller can still drop it and
@@ -32,7 +37,10 @@ use std::sync::Arc;
 pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
-    newest: (Header, Vec<u8>),
+    newest: (Header, Image),
+    /// The result of `Loaded::judge_tail`.
+    keeps_trace: bool,
+    healed: Vec<PathBuf>,
     /// `Some` if `open` must rewrite the final batch (the seal) of the second newest segment,
     /// because it may not be durable. The value is the seal's batch number.
     reseal: Option<u64>,
@@ -58,9 +66,26 @@ impl Scan {
     /// Returns the position and size of the torn or damaged data after the WAL's last valid batch,
     /// if there is any. `open` will discard that data.
     pub fn torn_tail(&self) -> Option<TornTail> {
-        let Segment { path, seed, end, .. } = self.wal.current();
-        let bytes = tail::measure(&self.newest.1, *seed, *end as usize) as u64;
+        let Segment { path, seed, end, back, .. } = self.wal.current();
+        let front = &self.newest.1.bytes[..*back as usize];
+        let bytes = tail::measure(front, *seed, *end as usize) as u64;
         (bytes > 0).then(|| TornTail { path: path.clone(), offset: *end, bytes })
+    }
+
+    /// Returns the entries whose data is damaged, sorted by group and index.
+    pub fn damaged_entries(&self) -> Vec<DamagedEntry> {
+        self.wal.damaged_entries()
+    }
+
+    /// Returns the segments in which one copy of some metadata is damaged. Nothing is lost, and the
+    /// open WAL replaces these files by itself.
+    pub fn segments_with_damaged_metadata(&self) -> &[PathBuf] {
+        &self.healed
+    }
+
+    /// Returns whether the log of `group` has a configuration change after `index`.
+    pub fn has_conf_change_after(&self, group: GroupId, index: LogIndex) -> bool {
+        self.wal.groups.get(&group).is_some_and(|log| log.has_conf_change_after(index))
     }
 
     /// Returns true if the disk has enough space for `open`, which makes a copy of the newest
@@ -72,16 +97,16 @@ impl Scan {
     /// Opens the scanned WAL for appending. This makes all the scanned batches durable, and
     /// discards any torn data after the last one.
     pub fn open(self) -> Result<Wal, StorageError> {
-        let Scan { mut wal, newest: (header, bytes), reseal } = self;
+        let Scan { mut wal, newest: (header, mut image), keeps_trace, reseal, .. } = self;
         // A killed process may have left directory entries that exist only in the page cache.
         wal.disk.sync_dir(&wal.dir)?;
         let segment = wal.segments.pop_back().expect("a log has at least one segment");
         if let Some(number) = reseal {
             write_seal(wal.current_mut(), number)?;
         }
-        let tail = Loaded { segment, header, bytes };
-        let copy = replace_with_copy(&*wal.disk, &wal.dir, tail, &mut wal.spares)?;
-        wal.segments.push_back(copy);
+        image.erase_tail(keeps_trace);
+        let copy = replace_with_copy(&*wal.disk, &wal.dir, &header, &image.bytes, &mut wal.spares)?;
+        wal.segments.push_back(Segment { end: segment.end, back: segment.back, ..copy });
         Ok(wal)
     }
 }
@@ -91,8 +116,9 @@ pub(super) fn scan(
     dir: &Path,
     options: WalOptions,
 ) -> Result<(Scan, BTreeMap<GroupId, GroupLog>), StorageError> {
-    let (replay, Loaded { segment, header, bytes }, spares) = read(&*disk, dir, options)?;
+    let (replay, Loaded { segment, header, image, .. }, spares) = read(&*disk, dir, options)?;
     let Replay { identity, groups, live, mut segments, next_batch, reseal, .. } = replay;
+    let Replay { damaged, healed, keeps_trace, .. } = replay;
     segments.push_back(segment);
     let wal = Wal {
         disk,
@@ -108,6 +134,9 @@ pub(super) fn scan(
         unsynced: None,
         spares,
         copying: None,
+        format: header.format,
+        damaged,
+        has_new_damage: false,
         poisoned: false,
         appended_bytes: 0,
         buffer: Vec::new(),
@@ -115,11 +144,18 @@ pub(super) fn scan(
     let ids: Vec<GroupId> = wal.groups.keys().copied().collect();
     let logs = ids.into_iter().map(|id| Ok((id, wal.group_log(id)?)));
     let logs = logs.collect::<Result<BTreeMap<_, _>, StorageError>>()?;
-    Ok((Scan { wal, newest: (header, bytes), reseal }, logs))
+    Ok((Scan { wal, newest: (header, image), keeps_trace, healed, reseal }, logs))
 }
 
 pub(super) fn verify(disk: &dyn Disk, dir: &Path) -> Result<usize, StorageError> {
-    Ok(read(disk, dir, WalOptions::default())?.0.segments.len() + 1)
+    let (replay, tail, _) = read(disk, dir, WalOptions::default())?;
+    for ((group, index), (at, _)) in &replay.damaged {
+        if replay.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at)) {
+            let path = dir.join(segment_name(replay.live.sequence(*at)));
+            return Err(damage(&path, at.offset(), "a valid entry", "a wrong checksum"));
+        }
+    }
+    Ok((tail.header.sequence - replay.live.oldest()) as usize + 1)
 }
 
 /// Replays the whole WAL without writing anything. Returns the replayed state, the newest segment
@@ -135,7 +171,8 @@ fn read(
     let Some(newest) = sequences.last().copied() else {
         return Err(damage(dir, 0, "a WAL segment", "none"));
     };
-    let tail = Loaded::read(disk, dir, newest)?;
+    let mut tail = Loaded::read(disk, dir, newest)?;
+    let keeps_trace = tail.judge_tail()?;
     let oldest = tail.oldest_needed()?;
     let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
     check_none_missing(dir, oldest, needed)?;
@@ -145,11 +182,11 @@ fn read(
         spares.release(dir.join(segment_name(*sequence)), length);
     }
 
-    let mut replay = Replay::new(&tail, oldest);
+    let mut replay = Replay { keeps_trace, ..Replay::new(&tail, oldest) };
     for sequence in oldest..newest {
         replay.replay_older(Loaded::read(disk, dir, sequence)?, &tail)?;
     }
-    let tail = replay.newest(tail)?;
+    replay.newest(&tail)?;
     Ok((replay, tail, spares))
 }
 
@@ -182,6 +219,7 @@ fn check_unneeded(
         }
         // Corruption is harmless in a segment that is no longer needed.
         Err(StorageError::Corrupt { .. }) => Ok(0),
+        Err(error) if is_medium_error(&error) => Ok(0),
         Err(error) => Err(error),
     }
 }
@@ -209,29 +247,86 @@ fn check_identity(
     Ok(())
 }
 
-/// A segment that has been read into memory.
+/// A segment that has been read into memory, with its valid batches.
+#[derive(Debug)]
 struct Loaded {
     segment: Segment,
     header: Header,
-    bytes: Vec<u8>,
+    image: Image,
+    batches: Vec<Found>,
+    /// Why the batches end, or `None` if they end with a seal.
+    invalid: Option<Invalid>,
 }
 
 impl Loaded {
     fn read(disk: &dyn Disk, dir: &Path, sequence: u64) -> Result<Loaded, StorageError> {
-        let (segment, header) = Segment::open(disk, dir, sequence)?;
+        let (mut segment, header) = Segment::open(disk, dir, sequence)?;
         // This allocation is safe although the length comes from the segment's header:
         // `Segment::open` has checked that it equals the file's length.
         let mut bytes = vec![0; segment.length as usize];
-        segment.file.read_exact_at(&mut bytes, 0)?;
-        Ok(Loaded { segment, header, bytes })
-    }
-
-    fn batch(&self, at: usize, number: u64) -> Result<ValidBatch<'_>, Invalid> {
-        ValidBatch::check(&self.bytes, self.segment.seed, at, number)
+        let unreadable = match header.is_mirrored() {
+            true => read_around_errors(&*segment.file, &mut bytes, 0)?,
+            // Without mirrors, nothing would show that an unreadable sector held the last batches.
+            false => read_twice(&*segment.file, &mut bytes, 0).map(|()| Vec::new())?,
+        };
+        let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
+        let mut invalid = None;
+        while invalid.is_none() && !batches.last().is_some_and(|it| it.batch.is_seal(&image.bytes))
+        {
+            match image.next_batch() {
+                Ok(found) => batches.push(found),
+                Err(why) => invalid = Some(why),
+            }
+        }
+        let is_unreadable = |at: usize| unreadable.iter().any(|it| it.contains(&(at as u64)));
+        if invalid.is_some() && is_unreadable(image.end) && is_unreadable(image.back - 1) {
+            let expected = "a batch of WAL records or the copy of its metadata";
+            return Err(damage(&segment.path, image.end as u64, expected, "unreadable sectors"));
+        }
+        (segment.end, segment.back) = (image.end as u64, image.back as u64);
+        segment.is_damaged = !unreadable.is_empty() || image.first_healed.is_some();
+        Ok(Loaded { segment, header, image, batches, invalid })
     }
 
     fn damaged(&self, offset: usize, expected: impl Into<String>, found: &str) -> StorageError {
         damage(&self.segment.path, offset as u64, expected, found)
+    }
+
+    /// Decides what the end of the newest segment means. Returns true if the last batch has damaged
+    /// entries, and is known to have been synced only from the remains of a later batch.
+    fn judge_tail(&mut self) -> Result<bool, StorageError> {
+        let Some(invalid) = self.invalid else {
+            let dir = self.segment.path.parent().expect("a segment lies in a directory");
+            return Err(missing_segment(dir, self.segment.sequence + 1));
+        };
+        let image = &mut self.image;
+        if let Some(later) = image.find_begun(image.number + 1) {
+            let expected = format!("a valid batch (a later batch follows at offset {later})");
+            return Err(self.damaged(invalid.offset, expected, invalid.what));
+        }
+        let is_open = |last: &&mut Found| !last.damaged.is_empty() && !last.batch.is_unconfirmed;
+        let Some(last) = self.batches.last_mut().filter(is_open) else { return Ok(false) };
+        if image.find_begun(image.number).is_some() {
+            return Ok(true);
+        }
+        if !image.is_mirrored {
+            // Format 1 cannot record the doubt, so the batch counts as torn.
+            image.rewind(last);
+            self.batches.pop();
+            self.segment.end = image.end as u64;
+            return Ok(self.batches.last().is_some_and(|it| !it.damaged.is_empty()));
+        }
+        if !torn::was_written_in_full(&image.bytes, last) {
+            image.mark_unconfirmed(last);
+        }
+        Ok(false)
+    }
+
+    /// Returns whether any part of a batch was ever written to this segment.
+    fn is_begun(&self) -> bool {
+        let bytes = &self.image.bytes;
+        !self.batches.is_empty()
+            || find_marker(bytes, self.segment.seed, self.segment.start as usize, 1).is_some()
     }
 
     /// Returns the sequence number of the oldest segment that the WAL still needs. `self` must be
@@ -239,68 +334,51 @@ impl Loaded {
     /// number.
     fn oldest_needed(&self) -> Result<u64, StorageError> {
         let mut oldest = self.header.oldest;
-        let (mut at, mut number) = (self.segment.start as usize, self.header.first_batch);
-        while let Ok(batch) = self.batch(at, number) {
-            for (offset, record) in batch.records() {
-                if let DecodedRecord::Release { oldest: later } = record {
-                    if later < oldest || later > self.header.sequence {
-                        let expected = format!(
-                            "a record that marks old WAL segments as unused, with a segment \
-                             number from {oldest} to {}",
-                            self.header.sequence
-                        );
-                        return Err(self.damaged(offset, expected, &later.to_string()));
-                    }
-                    oldest = later;
+        let records = self.batches.iter().flat_map(|it| it.batch.records(&self.image.bytes));
+        for (offset, record) in records {
+            if let DecodedRecord::Release { oldest: later } = record {
+                if later < oldest || later > self.header.sequence {
+                    let expected = format!(
+                        "a record that marks old WAL segments as unused, with a segment number \
+                         from {oldest} to {}",
+                        self.header.sequence
+                    );
+                    return Err(self.damaged(offset, expected, &later.to_string()));
                 }
+                oldest = later;
             }
-            (at, number) = (batch.end, number + 1);
         }
         Ok(oldest)
     }
 }
 
-/// How the valid part of a segment ends.
-enum End {
-    /// The segment has a seal, the record that marks it as complete, at this offset.
-    Sealed {
-        at: u64,
-    },
-    Invalid(Invalid),
-}
-
-/// Replaces the segment `tail` with a newly written and synced copy of its valid part. A crash
-/// leaves either the original or the copy, and both hold every acknowledged batch.
+/// Replaces the newest segment with a newly written and synced copy of `bytes`. A crash leaves
+/// either the original or the copy, and both hold every acknowledged batch.
 fn replace_with_copy(
     disk: &dyn Disk,
     dir: &Path,
-    tail: Loaded,
+    header: &Header,
+    bytes: &[u8],
     spares: &mut Spares,
 ) -> Result<Segment, StorageError> {
-    let Loaded { segment, header, bytes } = tail;
-    let (temporary, file) = spares.spare_or_new(disk, segment.length).map_err(|error| {
+    let (temporary, file) = spares.spare_or_new(disk, header.length).map_err(|error| {
         if !error.is_no_space() {
             return error;
         }
         let text = format!(
             "startup needs {} free bytes to copy the newest WAL segment; free that much disk \
              space and start the member again",
-            segment.length
+            header.length
         );
         let source = std::io::Error::new(std::io::ErrorKind::StorageFull, text);
         StorageError::io("no space left for the WAL in", dir, source)
     })?;
-    file.write_at(&[&bytes[..segment.end as usize]], 0)?;
-    // Zero the rest of the file, because it may be a reused spare file. If an earlier recovery was
+    // Write the unused part too, because the file may be a reused spare. If an earlier recovery was
     // interrupted while it copied this same segment into that file, batches left over from that
     // copy would look valid.
-    let mut filled = segment.end;
-    while filled < segment.length {
-        filled += fill(&*file, filled, segment.length)?;
-    }
+    file.write_at(&[bytes], 0)?;
     file.sync_data()?;
-    let copy = rename_to_segment(disk, dir, &temporary, &header)?;
-    Ok(Segment { end: segment.end, ..copy })
+    rename_to_segment(disk, dir, &temporary, header)
 }
 
 /// The state of the WAL as replayed so far.
@@ -316,6 +394,11 @@ struct Replay {
     /// `Some` if the final batch (the seal) of the second newest segment must be rewritten, because
     /// it may not be durable. The value is the seal's batch number.
     reseal: Option<u64>,
+    damaged: Damaged,
+    /// The segments in which one copy of some metadata is damaged.
+    healed: Vec<PathBuf>,
+    /// The result of `Loaded::judge_tail`.
+    keeps_trace: bool,
 }
 
 impl Replay {
@@ -328,19 +411,23 @@ impl Replay {
             next_batch: 1,
             previous_end: None,
             reseal: None,
+            damaged: Damaged::new(),
+            healed: Vec::new(),
+            keeps_trace: false,
         }
     }
 
     /// Replays `loaded`, which is any segment but the newest. `tail` is the newest segment.
     fn replay_older(&mut self, mut loaded: Loaded, tail: &Loaded) -> Result<(), StorageError> {
-        self.apply_header(&loaded)?;
-        let (seal_at, written) = match self.batches(&mut loaded)? {
-            End::Sealed { at } => (at, true),
-            End::Invalid(_) if self.rotation_was_interrupted(&loaded, tail) => {
+        self.replay(&loaded)?;
+        let (seal_at, seal_back) = match (loaded.invalid, loaded.batches.last()) {
+            (None, Some(seal)) => (seal.batch.at as u64, seal.back as u64),
+            _ if self.rotation_was_interrupted(&loaded, tail) => {
                 self.next_batch += 1;
-                (loaded.segment.end, false)
+                (loaded.segment.end, loaded.segment.back)
             }
-            End::Invalid(invalid) => {
+            (invalid, _) => {
+                let invalid = invalid.expect("the batches end with a seal or with invalid data");
                 let what = "a valid batch of WAL records, or the record that ends the WAL segment";
                 return Err(loaded.damaged(invalid.offset, what, invalid.what));
             }
@@ -350,12 +437,14 @@ impl Replay {
         // before anything is appended to the next segment, so any batch in a later segment proves
         // that it is. Otherwise the previous process may have left the seal only in the page cache,
         // and it must be rewritten.
-        let begun =
-            |tail: &Loaded| tail.batch(tail.segment.start as usize, self.next_batch).is_ok();
-        let durable = loaded.segment.sequence + 1 < tail.header.sequence || begun(tail);
-        if !(written && durable) {
-            loaded.segment.end = seal_at;
+        let durable =
+            loaded.segment.sequence + 1 < tail.header.sequence || !tail.batches.is_empty();
+        if loaded.invalid.is_some() || !durable {
+            (loaded.segment.end, loaded.segment.back) = (seal_at, seal_back);
             self.reseal = Some(self.next_batch - 1);
+        }
+        if loaded.image.first_healed.is_some_and(|number| Some(number) != self.reseal) {
+            self.healed.push(loaded.segment.path.clone());
         }
         self.segments.push_back(loaded.segment);
         Ok(())
@@ -366,31 +455,20 @@ impl Replay {
     /// the final batch (the seal) that marks it as finished.
     fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
+        let mirror = if segment.is_mirrored() { SEAL_MIRROR_BYTES } else { 0 };
         segment.sequence + 1 == next.sequence
             && segment.end == next.previous_end
             && self.next_batch + 1 == next.first_batch
-            && segment.end + super::batch::SEAL_BATCH_BYTES <= segment.length
-            && find_head(&tail.bytes, tail.segment.seed, tail.segment.start as usize, 1).is_none()
+            && segment.end + SEAL_BATCH_BYTES + mirror <= segment.back
+            && !tail.is_begun()
     }
 
-    /// Replays the valid part of the newest segment, and checks that what follows is at most a torn
-    /// tail.
-    fn newest(&mut self, mut tail: Loaded) -> Result<Loaded, StorageError> {
-        self.apply_header(&tail)?;
-        match self.batches(&mut tail)? {
-            End::Sealed { .. } => {
-                let dir = tail.segment.path.parent().expect("a segment lies in a directory");
-                return Err(missing_segment(dir, tail.segment.sequence + 1));
-            }
-            End::Invalid(invalid) => {
-                let (bytes, seed) = (&tail.bytes, tail.segment.seed);
-                let end = tail.segment.end as usize;
-                if let Some(later) = find_head(bytes, seed, end, self.next_batch + 1) {
-                    let expected =
-                        format!("a valid batch (a later batch follows at offset {later})");
-                    return Err(tail.damaged(invalid.offset, expected, invalid.what));
-                }
-            }
+    /// Replays the newest segment, and checks that every entry has been found.
+    fn newest(&mut self, tail: &Loaded) -> Result<(), StorageError> {
+        self.replay(tail)?;
+        // One invalid copy of the last batch's metadata is the normal result of a crash.
+        if tail.image.first_healed.is_some_and(|number| number + 1 < self.next_batch) {
+            self.healed.push(tail.segment.path.clone());
         }
         for (group, index) in &mut self.groups {
             if let Err(missing) = index.finish() {
@@ -398,7 +476,7 @@ impl Replay {
                 return Err(tail.damaged(0, expected, "no segment that contains it"));
             }
         }
-        Ok(tail)
+        Ok(())
     }
 
     /// Processes a segment's header. The first segment's header provides the initial state of every
@@ -427,47 +505,38 @@ impl Replay {
         ))
     }
 
-    /// Replays a segment's batches. Stops at the batch that marks the segment as finished (the
-    /// seal), or at the first invalid data.
-    fn batches(&mut self, loaded: &mut Loaded) -> Result<End, StorageError> {
-        loop {
-            let at = loaded.segment.end;
-            let (end, sealed) = match loaded.batch(at as usize, self.next_batch) {
-                Ok(batch) => (batch.end as u64, self.batch(loaded, &batch)?),
-                Err(invalid) => return Ok(End::Invalid(invalid)),
-            };
-            self.next_batch += 1;
-            loaded.segment.end = end;
-            if sealed {
-                return Ok(End::Sealed { at });
-            }
-        }
-    }
-
-    /// Applies one batch. Returns true if it is the seal that ends the segment.
-    fn batch(&mut self, loaded: &Loaded, batch: &ValidBatch<'_>) -> Result<bool, StorageError> {
-        let mut sealed = false;
-        for (offset, record) in batch.records() {
-            if let DecodedRecord::Seal { next } = record {
-                if next != loaded.segment.sequence + 1 {
+    /// Replays a segment's header and batches.
+    fn replay(&mut self, loaded: &Loaded) -> Result<(), StorageError> {
+        self.apply_header(loaded)?;
+        let sequence = loaded.segment.sequence;
+        for found in &loaded.batches {
+            for (offset, record) in found.batch.records(&loaded.image.bytes) {
+                if let DecodedRecord::Seal { next } = record
+                    && (next != sequence + 1 || !found.batch.is_seal(&loaded.image.bytes))
+                {
                     return Err(loaded.damaged(
                         offset,
                         "a record at the end of this WAL segment that names the next segment",
                         "a different segment number",
                     ));
                 }
-                sealed = true;
-                continue;
+                self.record(sequence, found, record).map_err(|what| {
+                    loaded.damaged(offset, "a record that continues the log", what)
+                })?;
             }
-            self.record(loaded.segment.sequence, record)
-                .map_err(|what| loaded.damaged(offset, "a record that continues the log", what))?;
+            self.next_batch += 1;
         }
-        Ok(sealed)
+        Ok(())
     }
 
-    fn record(&mut self, sequence: u64, record: DecodedRecord<'_>) -> Result<(), &'static str> {
+    fn record(
+        &mut self,
+        sequence: u64,
+        found: &Found,
+        record: DecodedRecord<'_>,
+    ) -> Result<(), &'static str> {
         const UNKNOWN: &str = "a record of an unknown Raft group";
-        let live = &mut self.live;
+        let (live, was_synced) = (&mut self.live, !found.batch.is_unconfirmed);
         match record {
             DecodedRecord::HardState { group, hard } => {
                 self.groups.entry(group).or_default().hard = hard;
@@ -475,13 +544,24 @@ impl Replay {
             DecodedRecord::Append { group, run } => {
                 let log = self.groups.entry(group).or_default();
                 log.append(run.first, run.term, run.slots(sequence), live)?;
+                if !found.damaged.is_empty() {
+                    let entries = run.slots(sequence).zip((run.first.0..).map(LogIndex));
+                    for (slot, index) in entries.filter(|(slot, _)| found.is_damaged(*slot)) {
+                        self.damaged.insert((group, index), (slot, was_synced));
+                    }
+                }
             }
             DecodedRecord::Copied { group, run } => {
                 let log = self.groups.get_mut(&group).ok_or(UNKNOWN)?;
-                let mut index = run.first;
-                for slot in run.slots(sequence) {
+                for (slot, index) in run.slots(sequence).zip((run.first.0..).map(LogIndex)) {
+                    if found.is_damaged(slot) {
+                        // Keep using the original if its segment still exists.
+                        if log.is_located(index) {
+                            continue;
+                        }
+                        self.damaged.insert((group, index), (slot, true));
+                    }
                     log.copy_forward(index, run.term, slot, live)?;
-                    index = index.next();
                 }
             }
             DecodedRecord::Truncate { group, from } => {
@@ -496,7 +576,7 @@ impl Replay {
             DecodedRecord::DropGroup { group } => {
                 self.groups.remove(&group).ok_or(UNKNOWN)?.clear(live);
             }
-            // Neither record changes a group's state. The caller handles a seal, which ends the
+            // Neither record changes a group's state. The caller checks a seal, which ends the
             // segment. A release record names the oldest segment still needed, and
             // `Loaded::oldest_needed` has already read it.
             DecodedRecord::Seal { .. } | DecodedRecord::Release { .. } => {}

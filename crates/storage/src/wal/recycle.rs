@@ -289,7 +289,7 @@ impl Spares {
 }
 
 /// Writes up to `PREPARE_STEP_BYTES` zeros at offset `filled`, and returns how many it wrote.
-pub(super) fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, StorageError> {
+fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, StorageError> {
     let step = (length - filled).min(PREPARE_STEP_BYTES);
     let mut slices: Vec<&[u8]> = vec![&ZEROS; step as usize / ZEROS.len()];
     slices.push(&ZEROS[..step as usize % ZEROS.len()]);
@@ -310,7 +310,10 @@ impl Wal {
     /// segment in use was touched, and the current segment's space is already allocated.
     pub fn prepare_spare(&mut self) -> Result<bool, StorageError> {
         self.check_usable()?;
-        if self.guarded(Wal::recycle_released)? || self.guarded(Wal::write_maintenance)? {
+        if self.guarded(Wal::recycle_released)?
+            || self.unsynced.is_none() && self.guarded(Wal::replace_current)?
+            || self.guarded(Wal::write_maintenance)?
+        {
             return Ok(true);
         }
         if !self.spares.wants_more() {
@@ -332,8 +335,14 @@ impl Wal {
         while self.live.oldest() < oldest {
             let gone: Segment = self.segments.pop_front().expect("older than the newest");
             self.live.pop();
-            self.spares.release(gone.path, gone.length);
+            // A file with a wrong length is deleted. That suits a damaged one, whose sectors may be
+            // bad.
+            self.spares.release(gone.path, if gone.is_damaged { 0 } else { gone.length });
         }
+        let is_live = |(group, index): &(_, _), (at, _): &mut (_, bool)| {
+            self.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at))
+        };
+        self.damaged.retain(is_live);
     }
 
     pub(super) fn recycle_released(&mut self) -> Result<bool, StorageError> {

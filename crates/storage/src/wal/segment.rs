@@ -3,10 +3,12 @@
 //! The header holds the WAL's identity, the segment's position in the sequence of segments, and
 //! every group's state at the start of the segment. The header is written and synced while the file
 //! still has a temporary name. A bad header in a file with a segment's name therefore always means
-//! corruption, and is never the result of a crash.
+//! corruption, and is never the result of a crash. From format 2 on, the file ends with a second
+//! copy of the header, followed by that copy's length.
 
 use super::record::{INDEX_MAX, checksum, u32_at, u64_at};
 use super::{Wal, WalIdentity};
+use crate::io::reread::read_twice;
 use crate::io::{Disk, File, OpenMode};
 use crate::types::{
     ClusterId, GroupId, HardState, Incarnation, LogIndex, NodeId, StorageError, Term,
@@ -15,8 +17,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 const MAGIC: &[u8; 8] = b"QUORWAL\n";
-/// The version of the WAL's file format that this release reads and writes.
-pub const FORMAT: u32 = 1;
+/// The newest version of the WAL's file format. This release also reads every older one.
+pub const FORMAT: u32 = 2;
+/// The format of a new WAL, until `Wal::raise_format` is called. It has no mirrors.
+pub(super) const BASE_FORMAT: u32 = 1;
 /// Size of a header without its table of groups.
 pub(super) const HEADER_FIXED_BYTES: usize = 88;
 /// Size of one group's row in the header's table.
@@ -29,7 +33,7 @@ pub(super) const SEGMENT_BYTES_MAX: u64 = u32::MAX as u64;
 const SEQUENCE_MAX: u64 = 1 << 48;
 const BATCH_NUMBER_MAX: u64 = 1 << 60;
 
-/// Appended to corruption errors, so that the message tells the operator what to do.
+/// Appended to corruption errors, so that the message shows the operator what to do.
 const ADVICE: &str = "the WAL cannot be trusted: remove the member from the cluster and add it \
                       again with an empty data directory";
 
@@ -55,6 +59,7 @@ pub(super) struct GroupBounds {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Header {
+    pub format: u32,
     pub identity: WalIdentity,
     /// The segment's number, starting at 1. The file is named after it.
     pub sequence: u64,
@@ -81,6 +86,26 @@ impl Header {
         (HEADER_FIXED_BYTES + groups * GROUP_ROW_BYTES) as u64
     }
 
+    /// Returns whether the segment stores its header and each batch's metadata twice.
+    pub fn is_mirrored(&self) -> bool {
+        self.format > BASE_FORMAT
+    }
+
+    /// Returns the offset at which the space for batches and their mirrors ends.
+    pub fn back(&self) -> u64 {
+        match self.is_mirrored() {
+            true => self.length - self.length % 8 - 8 - self.bytes(),
+            false => self.length,
+        }
+    }
+
+    /// Encodes the second copy of the header, which belongs at offset `back`.
+    pub fn encode_mirror(&self) -> Vec<u8> {
+        let mut out = self.encode();
+        out.extend_from_slice(&self.bytes().to_le_bytes());
+        out
+    }
+
     /// Returns the seed for the checksums of this segment's batches.
     pub fn seed(&self) -> u32 {
         let id = &self.identity;
@@ -92,7 +117,7 @@ impl Header {
         let id = &self.identity;
         let mut out = Vec::with_capacity(self.bytes() as usize);
         out.extend_from_slice(MAGIC);
-        out.extend_from_slice(&FORMAT.to_le_bytes());
+        out.extend_from_slice(&self.format.to_le_bytes());
         out.extend_from_slice(&[0; 4]);
         let mut put = |word: u64| out.extend_from_slice(&word.to_le_bytes());
         put(id.cluster.0);
@@ -120,19 +145,38 @@ impl Header {
     }
 
     /// Reads and validates the header of `file`: its structure, its checksum, the file's length,
-    /// and that its sequence number equals `sequence`, which comes from the file's name.
+    /// and that its sequence number equals `sequence`, which comes from the file's name. Uses the
+    /// second copy if the first is invalid.
     pub fn read(file: &dyn File, path: &Path, sequence: u64) -> Result<Header, StorageError> {
         let length = file.len()?;
-        if length < HEADER_FIXED_BYTES as u64 {
+        let mirror = || {
+            let (mut bytes, end) = ([0; 8], (length - length % 8).checked_sub(8)?);
+            read_twice(file, &mut bytes, end).ok()?;
+            let at = end.checked_sub(u64::from_le_bytes(bytes))?;
+            let header = Header::read_at(file, path, sequence, at, length).ok()?;
+            (header.is_mirrored() && header.back() == at).then_some(header)
+        };
+        Header::read_at(file, path, sequence, 0, length).or_else(|error| mirror().ok_or(error))
+    }
+
+    /// Reads the copy of the header at offset `at`, in a file of `length` bytes.
+    fn read_at(
+        file: &dyn File,
+        path: &Path,
+        sequence: u64,
+        at: u64,
+        length: u64,
+    ) -> Result<Header, StorageError> {
+        if length - at < HEADER_FIXED_BYTES as u64 {
             return Err(damage(path, length, "a segment header", "the end of the file"));
         }
         let mut bytes = vec![0; HEADER_FIXED_BYTES];
-        file.read_exact_at(&mut bytes, 0)?;
+        read_twice(file, &mut bytes, at)?;
         if &bytes[..8] != MAGIC {
             return Err(damage(path, 0, "the magic number of a WAL segment", "invalid data"));
         }
         let rows = u64_at(&bytes, 80);
-        if rows > (length - HEADER_FIXED_BYTES as u64) / GROUP_ROW_BYTES as u64 {
+        if rows > (length - at - HEADER_FIXED_BYTES as u64) / GROUP_ROW_BYTES as u64 {
             return Err(damage(
                 path,
                 80,
@@ -143,13 +187,13 @@ impl Header {
         // The group count `rows` comes from the file and may be corrupt. The check above keeps this
         // allocation no larger than the file.
         bytes.resize(Header::bytes_for(rows as usize) as usize, 0);
-        file.read_exact_at(&mut bytes[HEADER_FIXED_BYTES..], HEADER_FIXED_BYTES as u64)?;
+        read_twice(file, &mut bytes[HEADER_FIXED_BYTES..], at + HEADER_FIXED_BYTES as u64)?;
         let crc = header_checksum(&bytes);
         if u32_at(&bytes, 12) != crc {
             return Err(damage(path, 0, format!("header checksum {crc:08x}"), "a different one"));
         }
         let format = u32_at(&bytes, 8);
-        if format != FORMAT {
+        if !(BASE_FORMAT..=FORMAT).contains(&format) {
             return Err(mismatch(path, "format", FORMAT, format));
         }
         let header = Header::decode(&bytes);
@@ -172,6 +216,7 @@ impl Header {
             last: LogIndex(u64_at(row, 48)),
         };
         Header {
+            format: u32_at(bytes, 8),
             identity: WalIdentity {
                 cluster: ClusterId(word(16)),
                 node: NodeId(word(24)),
@@ -201,6 +246,7 @@ impl Header {
         let counts_make_sense = (1..=self.sequence).contains(&self.oldest)
             && self.sequence < SEQUENCE_MAX
             && self.length <= SEGMENT_BYTES_MAX
+            && (!self.is_mirrored() || 2 * self.bytes() + 16 <= self.length)
             && (1..BATCH_NUMBER_MAX).contains(&self.first_batch);
         if in_order && bounds_make_sense && counts_make_sense {
             return Ok(());
@@ -256,6 +302,12 @@ pub(super) struct Segment {
     /// Offset of the end of the segment's last batch, which is where the next batch will be
     /// written.
     pub end: u64,
+    /// Offset of the last batch's mirror, which is where the next mirror will end. Without mirrors,
+    /// it is the file's length.
+    pub back: u64,
+    pub format: u32,
+    /// Whether part of the file was found damaged (see `Wal::retire`).
+    pub is_damaged: bool,
 }
 
 impl Segment {
@@ -279,12 +331,19 @@ impl Segment {
             length: header.length,
             start: header.bytes(),
             end: header.bytes(),
+            back: header.back(),
+            format: header.format,
+            is_damaged: false,
         }
     }
 
     /// Returns the bytes available for batches, including the seal batch that ends the segment.
     pub fn usable(&self) -> u64 {
-        self.length - self.start
+        self.length - self.start * if self.is_mirrored() { 2 } else { 1 }
+    }
+
+    pub fn is_mirrored(&self) -> bool {
+        self.format > BASE_FORMAT
     }
 }
 

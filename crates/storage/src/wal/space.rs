@@ -2,8 +2,7 @@
 //! used, so a write needs more space only when it must start a new segment. If that space is not
 //! available, the batch is not written and the WAL stays usable.
 
-use super::batch::SEAL_BATCH_BYTES;
-use super::writer::segment_length;
+use super::writer::Need;
 use super::{Batch, Wal};
 use crate::types::StorageError;
 
@@ -31,7 +30,7 @@ impl Wal {
     pub fn space(&self) -> WalSpace {
         let free = self.disk.free_bytes(&self.dir).unwrap_or(u64::MAX);
         let free_bytes = free.saturating_add(self.spares.bytes());
-        let rest = self.current().length.saturating_sub(self.current().end);
+        let rest = self.current().back.saturating_sub(self.current().end);
         let whole = free_bytes - free_bytes % self.options.segment_bytes.max(1);
         WalSpace { free_bytes, writable_bytes: whole.saturating_add(rest) }
     }
@@ -56,13 +55,9 @@ impl Wal {
         self.guarded(|wal| wal.spares.shed(&*wal.disk, 2))
     }
 
-    /// Returns true if a batch of `need` bytes can be written. Allocates the next segment if the
+    /// Returns true if a batch with this `need` can be written. Allocates the next segment if the
     /// batch requires one.
-    pub(super) fn ensure_space(&mut self, need: u64) -> Result<bool, StorageError> {
-        if self.current().end + need + SEAL_BATCH_BYTES <= self.current().length {
-            return Ok(true);
-        }
-        let length = segment_length(self.options, self.groups.len(), need);
-        self.spares.reserve(&*self.disk, length)
+    pub(super) fn ensure_space(&mut self, need: Need) -> Result<bool, StorageError> {
+        self.next_length(need).map_or(Ok(true), |length| self.spares.reserve(&*self.disk, length))
     }
 }

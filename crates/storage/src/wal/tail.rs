@@ -4,7 +4,7 @@
 //! file's previous use as another segment, or by the remains of a batch that was torn by a crash or
 //! damaged later. Only the last of these counts as a torn tail.
 
-use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, batch_seed, head_at};
+use super::batch::{ALIGN, COMMIT_BYTES, HEAD_MAGIC, batch_seed, marker_at};
 use super::record::{Kind, RawRecord};
 use quorate_raft::types::variants::Numbered as _;
 use std::fmt;
@@ -39,7 +39,7 @@ impl fmt::Display for TornTail {
 /// Returns the length of the torn tail that starts at `end` in `segment`, or 0 if there is none.
 pub(super) fn measure(segment: &[u8], segment_seed: u32, end: usize) -> usize {
     let rest = &segment[end..];
-    if let Some((_, length)) = head_at(segment, segment_seed, end) {
+    if let Some((_, _, length)) = marker_at(segment, segment_seed, end) {
         return usize::try_from(length).map_or(rest.len(), |length| length.min(rest.len()));
     }
     let written = &rest[..without_trailing_zeros(rest)];

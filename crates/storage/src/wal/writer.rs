@@ -1,14 +1,17 @@
 //! Writing the WAL: appending a batch, syncing it, and rotating to the next segment.
 
-use super::batch::{BatchWriter, FRAME_BYTES_MAX, SEAL_BATCH_BYTES};
+use super::batch::{BatchWriter, FRAME_BYTES_MAX, FinishedBatch, HEAD_BYTES, SEAL_BATCH_BYTES};
 use super::index::{GroupIndex, LiveCounts};
+use super::mirror::{self, SEAL_MIRROR_BYTES};
 use super::record::{
     ENTRY_DATA_BYTES_MAX, INDEX_MAX, Kind, RECORD_HEAD_BYTES, RUN_HEAD_BYTES, RUN_ROW_BYTES,
 };
 use super::recycle::Spares;
-use super::segment::{Header, SEGMENT_BYTES_MAX, Segment, segment_name, sequence_of_name};
+use super::segment::{
+    BASE_FORMAT, Header, SEGMENT_BYTES_MAX, Segment, segment_name, sequence_of_name,
+};
 use super::{Batch, Record, Wal, WalIdentity, WalOptions};
-use crate::io::{Disk, OpenMode};
+use crate::io::{Disk, OpenMode, SECTOR_BYTES};
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use std::collections::{BTreeMap, VecDeque};
 use std::path::Path;
@@ -28,6 +31,55 @@ pub(super) struct Copies {
     pub entries: Vec<Entry>,
 }
 
+/// The contents of one batch, in the order in which they take effect.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Write<'a> {
+    pub copies: &'a [Copies],
+    /// A group, and the first index to remove from its log.
+    pub truncation: Option<(GroupId, LogIndex)>,
+    pub records: &'a [Record],
+}
+
+/// Upper bounds on the bytes that a batch and its mirror take.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Need {
+    batch: u64,
+    mirror: u64,
+}
+
+impl Need {
+    pub fn of(Write { copies, truncation, records }: Write<'_>) -> Need {
+        let words = |count: usize| RECORD_HEAD_BYTES + count * 8;
+        let mut metadata =
+            FRAME_BYTES_MAX + RELEASE_RECORD_BYTES + truncation.map_or(0, |_| words(1));
+        let mut data = 0;
+        let mut add = |entries: &[Entry]| {
+            data += entries.iter().map(|entry| entry.data.len() as u64).sum::<u64>();
+            entries.chunk_by(same_run).count() * RUN_HEAD_BYTES + entries.len() * RUN_ROW_BYTES
+        };
+        for record in records {
+            metadata += match record {
+                Record::HardState { .. } => words(3),
+                Record::Append { entries, .. } => words(1) + add(entries),
+                Record::LogStart { .. } | Record::Trim { .. } => words(2),
+                Record::DropGroup { .. } => words(0),
+            };
+        }
+        metadata += copies.iter().map(|copied| add(&copied.entries)).sum::<usize>();
+        Need { batch: metadata as u64 + data, mirror: (metadata + HEAD_BYTES) as u64 }
+    }
+
+    /// Returns the free bytes that a segment of this `format` needs for the batch and for the seal
+    /// that may follow it.
+    pub fn in_segment(self, options: WalOptions, format: u32) -> u64 {
+        // Keep a batch and its mirror one disk block apart, so that no damaged block holds both.
+        // Only tests use segments so small that they have to make do with a sector.
+        let gap = (options.segment_bytes / 8).clamp(SECTOR_BYTES as u64, 4096);
+        let mirrors = if format > BASE_FORMAT { gap + self.mirror + SEAL_MIRROR_BYTES } else { 0 };
+        self.batch + SEAL_BATCH_BYTES + mirrors
+    }
+}
+
 pub(super) fn create(
     disk: Arc<dyn Disk>,
     dir: &Path,
@@ -43,9 +95,10 @@ pub(super) fn create(
     let mut spares = Spares::discover(&*disk, dir, &names, options)?;
     spares.prepare_first(&*disk)?;
     let header = Header {
+        format: BASE_FORMAT,
         identity,
         sequence: 1,
-        length: segment_length(options, 0, 0),
+        length: segment_length(options, BASE_FORMAT, 0, Need::default()),
         oldest: 1,
         previous_end: 0,
         first_batch: 1,
@@ -64,6 +117,9 @@ pub(super) fn create(
         unsynced: None,
         spares,
         copying: None,
+        format: BASE_FORMAT,
+        damaged: BTreeMap::new(),
+        has_new_damage: false,
         poisoned: false,
         appended_bytes: 0,
         buffer: Vec::new(),
@@ -71,10 +127,11 @@ pub(super) fn create(
 }
 
 /// Returns the length in bytes for a new segment. It is the configured size, unless more is needed
-/// to hold the header, a first batch of `need` bytes, and the seal batch that ends every segment.
-pub(super) fn segment_length(options: WalOptions, groups: usize, need: u64) -> u64 {
-    let least = Header::bytes_for(groups) + need + SEAL_BATCH_BYTES;
-    options.segment_bytes.max(least)
+/// to hold the header, a first batch with this `need`, and the seal batch that ends every segment.
+pub(super) fn segment_length(options: WalOptions, format: u32, groups: usize, need: Need) -> u64 {
+    let header = Header::bytes_for(groups);
+    let headers = if format > BASE_FORMAT { 2 * header + 16 } else { header };
+    options.segment_bytes.max(headers + need.in_segment(options, format))
 }
 
 /// Creates a segment with `header`, and makes both the header and the file name durable.
@@ -87,6 +144,9 @@ fn start_segment(
     assert!(header.length <= SEGMENT_BYTES_MAX, "a segment of {} bytes", header.length);
     let (temporary, file) = spares.take(disk, header.length)?;
     file.write_at(&[&header.encode()], 0)?;
+    if header.is_mirrored() {
+        file.write_at(&[&header.encode_mirror()], header.back())?;
+    }
     file.sync_data()?;
     rename_to_segment(disk, dir, &temporary, header)
 }
@@ -149,14 +209,14 @@ impl Wal {
         // Invariant 1 in `wal/mod.rs`: at most one batch is not known to be durable.
         self.try_sync()?;
         let copies = self.next_copies()?;
-        self.append(records, &copies)
+        self.append(Write { copies: &copies, truncation: None, records })
     }
 
     /// Like `write_with_maintenance`, but returns false and writes nothing if the disk is too full.
     pub(super) fn write_if_space(&mut self, records: &[Record]) -> Result<bool, StorageError> {
         self.try_sync()?;
         let mut copies = self.next_copies()?;
-        while !self.ensure_space(bytes_max(records, &copies))? {
+        while !self.ensure_space(Need::of(Write { copies: &copies, truncation: None, records }))? {
             if std::mem::take(&mut copies).is_empty() {
                 return Ok(false);
             }
@@ -168,14 +228,22 @@ impl Wal {
                 return Ok(false);
             }
         }
-        self.append(records, &copies).map(|()| true)
+        self.append(Write { copies: &copies, truncation: None, records }).map(|()| true)
     }
 
-    fn append(&mut self, records: &[Record], copies: &[Copies]) -> Result<(), StorageError> {
-        let need = bytes_max(records, copies);
-        assert!(need <= BATCH_BYTES_MAX, "a batch of {need} bytes");
-        if self.current().end + need + SEAL_BATCH_BYTES > self.current().length {
-            self.rotate(need)?;
+    /// Returns the length of the new segment that a batch with this `need` requires, or `None` if
+    /// the batch fits into the current one.
+    pub(super) fn next_length(&self, need: Need) -> Option<u64> {
+        let &Segment { end, back, format, .. } = self.current();
+        (end + need.in_segment(self.options, format) > back)
+            .then(|| segment_length(self.options, self.format, self.groups.len(), need))
+    }
+
+    pub(super) fn append(&mut self, write: Write<'_>) -> Result<(), StorageError> {
+        let need = Need::of(write);
+        assert!(need.batch + need.mirror <= BATCH_BYTES_MAX, "a batch that needs {need:?}");
+        if let Some(length) = self.next_length(need) {
+            self.rotate(length)?;
         }
         let (sequence, seed, at) = {
             let current = self.current();
@@ -190,19 +258,22 @@ impl Wal {
         // The index is updated before the disk. If the write fails, the WAL is poisoned and the
         // index is not used again.
         let mut sink = Sink { out, groups: &mut self.groups, live: &mut self.live };
-        for copied in copies {
+        for copied in write.copies {
             sink.put_copies(copied);
         }
-        for record in records {
+        if let Some((group, from)) = write.truncation {
+            sink.put_truncation(group, from);
+        }
+        for record in write.records {
             sink.put(record);
         }
         if sink.out.is_empty() {
             return Ok(());
         }
         let batch = sink.out.finish();
-        assert!(batch.bytes <= need, "a batch of {} bytes where {need} suffice", batch.bytes);
-        self.current().file.write_at(&batch.slices(), at)?;
-        self.current_mut().end += batch.bytes;
+        assert!(batch.bytes <= need.batch, "a batch of {} bytes exceeds {need:?}", batch.bytes);
+        let number = self.next_batch;
+        write_batch(self.current_mut(), &batch, number)?;
         self.next_batch += 1;
         self.appended_bytes += batch.bytes;
         self.unsynced = Some(oldest);
@@ -212,16 +283,17 @@ impl Wal {
         Ok(())
     }
 
-    /// Ends the current segment with its final batch (the seal), and starts a new segment that has
-    /// space for a batch of `need` bytes.
-    fn rotate(&mut self, need: u64) -> Result<(), StorageError> {
+    /// Ends the current segment with its final batch (the seal), and starts a new segment of
+    /// `length` bytes.
+    pub(super) fn rotate(&mut self, length: u64) -> Result<(), StorageError> {
         self.try_sync()?;
         self.recycle_released()?;
         let current = self.current();
         let header = Header {
+            format: self.format,
             identity: self.identity,
             sequence: current.sequence + 1,
-            length: segment_length(self.options, self.groups.len(), need),
+            length,
             oldest: self.live.oldest_needed(),
             previous_end: current.end,
             first_batch: self.next_batch + 1,
@@ -247,32 +319,30 @@ pub(super) fn write_seal(segment: &mut Segment, number: u64) -> Result<(), Stora
     out.put(Kind::Seal, GroupId(0), &[sequence + 1]);
     let seal = out.finish();
     assert!(seal.bytes == SEAL_BATCH_BYTES, "a seal of {} bytes", seal.bytes);
-    assert!(at + seal.bytes <= segment.length, "no space was reserved for the seal");
-    segment.file.write_at(&seal.slices(), at)?;
-    segment.file.sync_data()?;
-    segment.end += seal.bytes;
-    Ok(())
+    write_batch(segment, &seal, number)?;
+    segment.file.sync_data()
 }
 
-/// Returns an upper bound on the bytes of a batch that holds `records` and the entries in `copies`.
-fn bytes_max(records: &[Record], copies: &[Copies]) -> u64 {
-    let words = |count: usize| (RECORD_HEAD_BYTES + count * 8) as u64;
-    let record_bytes = |record: &Record| match record {
-        Record::HardState { .. } => words(3),
-        Record::Append { entries, .. } => words(1) + entries_bytes(entries),
-        Record::LogStart { .. } | Record::Trim { .. } => words(2),
-        Record::DropGroup { .. } => words(0),
+/// Writes a batch and its mirror without syncing. The mirror comes second, so that a process that
+/// is killed in between leaves a complete batch, and no doubt about its entries.
+fn write_batch(
+    segment: &mut Segment,
+    batch: &FinishedBatch,
+    number: u64,
+) -> Result<(), StorageError> {
+    let mirror = match segment.is_mirrored() {
+        true => mirror::encode(batch.metadata(), segment.seed, segment.back as usize, number),
+        false => Vec::new(),
     };
-    let records: u64 = records.iter().map(record_bytes).sum();
-    let copies: u64 = copies.iter().map(|copied| entries_bytes(&copied.entries)).sum();
-    records + copies + (FRAME_BYTES_MAX + RELEASE_RECORD_BYTES) as u64
-}
-
-fn entries_bytes(entries: &[Entry]) -> u64 {
-    let runs = entries.chunk_by(same_run).count() * RUN_HEAD_BYTES;
-    let rows = entries.len() * RUN_ROW_BYTES;
-    let data: u64 = entries.iter().map(|e| e.data.len() as u64).sum();
-    (runs + rows) as u64 + data
+    let bytes = batch.bytes + mirror.len() as u64;
+    assert!(segment.end + bytes <= segment.back, "no space was reserved for the batch");
+    segment.file.write_at(&batch.slices(), segment.end)?;
+    segment.end += batch.bytes;
+    if !mirror.is_empty() {
+        segment.back -= mirror.len() as u64;
+        segment.file.write_at(&[&mirror], segment.back)?;
+    }
+    Ok(())
 }
 
 /// Returns true if two adjacent entries can be stored in the same record.
@@ -320,13 +390,17 @@ impl Sink<'_> {
         }
     }
 
+    fn put_truncation(&mut self, group: GroupId, from: LogIndex) {
+        if let Some(log) = self.groups.get_mut(&group).filter(|log| from <= log.last()) {
+            self.out.put(Kind::Truncate, group, &[from.0]);
+            expect_valid(group, log.truncate(from, self.live));
+        }
+    }
+
     fn put_entries(&mut self, group: GroupId, entries: &[Entry]) {
         let Some(first) = entries.first().map(|e| e.index) else { return };
+        self.put_truncation(group, first);
         let log = self.groups.entry(group).or_default();
-        if first <= log.last() {
-            self.out.put(Kind::Truncate, group, &[first.0]);
-            expect_valid(group, log.truncate(first, self.live));
-        }
         for run in entries.chunk_by(same_run) {
             let first = run[0].index;
             assert!(first.0 + run.len() as u64 <= INDEX_MAX, "group {group}: an index of {first}");
@@ -357,7 +431,7 @@ fn expect_valid(group: GroupId, change: Result<(), &'static str>) {
     }
 }
 
-// A segment must be able to hold the largest batch plus its header. 64 MiB is enough for a header
-// with a million groups.
-const _: () = assert!(BATCH_BYTES_MAX + (64 << 20) < SEGMENT_BYTES_MAX);
+// A segment must be able to hold the largest batch plus both copies of its header. 64 MiB is enough
+// for a header with a million groups.
+const _: () = assert!(BATCH_BYTES_MAX + 2 * (64 << 20) < SEGMENT_BYTES_MAX);
 const _: () = assert!((ENTRY_DATA_BYTES_MAX as u64) < BATCH_BYTES_MAX);

@@ -1,8 +1,11 @@
 //! Models what a member's WAL holds, from the records that the member writes.
 
-use quorate_engine::types::{GroupId, HardState, LogIndex, Term};
-use quorate_storage::wal::{GroupLog, Record};
-use std::collections::BTreeMap;
+use quorate_engine::types::{GroupId, HardState, LogIndex, StorageError, Term};
+use quorate_storage::io::Disk;
+use quorate_storage::wal::{GroupLog, Record, Wal, WalOptions};
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::Arc;
 
 /// The hard state and entry terms of one group's Raft log on one member's disk.
 #[derive(Clone, Debug, Default)]
@@ -13,6 +16,8 @@ pub struct LogShape {
     pub start: (LogIndex, Term),
     /// Term of each entry after the start.
     pub terms: BTreeMap<LogIndex, Term>,
+    /// The entries that are in the log although their data never reached the disk in full.
+    pub torn: BTreeSet<LogIndex>,
 }
 
 impl LogShape {
@@ -29,6 +34,20 @@ impl LogShape {
         shape
     }
 
+    /// Returns the logs that the WAL in `dir` holds. Every damaged entry is listed as torn.
+    pub fn read_all(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+    ) -> Result<BTreeMap<GroupId, LogShape>, StorageError> {
+        let (scan, logs) = Wal::scan_with_damage(disk, dir, WalOptions::default())?;
+        let mut shapes: BTreeMap<_, _> =
+            logs.iter().map(|(group, log)| (*group, LogShape::of(log))).collect();
+        for entry in scan.damaged_entries() {
+            shapes.entry(entry.group).or_default().torn.insert(entry.index);
+        }
+        Ok(shapes)
+    }
+
     /// Returns the index of the last entry.
     pub fn last(&self) -> LogIndex {
         self.terms.keys().next_back().copied().unwrap_or(self.start.0)
@@ -41,7 +60,8 @@ impl LogShape {
     /// Returns whether the log contains the entry with this index and term. Also returns true if
     /// the entry at `index` has already been trimmed.
     pub(super) fn holds(&self, index: LogIndex, term: Term) -> bool {
-        index <= self.start.0 || self.terms.get(&index) == Some(&term)
+        index <= self.start.0
+            || self.terms.get(&index) == Some(&term) && !self.torn.contains(&index)
     }
     /// Appends entries. First discards any existing entries at or after the index of the first new
     /// entry.
@@ -49,16 +69,22 @@ impl LogShape {
         let mut first = true;
         for (index, term) in entries {
             if first {
-                self.terms.split_off(&index);
+                self.truncate(index);
                 first = false;
             }
             self.terms.insert(index, term);
         }
     }
+    /// Discards the entries from `from` on.
+    pub fn truncate(&mut self, from: LogIndex) {
+        self.terms.split_off(&from);
+        self.torn.split_off(&from);
+    }
     /// Discards all entries, and restarts the log after `index`.
     pub fn log_start(&mut self, index: LogIndex, term: Term) {
         self.start = (index, term);
         self.terms.clear();
+        self.torn.clear();
     }
     /// Discards the entries up to `index`.
     pub fn trim(&mut self, index: LogIndex, term: Term) {

@@ -404,6 +404,37 @@ impl Safety {
         }
     }
 
+    /// Returns the member's synced log of the group.
+    pub fn synced_log(&self, node: NodeId, group: GroupId) -> Option<&LogShape> {
+        self.durable.get(&node)?.get(&group)
+    }
+
+    /// Records that a member has durably replaced these damaged entries.
+    pub fn on_repaired(&mut self, node: NodeId, group: GroupId, entries: &[(LogIndex, Term)]) {
+        if let Some(log) = self.durable.get_mut(&node).and_then(|logs| logs.get_mut(&group)) {
+            entries.iter().for_each(|(index, _)| _ = log.torn.remove(index));
+        }
+    }
+
+    /// Checks that a member that is about to discard its log from the damaged entry at `from` on
+    /// does not give up a committed entry that it had synced.
+    pub fn on_discard(&mut self, node: NodeId, group: GroupId, from: LogIndex) -> Checked {
+        let Some(log) = self.durable.get_mut(&node).and_then(|logs| logs.get_mut(&group)) else {
+            return Ok(());
+        };
+        let committed = self.committed.get(&group).into_iter().flat_map(CommittedLog::terms);
+        let lost = committed
+            .filter(|(index, _)| *index >= from)
+            .find(|(index, term)| log.holds(*index, *term));
+        ensure!(
+            lost.is_none(),
+            "durable-log",
+            "group {group}: member {node} discards its log from {from} on, with the committed entry {lost:?}"
+        );
+        log.truncate(from);
+        Ok(())
+    }
+
     /// Records that a member's disk was wiped. The checker forgets the member's unsynced writes. It
     /// keeps the logs that the member had synced, because they were part of the quorums of earlier
     /// commits. No peer accepts the member after the wipe.
@@ -412,7 +443,16 @@ impl Safety {
     }
 
     /// Checks that the logs recovered at a restart contain everything that had been synced.
-    pub fn on_recovered(&mut self, node: NodeId, found: BTreeMap<GroupId, LogShape>) -> Checked {
+    pub fn on_recovered(
+        &mut self,
+        node: NodeId,
+        mut found: BTreeMap<GroupId, LogShape>,
+    ) -> Checked {
+        // An entry that was synced and damaged afterwards did count toward its quorum.
+        for (group, LogShape { terms, torn, .. }) in &mut found {
+            let had = self.durable.get(&node).and_then(|logs| logs.get(group));
+            torn.retain(|index| !had.is_some_and(|had| had.holds(*index, terms[index])));
+        }
         let mut intended = self.durable.get(&node).cloned().unwrap_or_default();
         for record in self.unsynced.remove(&node).into_iter().flatten() {
             replay(&mut intended, &record);

@@ -4,6 +4,7 @@ mod buffered;
 mod crash;
 mod layout;
 mod model;
+mod repair;
 mod space;
 
 use super::node::Shape;

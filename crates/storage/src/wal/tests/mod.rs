@@ -4,6 +4,7 @@
 mod crash;
 mod damage;
 mod model;
+mod repair;
 mod tail;
 mod work;
 

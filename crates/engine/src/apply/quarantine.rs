@@ -1,0 +1,286 @@
+//! Sets a group aside when applying meets a damaged page, so that the other groups can continue.
+//!
+//! A command that fails halfway leaves its state machine unusable, so the machine is dropped.
+//! Readers keep the last published view, and checkpoints skip the group, which keeps its last
+//! checkpoint in the store. The quarantine ends in one of two ways:
+//!
+//! - The page is repaired. The machine is opened from that checkpoint, and the entries since then
+//!   are replayed without publishing anything, until the state is again what readers have seen.
+//! - A snapshot is installed.
+//!
+//! The root group lists the other groups, so a checkpoint without it must not create or drop any.
+//! If the root group is quarantined with such a change still unsaved, all groups and checkpoints
+//! wait for its repair.
+
+use super::entries::Membership;
+use super::meta::GroupMeta;
+use super::{AppliedBatch, AppliedEntry, Applier, BatchBuilder, GroupState, open_machine};
+use crate::StateMachine;
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::extension::ApplyHooks;
+use crate::types::{Entry, GroupId, LogIndex, StorageError};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{Tree, TreeKind};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// A change of a group's quarantine, for the core.
+#[derive(Debug)]
+pub enum QuarantineChange {
+    /// The group was quarantined, or an attempt to reopen it has failed.
+    Began {
+        /// The affected group.
+        group: GroupId,
+        /// Whether the group can continue from its last checkpoint.
+        can_reopen: bool,
+    },
+    /// This snapshot of the group was installed, but will never be checkpointed.
+    SnapshotLost(GroupId, SnapshotMeta),
+    /// The group needs the entries in this inclusive range again.
+    ReplayWanted(GroupId, LogIndex, LogIndex),
+    /// The group is no longer quarantined.
+    Ended(GroupId),
+}
+
+#[derive(Debug)]
+pub(super) struct Quarantines<M: StateMachine> {
+    /// Whether damage quarantines a group. Otherwise it is an error, as it must be for tools that
+    /// have no peers to repair it from.
+    pub is_enabled: bool,
+    /// Whether a group was created or dropped since the root group was last checkpointed.
+    pub has_unsaved_groups: bool,
+    groups: BTreeMap<GroupId, Quarantined<M>>,
+    changes: Vec<QuarantineChange>,
+}
+
+#[derive(Debug)]
+struct Quarantined<M: StateMachine> {
+    /// The applied index of the state that readers have.
+    published: LogIndex,
+    /// An empty state, if the group's own could not be opened at startup. It stands in like that of
+    /// a new replica, which is never served.
+    placeholder: Option<Box<GroupState<M>>>,
+    can_reopen: bool,
+    /// The value of `Applier::checkpoints` from which on no running checkpoint includes the group.
+    reopen_after: u64,
+    deferred: Vec<AppliedEntry<M>>,
+    replay: Option<Replay<M>>,
+}
+
+#[derive(Debug)]
+struct Replay<M: StateMachine> {
+    state: Box<GroupState<M>>,
+    /// For the root group, the cluster's state and its tree.
+    root: Option<(Arc<ClusterState>, Tree)>,
+}
+
+impl<M: StateMachine> Quarantines<M> {
+    pub fn new(is_enabled: bool) -> Quarantines<M> {
+        Quarantines {
+            is_enabled,
+            has_unsaved_groups: false,
+            groups: BTreeMap::new(),
+            changes: Vec::new(),
+        }
+    }
+
+    pub fn groups(&self) -> impl Iterator<Item = &GroupId> {
+        self.groups.keys()
+    }
+
+    pub fn placeholder(&self, group: GroupId) -> Option<&GroupState<M>> {
+        self.groups.get(&group)?.placeholder.as_deref()
+    }
+
+    /// Returns the applied index of the state that readers have, if the group is quarantined.
+    pub fn published(&self, group: GroupId) -> Option<LogIndex> {
+        self.groups.get(&group).map(|it| it.published)
+    }
+
+    /// Ends the group's quarantine, and returns its replies that wait for a compaction.
+    pub fn end(&mut self, group: GroupId) -> Option<Vec<AppliedEntry<M>>> {
+        let ended = self.groups.remove(&group)?;
+        self.changes.push(QuarantineChange::Ended(group));
+        Some(ended.deferred)
+    }
+}
+
+impl<M: StateMachine> Applier<M> {
+    /// Returns whether the group's state machine was dropped because of a damaged page.
+    pub fn is_quarantined(&self, group: GroupId) -> bool {
+        self.quarantines.groups.contains_key(&group)
+    }
+
+    /// Returns whether all groups and checkpoints have to wait for the root group's repair.
+    pub fn is_frozen(&self) -> bool {
+        self.quarantines.has_unsaved_groups && self.is_quarantined(GroupId::ROOT)
+    }
+
+    /// Returns the empty view that stands in for a group that could not be opened at startup.
+    pub fn placeholder_view(&self, group: GroupId) -> Option<M::View> {
+        self.quarantines.placeholder(group).map(|state| state.machine.view())
+    }
+
+    /// Takes the changes of quarantines since the last call.
+    pub fn take_quarantine_changes(&mut self) -> Vec<QuarantineChange> {
+        std::mem::take(&mut self.quarantines.changes)
+    }
+
+    /// Returns `None` if `result` is an error that a repair can cure.
+    pub(super) fn unless_damaged<T>(
+        &self,
+        result: Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        match result {
+            Err(error) if self.quarantines.is_enabled && error.is_damaged_page() => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    /// Quarantines the group and returns `None` if an operation on its state machine has met a
+    /// damaged page. `published` is the group's applied index before that operation.
+    pub(super) fn guard<T>(
+        &mut self,
+        group: GroupId,
+        published: LogIndex,
+        result: Result<T, StorageError>,
+    ) -> Result<Option<T>, StorageError> {
+        let result = self.unless_damaged(result)?;
+        if result.is_none() {
+            self.quarantine(group, published, None);
+        }
+        Ok(result)
+    }
+
+    /// Quarantines a group whose state cannot be opened at startup.
+    pub(super) fn quarantine_unopened(
+        &mut self,
+        group: GroupId,
+        meta: &GroupMeta,
+    ) -> Result<(), StorageError> {
+        let trees = M::TREES.iter().map(|kind| self.store.empty_tree(group, *kind)).collect();
+        let placeholder = GroupState::new(group, M::open(group, trees)?, GroupMeta::default());
+        self.quarantine(group, meta.applied, Some(placeholder));
+        Ok(())
+    }
+
+    fn quarantine(
+        &mut self,
+        group: GroupId,
+        published: LogIndex,
+        placeholder: Option<Box<GroupState<M>>>,
+    ) {
+        let mut deferred =
+            self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
+        deferred.retain(|entry| entry.index <= published);
+        self.compacting.remove(&group);
+        // The log does not lead from the last checkpoint to a snapshot that is in no checkpoint.
+        let lost = self.take_unsaved_snapshot(group);
+        let can_reopen = lost.is_none();
+        let reopen_after = self.checkpoints + u64::from(self.running.is_some());
+        let Quarantines { groups, changes, .. } = &mut self.quarantines;
+        groups.insert(
+            group,
+            Quarantined {
+                published,
+                placeholder,
+                can_reopen,
+                reopen_after,
+                deferred,
+                replay: None,
+            },
+        );
+        changes.extend(lost.map(|meta| QuarantineChange::SnapshotLost(group, meta)));
+        changes.push(QuarantineChange::Began { group, can_reopen });
+    }
+
+    /// Opens a quarantined group from its last checkpoint, unless that has been done, and replays
+    /// those of `entries` that it lacks. Returns a batch if readers do not have the resulting state.
+    pub fn reopen(
+        &mut self,
+        group: GroupId,
+        entries: &[Entry],
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        let is_possible =
+            |it: &&mut Quarantined<M>| it.can_reopen && self.checkpoints >= it.reopen_after;
+        let Some(quarantined) = self.quarantines.groups.get_mut(&group).filter(is_possible) else {
+            return Ok(None);
+        };
+        let (replay, published) = (quarantined.replay.take(), quarantined.published);
+        let has_placeholder = quarantined.placeholder.is_some();
+        let result = self.replay(group, replay, entries, published).and_then(|replay| {
+            // Startup must be able to describe the state, so check that before releasing it.
+            let describe =
+                || M::Extension::describe(&replay.state.machine, published, &self.path, true);
+            let changes = has_placeholder.then(describe).transpose()?;
+            Ok((replay, changes))
+        });
+        let Some((replay, changes)) = self.unless_damaged(result)? else {
+            self.quarantines.changes.push(QuarantineChange::Began { group, can_reopen: true });
+            return Ok(None);
+        };
+        let applied = replay.state.meta.applied;
+        if applied < published {
+            self.quarantines.changes.push(QuarantineChange::ReplayWanted(
+                group,
+                applied.next(),
+                published,
+            ));
+            self.quarantines.groups.entry(group).and_modify(|it| it.replay = Some(replay));
+            return Ok(None);
+        }
+        let Replay { mut state, root } = replay;
+        if let Some((_, tree)) = root {
+            self.root_tree = tree;
+        }
+        state.deferred = self.quarantines.end(group).unwrap_or_default();
+        state.used_bytes = super::used_bytes(&mut state.machine);
+        self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
+        let GroupMeta { term, conf, .. } = state.meta.clone();
+        if changes.is_none() {
+            self.opened.push((group, applied, state.machine.view()));
+        }
+        self.groups.insert(group, state);
+        self.compacting.insert(group);
+        self.unsaved_entries += 1;
+        Ok(changes.map(|changes| {
+            let batch = self.batch(group, BatchBuilder::new(changes), LogIndex::ZERO);
+            AppliedBatch { replaced: Some(SnapshotMeta { index: applied, term, conf }), ..batch }
+        }))
+    }
+
+    fn replay(
+        &self,
+        group: GroupId,
+        replay: Option<Replay<M>>,
+        entries: &[Entry],
+        until: LogIndex,
+    ) -> Result<Replay<M>, StorageError> {
+        let mut replay = replay.map_or_else(|| self.open_checkpoint(group), Ok)?;
+        let Replay { state, root } = &mut replay;
+        let mut root = root.as_mut().map(|(root, tree)| Membership { root, tree });
+        M::Extension::begin_batch(&mut state.machine, &self.policy);
+        // The entries' clients have been answered, so pretend that another process proposed them.
+        let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
+        for entry in entries {
+            if entry.index == state.meta.applied.next() && entry.index <= until {
+                state.apply_entry(entry, origin, root.as_mut(), &mut ignored)?;
+            }
+        }
+        Ok(replay)
+    }
+
+    fn open_checkpoint(&self, group: GroupId) -> Result<Replay<M>, StorageError> {
+        let meta = match (self.store.metas_of(group).0, self.root.catalogue.groups.get(&group)) {
+            (Some(meta), _) => GroupMeta::decode(&meta, &self.path)?,
+            (None, Some(listed)) => GroupMeta::born(listed, self.store.identity().node),
+            (None, None) => unreachable!("the root group is in every checkpoint"),
+        };
+        let open_root = || {
+            let tree = self.store.tree(group, TreeKind(ROOT_TREE));
+            Ok::<_, StorageError>((Arc::new(ClusterState::load(&tree)?), tree))
+        };
+        let root = (group == GroupId::ROOT).then(open_root).transpose()?;
+        Ok(Replay { state: GroupState::new(group, open_machine(group, &self.store)?, meta), root })
+    }
+}

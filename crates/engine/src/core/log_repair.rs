@@ -1,0 +1,308 @@
+//! Replaces damaged log entries with copies from peers, and decides when one may be discarded.
+//!
+//! A damaged entry keeps its place in the log (`quorate_raft::Replica::mark_damaged`). The member
+//! asks every other replica about the first damaged entry, by index and term. Raft's log matching
+//! property makes any copy with the same index and term the right one, so no leader is needed.
+//!
+//! If nobody has a copy, there are three ways out:
+//!
+//! - The other voters elect a leader without the entry, and it overwrites the entry as usual.
+//! - A peer has applied and trimmed past the entry, and supplies a snapshot (`resync`).
+//! - The member discards the entry, as described below.
+//!
+//! Otherwise the entry may have been acknowledged to a client, and the member waits.
+//!
+//! # Why discarding is safe
+//!
+//! The member discards an entry, and everything after it, only if it follows no leader, has applied
+//! all that it knows to be committed, and *every* other voter has answered in two consecutive
+//! rounds that one of these holds:
+//!
+//! 1. No other voter has the entry. Then it was never on a quorum of disks, unless this member is
+//!    the only voter; a sole voter therefore may not use this case.
+//! 2. No voter has it intact, and no voter knows that its own copy was ever synced. Every copy is
+//!    then in the last batch that a crash interrupted. To call that damage, the disks of a whole
+//!    quorum would have had to lose the same entry in the moment between a sync and a crash.
+//!
+//! The danger is a leader that has already received this member's acknowledgement, and commits the
+//! entry after some voter has answered that it lacks it. Such a leader is one of the voters, and
+//! holds the entry for as long as it leads. The first round proves that it no longer does. Whatever
+//! it committed was on a quorum of disks by then, so the second round sees it. No later leader
+//! counts this member's copy, because damaged entries are not acknowledged.
+//!
+//! Each answer also carries the peer's commit index. A committed entry is never discarded, and a
+//! committed change of the voters is applied before their answers are counted.
+
+use super::Core;
+use super::repair::REMINDER_MS;
+use crate::StateMachine;
+use crate::repair::{
+    ApplyRepairJob, EntryRequest, Holding, RepairEvent, RepairMessage, WalRepairJob,
+};
+use crate::types::{Entry, GroupId, LogIndex, Message, MessageBody, NodeId, Term, limits};
+use quorate_raft::{Damage, Replica};
+use quorate_storage::wal::DamagedEntry;
+use std::collections::BTreeMap;
+
+#[derive(Debug)]
+pub(super) struct LogRepair {
+    /// The groups that have damaged entries, each with its search for the first one.
+    searches: BTreeMap<GroupId, Option<Search>>,
+    /// Damaged entries in logs whose replicas have not been started yet.
+    unstarted: Vec<DamagedEntry>,
+    last_round: u64,
+}
+
+/// The search for a good copy of one entry.
+#[derive(Debug)]
+struct Search {
+    request: EntryRequest,
+    /// The newest answer of each peer in this round. Intact copies are not kept.
+    answers: BTreeMap<NodeId, Holding>,
+    /// Whether the previous round allowed the entry to be discarded.
+    is_second_round: bool,
+    ask_at_ms: u64,
+    remind_at_ms: u64,
+}
+
+impl LogRepair {
+    pub fn new(origin: u64, unstarted: Vec<DamagedEntry>) -> LogRepair {
+        LogRepair { searches: BTreeMap::new(), unstarted, last_round: origin }
+    }
+
+    pub fn groups(&self) -> Vec<GroupId> {
+        self.searches.keys().copied().collect()
+    }
+
+    pub fn forget(&mut self, group: GroupId) {
+        self.searches.remove(&group);
+    }
+
+    /// Returns the index of the entry that the group is looking for, if a peer has trimmed it.
+    pub fn trimmed_by_peer(&self, group: GroupId) -> Option<LogIndex> {
+        let search = self.searches.get(&group)?.as_ref()?;
+        search.answers.values().any(|it| *it == Holding::Trimmed).then_some(search.request.from)
+    }
+
+    fn next_round(&mut self) -> u64 {
+        self.last_round = self.last_round.wrapping_add(1);
+        self.last_round
+    }
+}
+
+/// Returns the damaged entry to repair first. Entries that hold up applying come before those that
+/// only other replicas or a restart might need.
+fn most_urgent(replica: &Replica) -> Option<Damage> {
+    let unapplied = replica.damaged_from(replica.applied().next()).next();
+    unapplied.or_else(|| replica.damaged_from(LogIndex::ZERO).next())
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Marks the entries that recovery has found damaged, before the group's replica takes a step.
+    pub(super) fn mark_recovered_damage(&mut self, group: GroupId) {
+        let unstarted = &mut self.repair.log.unstarted;
+        let entries = unstarted.extract_if(.., |entry| entry.group == group).collect();
+        self.entries_damaged(entries);
+    }
+
+    pub(super) fn entries_damaged(&mut self, entries: Vec<DamagedEntry>) {
+        for of_group in entries.chunk_by(|a, b| a.group == b.group) {
+            let group = of_group[0].group;
+            if !self.groups.contains_key(&group) {
+                self.repair.log.unstarted.retain(|entry| entry.group != group);
+                self.repair.log.unstarted.extend_from_slice(of_group);
+                continue;
+            }
+            let is_new = |entry: &&DamagedEntry| {
+                let &DamagedEntry { index, term, was_synced, .. } = *entry;
+                let damage = Damage { index, term, was_synced };
+                self.host.with_replica(group, |replica, _| replica.mark_damaged(damage))
+            };
+            let new: Vec<&DamagedEntry> = of_group.iter().filter(is_new).collect();
+            let Some(&&DamagedEntry { index, was_synced, ref path, offset, .. }) = new.first()
+            else {
+                continue;
+            };
+            let (count, path) = (new.len() as u64, path.clone());
+            self.report_repair(RepairEvent::EntriesDamaged {
+                group,
+                index,
+                count,
+                was_synced,
+                path,
+                offset,
+            });
+            self.repair.log.searches.entry(group).or_default();
+        }
+    }
+
+    /// Takes the next step in repairing the group's log.
+    pub(super) fn review_log(&mut self, group: GroupId) {
+        let replica = self.host.replica(group).expect("a group with damage is hosted");
+        let Some(damage) = most_urgent(replica) else {
+            self.repair.log.searches.remove(&group);
+            return self.report_repair(RepairEvent::LogRepaired(group));
+        };
+        let (from, term, now) = (damage.index, damage.term, self.now_ms);
+        let run = replica.damaged_from(from).zip(from.0..);
+        let run = run.take_while(|(it, index)| (it.index.0, it.term) == (*index, term));
+        let to = run.last().map_or(from, |(it, _)| it.index);
+        let is_applied = from <= replica.applied();
+        let cached = replica.cached_entries(from, to, limits::APPEND_BYTES_MAX);
+
+        let (round, retry_ms) = (self.repair.log.next_round(), self.repair_retry_ms());
+        let search = self.repair.log.searches.entry(group).or_default();
+        search.take_if(|it| (it.request.from, it.request.term) != (from, term));
+        let search = search.get_or_insert_with(|| Search {
+            request: EntryRequest { group, round, from, to, term },
+            answers: BTreeMap::new(),
+            is_second_round: false,
+            ask_at_ms: now,
+            remind_at_ms: now + 2 * self.config.election_ms(),
+        });
+        if now >= search.ask_at_ms {
+            search.ask_at_ms = now + retry_ms;
+            let request = search.request;
+            if cached.is_empty() {
+                self.ask_for_entries(request);
+            } else {
+                self.on_wal_worker(WalRepairJob::Replace(group, cached));
+            }
+            if is_applied {
+                // Once both checkpoints cover the entry, it is trimmed whether or not a copy exists.
+                self.on_apply_worker(ApplyRepairJob::Checkpoint(group));
+            }
+        }
+        self.judge(group, damage);
+    }
+
+    fn ask_for_entries(&mut self, request: EntryRequest) {
+        for peer in self.other_replicas(request.group) {
+            self.send_repair(peer, RepairMessage::EntryRequest(request));
+        }
+    }
+
+    /// Discards the damaged entry if the module's rules allow it, and otherwise reports the wait.
+    fn judge(&mut self, group: GroupId, damage: Damage) {
+        let (me, now, round) = (self.config.node, self.now_ms, self.repair.log.next_round());
+        let status = self.status(group).expect("a group with damage is hosted");
+        let is_busy = self.groups[&group].fetch.is_some() || self.host.has_unsealed_writes(group);
+        let Some(Some(search)) = self.repair.log.searches.get_mut(&group) else { return };
+        let mut voters = [&status.conf.voters[..], &status.conf.voters_outgoing].concat();
+        let is_known = !voters.is_empty();
+        voters.sort_unstable();
+        voters.dedup();
+        voters.retain(|id| *id != me && !self.root.removed.contains(id));
+        let all_answered = |accepts: fn(&Holding) -> bool| {
+            voters.iter().all(|id| search.answers.get(id).is_some_and(accepts))
+        };
+        let is_only_here = !voters.is_empty() && all_answered(|it| *it == Holding::Absent);
+        let is_torn = !damage.was_synced
+            && all_answered(|it| matches!(it, Holding::Absent | Holding::Unconfirmed));
+        let is_undisputed = is_known
+            && (status.leader.is_none() || status.leader == me)
+            && status.applied == status.commit
+            && status.commit < damage.index;
+        if is_undisputed && (is_only_here || is_torn) {
+            if !search.is_second_round && !voters.is_empty() {
+                (search.request.round, search.is_second_round) = (round, true);
+                search.answers.clear();
+                let request = search.request;
+                self.ask_for_entries(request);
+            } else if !is_busy {
+                self.host.discard_damaged(group, damage.index);
+                self.on_wal_worker(WalRepairJob::Discard(group, damage.index));
+                self.repair.totals.entries_discarded += status.last.0 - damage.index.0 + 1;
+                self.report_repair(RepairEvent::TailDiscarded(group, damage.index));
+                self.repair.log.searches.insert(group, None);
+            }
+            return;
+        }
+        let is_round_open = is_undisputed && !all_answered(|_| true);
+        search.is_second_round &= is_round_open;
+        if now >= search.remind_at_ms && damage.index > status.applied && !is_busy {
+            search.remind_at_ms = now + REMINDER_MS;
+            let mut silent = voters.clone();
+            silent.retain(|id| !search.answers.contains_key(id) || self.peers.is_down(*id));
+            self.report_repair(RepairEvent::EntryMissing { group, index: damage.index, silent });
+        }
+    }
+
+    pub(super) fn entries_requested(&mut self, peer: NodeId, request: EntryRequest) {
+        let EntryRequest { group, from, to, term, .. } = request;
+        let holding = match self.host.replica(group) {
+            // The log exists, but its replica will start only after the root group is replayed.
+            None if self.lifecycle.orphan(group).is_some_and(|log| log.last >= from) => return,
+            None => Holding::Absent,
+            Some(replica) if from <= replica.log_start().0 => Holding::Trimmed,
+            Some(replica) if replica.log_term(from) != Some(term) => Holding::Absent,
+            Some(replica) => {
+                let cached = replica.cached_entries(from, to, limits::APPEND_BYTES_MAX);
+                let damage = replica.damaged_from(from).next().filter(|it| it.index == from);
+                match damage {
+                    _ if !cached.is_empty() => Holding::Intact(cached),
+                    Some(Damage { was_synced: true, .. }) => Holding::Damaged,
+                    Some(_) => Holding::Unconfirmed,
+                    None => return self.on_wal_worker(WalRepairJob::ReadForPeer(peer, request)),
+                }
+            }
+        };
+        self.reply_with(peer, request, holding);
+    }
+
+    pub(super) fn send_entries(
+        &mut self,
+        peer: NodeId,
+        request: EntryRequest,
+        entries: Vec<Entry>,
+    ) {
+        // If the read found nothing, the peer's next request gets the reason.
+        if !entries.is_empty() {
+            self.reply_with(peer, request, Holding::Intact(entries));
+        }
+    }
+
+    fn reply_with(&mut self, peer: NodeId, request: EntryRequest, holding: Holding) {
+        let committed = self.host.replica(request.group).and_then(|replica| {
+            let index = replica.commit().min(request.from);
+            Some((index, replica.log_term(index)?))
+        });
+        let committed = committed.unwrap_or_default();
+        self.send_repair(peer, RepairMessage::EntryReply { request, holding, committed });
+    }
+
+    pub(super) fn entries_arrived(
+        &mut self,
+        peer: NodeId,
+        request: EntryRequest,
+        holding: Holding,
+        (index, term): (LogIndex, Term),
+    ) {
+        let group = request.group;
+        let Some(Some(search)) = self.repair.log.searches.get_mut(&group) else { return };
+        if search.request != request {
+            return;
+        }
+        let (holding, entries) = match holding {
+            Holding::Intact(entries) => (Holding::Intact(Vec::new()), entries),
+            holding => (holding, Vec::new()),
+        };
+        search.answers.insert(peer, holding);
+        if term > Term::ZERO {
+            let (to, body) = (self.config.node, MessageBody::Committed { index, term });
+            self.host.receive(Message { group, from: peer, to, term: Term::ZERO, body });
+        }
+        if !entries.is_empty() {
+            self.on_wal_worker(WalRepairJob::Replace(group, entries));
+        }
+        self.review_log(group);
+    }
+
+    pub(super) fn entries_replaced(&mut self, group: GroupId, entries: &[(LogIndex, Term)]) {
+        if self.repair.log.searches.contains_key(&group) {
+            let repaired = self.host.with_replica(group, |it, fx| it.mark_repaired(entries, fx));
+            self.repair.totals.entries_repaired += repaired as u64;
+            self.review_log(group);
+        }
+    }
+}

@@ -1,0 +1,184 @@
+//! Replaces a damaged replica's state with a snapshot from any peer. This is the last resort, for
+//! pages that no peer can rebuild and for log entries that the peers have already trimmed.
+//!
+//! The snapshot must include every entry that was handed to the apply worker, so that the state
+//! never goes back. Under steady writes, a peer's snapshot is always slightly too old when its offer
+//! arrives. The replica is therefore suspended, which stops it from handing out entries, and asks
+//! again. It is suspended only once a peer has shown that it can supply a snapshot, so that a
+//! replica that cannot be repaired keeps serving what is intact.
+
+use super::Core;
+use super::effect::Effect;
+use crate::StateMachine;
+use crate::repair::{RepairEvent, RepairMessage, StoreRepairJob};
+use crate::types::{GroupId, LogIndex, NodeId};
+use crate::workers::jobs::ApplyWorkerJob;
+use quorate_raft::types::message::SnapshotMeta;
+use std::collections::{BTreeMap, BTreeSet};
+
+#[derive(Debug, Default)]
+pub(super) struct Resyncs {
+    own: BTreeMap<GroupId, Resync>,
+    /// The peers' requests for which the apply worker is pinning a snapshot.
+    pinning: BTreeSet<(GroupId, NodeId)>,
+}
+
+#[derive(Debug, Default)]
+struct Resync {
+    /// Whether Raft has been told to suspend the replica.
+    is_suspended: bool,
+    /// The peer that has offered a snapshot, and until when to stay suspended for a newer offer.
+    source: Option<(NodeId, u64)>,
+    /// Number of requests so far. It selects the next peer to ask.
+    requests: usize,
+    ask_at_ms: u64,
+    transfer_at_ms: u64,
+    is_fetching: bool,
+}
+
+impl Resyncs {
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        self.own.keys().copied()
+    }
+
+    pub fn forget(&mut self, group: GroupId) {
+        self.own.remove(&group);
+        self.pinning.retain(|(other, _)| *other != group);
+    }
+
+    /// Returns whether the snapshot that the group is fetching is for a repair.
+    pub fn is_fetching(&self, group: GroupId) -> bool {
+        self.own.get(&group).is_some_and(|resync| resync.is_fetching)
+    }
+}
+
+impl<M: StateMachine> Core<M> {
+    /// Returns the peers to ask for a snapshot, which are none if the group does not need one.
+    fn resync_sources(&self, group: GroupId) -> Vec<NodeId> {
+        let mut peers = self.other_replicas(group);
+        peers.retain(|id| self.peers.connected_since(*id).is_some());
+        let is_quarantined = self.repair.store.quarantined_since_ms(group).is_some();
+        let trimmed = self.repair.log.trimmed_by_peer(group);
+        let lacks_entry =
+            trimmed.is_some_and(|index| is_quarantined || index > self.groups[&group].applied);
+        if lacks_entry || self.repair.store.needs_snapshot(group, &peers) {
+            peers
+        } else {
+            Vec::new()
+        }
+    }
+
+    /// Returns the lowest index at which a snapshot may replace the group's state.
+    fn resync_index(&self, group: GroupId) -> LogIndex {
+        let replica = self.host.replica(group).expect("a group with damage is hosted");
+        let damaged = self.repair.log.trimmed_by_peer(group).unwrap_or_default();
+        replica.handed_out().max(self.groups[&group].applied).max(damaged)
+    }
+
+    /// Suspends or resumes the group's replica, and asks for a snapshot if one is needed.
+    pub(super) fn review_resync(&mut self, group: GroupId) {
+        let (now, election_ms, retry_ms) =
+            (self.now_ms, self.config.election_ms(), self.repair_retry_ms());
+        let sources = self.resync_sources(group);
+        let quarantined_ms = self.repair.store.quarantined_since_ms(group);
+        let (leads, has_fetch) = (self.groups[&group].leads(), self.groups[&group].fetch.is_some());
+        let resync = self.repair.resyncs.own.entry(group).or_default();
+        if resync.source.take_if(|(_, until)| now >= *until || sources.is_empty()).is_some() {
+            // Serve for a while before the next attempt.
+            resync.ask_at_ms = now + 2 * election_ms;
+        }
+        // A leader cannot install a snapshot, so it hands over first. Limit the attempts, because
+        // writes wait during each one, and the other replicas may be damaged too.
+        let should_suspend = resync.source.is_some() && !leads;
+        let should_transfer = leads
+            && (resync.source.is_some() || quarantined_ms.is_some())
+            && now >= resync.transfer_at_ms;
+        if should_transfer {
+            resync.transfer_at_ms = now + 3 * election_ms;
+        }
+        let voters = &self.groups[&group].conf.voters;
+        let source = resync.source.map(|(peer, _)| peer).filter(|peer| voters.contains(peer));
+        let was_suspended = std::mem::replace(&mut resync.is_suspended, should_suspend);
+        let mut asked = None;
+        if now >= resync.ask_at_ms && !has_fetch && !sources.is_empty() {
+            resync.ask_at_ms = now + retry_ms;
+            resync.requests += 1;
+            let next = sources[resync.requests % sources.len()];
+            asked = Some(resync.source.map_or(next, |(peer, _)| peer));
+        }
+        if sources.is_empty() && quarantined_ms.is_none() && !resync.is_fetching {
+            self.repair.resyncs.own.remove(&group);
+        }
+        if was_suspended != should_suspend {
+            self.host.with_replica(group, |replica, fx| replica.set_suspended(should_suspend, fx));
+        }
+        if should_transfer {
+            self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
+        }
+        if let Some(peer) = asked {
+            let at_least = self.resync_index(group);
+            self.send_repair(peer, RepairMessage::SnapshotRequest { group, at_least });
+        }
+    }
+
+    pub(super) fn snapshot_requested(&mut self, peer: NodeId, group: GroupId, at_least: LogIndex) {
+        let has_state =
+            self.groups.get(&group).is_some_and(|it| it.applied >= at_least.max(LogIndex(1)));
+        if has_state
+            && !self.repair.store.is_damaged(group)
+            && self.repair.resyncs.pinning.insert((group, peer))
+        {
+            self.out.push(Effect::State(ApplyWorkerJob::Pin { group, to: peer }));
+        }
+    }
+
+    /// Handles the apply worker's attempt to pin a snapshot for `peer`. Returns false if the peer
+    /// has not asked for one, so that the snapshot is for Raft.
+    pub(super) fn offer_for_repair(
+        &mut self,
+        group: GroupId,
+        peer: NodeId,
+        meta: Option<&SnapshotMeta>,
+    ) -> bool {
+        let is_requested = self.repair.resyncs.pinning.remove(&(group, peer));
+        if let Some(meta) = meta.filter(|_| is_requested) {
+            self.send_repair(peer, RepairMessage::SnapshotOffer { group, meta: meta.clone() });
+        }
+        is_requested
+    }
+
+    pub(super) fn snapshot_offered(&mut self, peer: NodeId, group: GroupId, meta: SnapshotMeta) {
+        let is_wanted = self.repair.resyncs.own.contains_key(&group)
+            && self.groups[&group].fetch.is_none()
+            && !self.repair.resyncs.is_fetching(group)
+            && !self.resync_sources(group).is_empty();
+        if !is_wanted {
+            return;
+        }
+        let is_accepted = meta.index >= self.resync_index(group)
+            && self.host.with_replica(group, |replica, fx| replica.restore_from(peer, meta, fx));
+        let until = self.now_ms + 2 * self.config.election_ms();
+        let resync = self.repair.resyncs.own.get_mut(&group).expect("it was just looked up");
+        resync.source.get_or_insert((peer, until));
+        if is_accepted {
+            resync.is_fetching = true;
+            self.report_repair(RepairEvent::Resyncing(group, peer));
+        } else {
+            self.review_resync(group);
+        }
+    }
+
+    /// Records that the group's fetch of a snapshot has ended. Any installed snapshot repairs the
+    /// group's trees, even one that the leader sent for another reason.
+    pub(super) fn fetch_ended(&mut self, group: GroupId, is_installed: bool) {
+        let ask_at_ms = self.now_ms + 2 * self.config.election_ms();
+        if let Some(resync) = self.repair.resyncs.own.get_mut(&group) {
+            self.repair.totals.snapshots_installed += u64::from(is_installed && resync.is_fetching);
+            (resync.is_fetching, resync.source, resync.ask_at_ms) = (false, None, ask_at_ms);
+        }
+        if is_installed && self.repair.store.is_damaged(group) {
+            self.repair.store.trees_replaced(group);
+            self.on_store_worker(StoreRepairJob::Examine);
+        }
+    }
+}

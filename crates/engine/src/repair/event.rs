@@ -1,0 +1,229 @@
+//! What a member reports about damage and its repair.
+
+use crate::types::{GroupId, LogIndex, NodeId};
+use std::fmt;
+use std::path::PathBuf;
+
+/// The damage that a member knows of, and totals since it started.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairStatus {
+    /// Number of log entries that are damaged now.
+    pub damaged_entries: u64,
+    /// Number of store pages that are damaged now.
+    pub damaged_pages: u64,
+    /// The groups that have damaged entries or pages, in ascending order.
+    pub damaged_groups: Vec<GroupId>,
+    /// Log entries that were replaced with a good copy.
+    pub entries_repaired: u64,
+    /// Log entries that were removed because their write had been torn, or was never committed.
+    pub entries_discarded: u64,
+    /// Store pages that were rewritten from the cache or from a peer's data.
+    pub pages_repaired: u64,
+    /// Damaged WAL segments and shared structures of the store that were rebuilt without a peer.
+    pub structures_rebuilt: u64,
+    /// Times that a group's state was replaced with a peer's snapshot.
+    pub snapshots_installed: u64,
+    /// The scrubber's progress.
+    pub scrub: ScrubStatus,
+}
+
+/// The scrubber's progress.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScrubStatus {
+    /// Whether a pass is running.
+    pub is_running: bool,
+    /// Bytes that the running pass has read, or that the last one read.
+    pub pass_bytes: u64,
+    /// Bytes of the store that were in use when that pass began. The WAL's bytes come on top.
+    pub store_bytes: u64,
+    /// Bytes that all passes have read.
+    pub total_bytes: u64,
+    /// Number of completed passes.
+    pub passes: u64,
+    /// When the last pass was completed, on the member's monotonic clock.
+    pub completed_ms: Option<u64>,
+    /// The highest number in a `RepairAction::StartScrub` whose pass is complete.
+    pub request_done: u64,
+}
+
+/// Damage was found, was repaired, or cannot be repaired yet.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RepairEvent {
+    /// The status has changed. This event is not logged.
+    Status(Box<RepairStatus>),
+    /// Entries of a group's log cannot be read.
+    EntriesDamaged {
+        /// The affected group.
+        group: GroupId,
+        /// Index of the first of the entries.
+        index: LogIndex,
+        /// Number of entries.
+        count: u64,
+        /// Whether the first entry is known to have been written in full.
+        was_synced: bool,
+        /// The WAL segment with the first entry.
+        path: PathBuf,
+        /// The first entry's offset in that file.
+        offset: u64,
+    },
+    /// A damaged entry is still missing.
+    EntryMissing {
+        /// The affected group.
+        group: GroupId,
+        /// The entry's index.
+        index: LogIndex,
+        /// The voters that have not answered. If there are none, no member has a good copy.
+        silent: Vec<NodeId>,
+    },
+    /// The group's log has no damaged entries any more.
+    LogRepaired(GroupId),
+    /// The end of the group's log, from this index on, was removed because it was never committed.
+    TailDiscarded(GroupId, LogIndex),
+    /// The group's page at this offset of the store file is damaged.
+    PageDamaged(GroupId, u64),
+    /// The group's page at this offset of the store file was rewritten.
+    PageRepaired(GroupId, u64),
+    /// The group still has damaged pages, or is still quarantined.
+    StillDamaged(GroupId),
+    /// The member has stopped applying the group's entries.
+    Quarantined(GroupId),
+    /// The member applies the group's entries again.
+    Released(GroupId),
+    /// The group's state is being replaced with a snapshot from this peer.
+    Resyncing(GroupId, NodeId),
+    /// This shared structure of the store was damaged, and is being rebuilt.
+    StructureRebuilt(&'static str),
+    /// This WAL segment was damaged, and is being replaced.
+    SegmentRetired(PathBuf),
+    /// The scrubber has completed a pass, in which it read this many bytes.
+    Scrubbed(u64),
+}
+
+impl RepairEvent {
+    /// Returns the group that the event concerns, if it concerns only one.
+    pub fn group(&self) -> Option<GroupId> {
+        use RepairEvent::*;
+        match *self {
+            EntriesDamaged { group, .. } | EntryMissing { group, .. } => Some(group),
+            LogRepaired(group) | StillDamaged(group) | Quarantined(group) | Released(group) => {
+                Some(group)
+            }
+            TailDiscarded(group, _) | Resyncing(group, _) => Some(group),
+            PageDamaged(group, _) | PageRepaired(group, _) => Some(group),
+            Status(_) | StructureRebuilt(_) | SegmentRetired(_) | Scrubbed(_) => None,
+        }
+    }
+
+    /// Returns the level at which to log the event.
+    pub fn level(&self) -> tracing::Level {
+        use RepairEvent::*;
+        match self {
+            EntryMissing { .. } | StillDamaged(_) => tracing::Level::ERROR,
+            LogRepaired(_) | PageRepaired(..) | Released(_) | Scrubbed(_) | Status(_) => {
+                tracing::Level::INFO
+            }
+            _ => tracing::Level::WARN,
+        }
+    }
+
+    /// Returns a short name for the event, for use in counters.
+    pub fn name(&self) -> &'static str {
+        use RepairEvent::*;
+        match self {
+            Status(_) => "repair-status",
+            EntriesDamaged { was_synced: true, .. } => "entries-damaged",
+            EntriesDamaged { .. } => "entries-unconfirmed",
+            EntryMissing { silent, .. } if silent.is_empty() => "entry-lost",
+            EntryMissing { .. } => "entry-awaits-peer",
+            LogRepaired(_) => "log-repaired",
+            TailDiscarded(..) => "tail-discarded",
+            PageDamaged(..) => "page-damaged",
+            PageRepaired(..) => "page-repaired",
+            StillDamaged(_) => "store-still-damaged",
+            Quarantined(_) => "quarantined",
+            Released(_) => "quarantine-ended",
+            Resyncing(..) => "resyncing",
+            StructureRebuilt(_) => "structure-rebuilt",
+            SegmentRetired(_) => "segment-retired",
+            Scrubbed(_) => "scrubbed",
+        }
+    }
+}
+
+impl fmt::Display for RepairEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        use RepairEvent::*;
+        match self {
+            Status(status) => write!(f, "{status:?}"),
+            EntriesDamaged { index, count, was_synced, path, offset, .. } => {
+                let cause = match was_synced {
+                    true => "The disk has damaged them; check it",
+                    false => "This is normal after a power failure; otherwise check the disk",
+                };
+                write!(
+                    f,
+                    "log entries fail their checksums ({count} from index {index}, at offset \
+                     {offset} of {}); asking the other members for copies. {cause}",
+                    path.display()
+                )
+            }
+            EntryMissing { index, silent, .. } if silent.is_empty() => write!(
+                f,
+                "log entry {index} is damaged, and no member has a good copy. This replica cannot \
+                 apply later entries. Restore a backup, or discard the damaged entries and accept \
+                 the loss"
+            ),
+            EntryMissing { index, silent, .. } => {
+                let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
+                write!(
+                    f,
+                    "log entry {index} is damaged and may have been acknowledged; waiting for \
+                     these members, which may have a copy: {}. Start them. If they are lost, \
+                     discard the damaged entries and accept the loss",
+                    silent.join(", ")
+                )
+            }
+            LogRepaired(_) => write!(f, "the log has no damaged entries any more"),
+            TailDiscarded(_, from) => write!(
+                f,
+                "discarded the log from the damaged entry {from} on, which was never committed"
+            ),
+            PageDamaged(_, offset) => write!(
+                f,
+                "the page at offset {offset} of the store file is damaged; asking the other \
+                 members for its contents. Check the disk"
+            ),
+            PageRepaired(_, offset) => {
+                write!(f, "repaired the damaged page at offset {offset} of the store file")
+            }
+            StillDamaged(_) => write!(
+                f,
+                "the store file is still damaged, because no member has supplied a good copy. \
+                 Requests that need the damaged pages fail. Start the other members; if there are \
+                 none, restore a backup or salvage the intact data"
+            ),
+            Quarantined(_) => {
+                write!(f, "stopped applying entries until a damaged page is repaired")
+            }
+            Released(_) => write!(f, "resumed applying entries after a repair"),
+            Resyncing(_, from) => {
+                write!(f, "replacing the damaged replica with a snapshot from member {from}")
+            }
+            StructureRebuilt(what) => {
+                write!(
+                    f,
+                    "the store file's {what} was damaged, and is being rebuilt. Check the disk"
+                )
+            }
+            SegmentRetired(path) => write!(
+                f,
+                "{} is damaged, and is being replaced from its intact parts. Check the disk",
+                path.display()
+            ),
+            Scrubbed(bytes) => write!(f, "scrubbed the store and the WAL ({bytes} bytes)"),
+        }
+    }
+}

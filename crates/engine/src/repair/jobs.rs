@@ -1,0 +1,120 @@
+//! What the core asks the workers to do about damage, and what they report back.
+
+use super::message::EntryRequest;
+use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
+use bytes::Bytes;
+use quorate_storage::btree::{Examination, LostLeaf};
+use quorate_storage::wal::DamagedEntry;
+use std::path::PathBuf;
+
+/// A job for the WAL worker.
+#[derive(Debug)]
+pub enum WalRepairJob {
+    /// Switches the WAL to the format that stores its metadata twice.
+    RaiseFormat,
+    /// Reports the WAL's damaged entries to the core. The worker queues this itself.
+    Report(Vec<DamagedEntry>),
+    /// Reads entries that a peer has asked for.
+    ReadForPeer(NodeId, EntryRequest),
+    /// Reads entries for `ApplyRepairJob::Replay`.
+    ReadForReplay {
+        /// The group whose log to read.
+        group: GroupId,
+        /// Index of the first entry.
+        from: LogIndex,
+        /// Index of the last entry.
+        to: LogIndex,
+    },
+    /// Replaces damaged entries of a group with these copies.
+    Replace(GroupId, Vec<Entry>),
+    /// Removes a group's entries from this index on.
+    Discard(GroupId, LogIndex),
+    /// Runs one step of the scrubber.
+    Scrub {
+        /// Whether this step begins a pass.
+        is_first: bool,
+        /// Bytes to read.
+        bytes: u64,
+    },
+}
+
+/// A job for the store worker.
+#[derive(Debug)]
+pub enum StoreRepairJob {
+    /// Locates the damaged pages, and reports them with `RepairAction::Examined`.
+    Examine,
+    /// Rebuilds a leaf that a peer has asked for, and replies to the peer.
+    Rebuild(NodeId, LostLeaf),
+    /// Writes a leaf that a peer has rebuilt.
+    Replace(LostLeaf, Bytes),
+    /// Runs one step of the scrubber.
+    Scrub {
+        /// Whether this step begins a pass.
+        is_first: bool,
+        /// Bytes to read.
+        bytes: u64,
+    },
+}
+
+/// A job for the apply worker.
+#[derive(Debug)]
+pub enum ApplyRepairJob {
+    /// Tries to open a quarantined group again from its last checkpoint.
+    Reopen(GroupId),
+    /// Applies entries that the group had already applied before its quarantine.
+    Replay(GroupId, Vec<Entry>),
+    /// Runs a checkpoint that includes this group, even if nothing has changed.
+    Checkpoint(GroupId),
+}
+
+/// An input for the core that concerns damage.
+#[derive(Debug)]
+pub enum RepairAction {
+    /// The WAL has found damage. These are all of its damaged entries.
+    EntriesDamaged(Vec<DamagedEntry>),
+    /// The result of `WalRepairJob::ReadForPeer`. It is empty if the first entry is damaged or gone.
+    ReadForPeer(NodeId, EntryRequest, Vec<Entry>),
+    /// The result of `WalRepairJob::ReadForReplay`.
+    ReadForReplay(GroupId, Vec<Entry>),
+    /// The result of `WalRepairJob::Replace`: the entries that were replaced.
+    EntriesReplaced(GroupId, Vec<(LogIndex, Term)>),
+    /// A reader has met a damaged page.
+    PageDamaged,
+    /// The store worker has located the damaged pages.
+    Examined(Examination),
+    /// The result of `StoreRepairJob::Replace`: the leaf, and whether it was written.
+    LeafReplaced(LostLeaf, bool),
+    /// The apply worker has met a damaged page, and has stopped applying the group's entries.
+    Quarantined {
+        /// The affected group.
+        group: GroupId,
+        /// Whether the group can continue from its last checkpoint once the page is repaired. If
+        /// not, it needs a snapshot.
+        can_reopen: bool,
+    },
+    /// A reopened group needs these entries again.
+    ReplayWanted {
+        /// The group that is being reopened.
+        group: GroupId,
+        /// Index of the first entry.
+        from: LogIndex,
+        /// Index of the last entry.
+        to: LogIndex,
+    },
+    /// The group's quarantine has ended.
+    Released(GroupId),
+    /// Starts a pass of the scrubber now. `ScrubStatus::request_done` reports the number once that
+    /// pass is complete.
+    StartScrub(u64),
+    /// A step of the scrubber has finished.
+    Scrubbed {
+        /// Bytes read.
+        bytes: u64,
+        /// Whether the pass over this file, the store or the WAL, is complete.
+        is_done: bool,
+        /// The shared structures of the store that were damaged, and are being rebuilt.
+        rebuilt: Vec<&'static str>,
+        /// A WAL segment that was damaged, and is being replaced.
+        retired: Option<PathBuf>,
+    },
+}

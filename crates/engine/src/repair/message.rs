@@ -1,0 +1,199 @@
+//! The messages with which members repair each other, and their encoding.
+
+use crate::codec::raft::{decode_entry, decode_snapshot_meta, encode_entry, encode_snapshot_meta};
+use crate::codec::varint::{put_bool, put_bytes, put_varint};
+use crate::codec::{DecodeError, Reader};
+use crate::types::{Entry, GroupId, LogIndex, Term};
+use bytes::{BufMut, Bytes, BytesMut};
+use quorate_raft::types::message::SnapshotMeta;
+use quorate_storage::btree::{LostLeaf, TreeKind};
+
+/// A request for copies of consecutive damaged entries that have the same term.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct EntryRequest {
+    /// The group whose log is damaged.
+    pub group: GroupId,
+    /// Identifies the round of requests, so that a late reply to an earlier one is not counted.
+    pub round: u64,
+    /// Index of the first damaged entry.
+    pub from: LogIndex,
+    /// Index of the last damaged entry.
+    pub to: LogIndex,
+    /// The term of the entries.
+    pub term: Term,
+}
+
+/// What a peer has of the first entry in an `EntryRequest`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Holding {
+    /// Its log does not have the entry.
+    Absent,
+    /// Its copy is damaged too, and may never have been synced.
+    Unconfirmed,
+    /// Its copy is damaged too, and was synced.
+    Damaged,
+    /// It has applied and trimmed its log past the entry's index.
+    Trimmed,
+    /// It has the entry. These are the entry and some of those after it.
+    Intact(Vec<Entry>),
+}
+
+/// A message about damaged data. Any replica of a group answers requests, whatever its role.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RepairMessage {
+    /// Asks for log entries.
+    EntryRequest(EntryRequest),
+    /// The reply to `EntryRequest`.
+    EntryReply {
+        /// The request that is answered.
+        request: EntryRequest,
+        /// What the sender has.
+        holding: Holding,
+        /// Index and term of the last entry, at or before the requested one, that the sender knows
+        /// to be committed.
+        committed: (LogIndex, Term),
+    },
+    /// Asks the receiver to rebuild a leaf of the sender's store.
+    LeafRequest(LostLeaf),
+    /// The reply to `LeafRequest`.
+    LeafReply {
+        /// The request that is answered.
+        leaf: LostLeaf,
+        /// The leaf's pages, or `None` if the sender's entries do not give the right checksum.
+        image: Option<Bytes>,
+    },
+    /// Asks for a snapshot. A receiver that cannot supply one does not reply.
+    SnapshotRequest {
+        /// The group whose state is to be replaced.
+        group: GroupId,
+        /// The lowest log index at which the snapshot may be taken.
+        at_least: LogIndex,
+    },
+    /// The reply to `SnapshotRequest`: the snapshot is pinned and can be fetched.
+    SnapshotOffer {
+        /// The snapshot's group.
+        group: GroupId,
+        /// The snapshot's log position and configuration.
+        meta: SnapshotMeta,
+    },
+}
+
+impl RepairMessage {
+    /// Appends the message's encoding.
+    pub fn encode(&self, out: &mut BytesMut) {
+        match self {
+            RepairMessage::EntryRequest(request) => {
+                out.put_u8(1);
+                put_request(out, request);
+            }
+            RepairMessage::EntryReply { request, holding, committed } => {
+                out.put_u8(2);
+                put_request(out, request);
+                put_varint(out, committed.0.0);
+                put_varint(out, committed.1.0);
+                match holding {
+                    Holding::Absent => out.put_u8(0),
+                    Holding::Unconfirmed => out.put_u8(1),
+                    Holding::Damaged => out.put_u8(2),
+                    Holding::Trimmed => out.put_u8(3),
+                    Holding::Intact(entries) => {
+                        out.put_u8(4);
+                        put_varint(out, entries.len() as u64);
+                        entries.iter().for_each(|entry| encode_entry(entry, out));
+                    }
+                }
+            }
+            RepairMessage::LeafRequest(leaf) => {
+                out.put_u8(3);
+                put_leaf(out, leaf);
+            }
+            RepairMessage::LeafReply { leaf, image } => {
+                out.put_u8(4);
+                put_leaf(out, leaf);
+                put_bool(out, image.is_some());
+                image.iter().for_each(|image| put_bytes(out, image));
+            }
+            RepairMessage::SnapshotRequest { group, at_least } => {
+                out.put_u8(5);
+                put_varint(out, group.0);
+                put_varint(out, at_least.0);
+            }
+            RepairMessage::SnapshotOffer { group, meta } => {
+                out.put_u8(6);
+                put_varint(out, group.0);
+                encode_snapshot_meta(meta, out);
+            }
+        }
+    }
+
+    /// Reads what `encode` wrote.
+    pub fn read(r: &mut Reader<'_>) -> Result<RepairMessage, DecodeError> {
+        Ok(match r.u8("kind of repair message")? {
+            1 => RepairMessage::EntryRequest(read_request(r)?),
+            2 => RepairMessage::EntryReply {
+                request: read_request(r)?,
+                committed: (LogIndex(r.varint("commit index")?), Term(r.varint("commit term")?)),
+                holding: match r.u8("state of an entry")? {
+                    0 => Holding::Absent,
+                    1 => Holding::Unconfirmed,
+                    2 => Holding::Damaged,
+                    3 => Holding::Trimmed,
+                    4 => Holding::Intact(r.list(4, "entries", decode_entry)?),
+                    _ => return Err(r.error("state of an entry")),
+                },
+            },
+            3 => RepairMessage::LeafRequest(read_leaf(r)?),
+            4 => RepairMessage::LeafReply {
+                leaf: read_leaf(r)?,
+                image: r.option("leaf", |r| r.bytes("leaf"))?,
+            },
+            5 => RepairMessage::SnapshotRequest {
+                group: GroupId(r.varint("group")?),
+                at_least: LogIndex(r.varint("snapshot index")?),
+            },
+            6 => RepairMessage::SnapshotOffer {
+                group: GroupId(r.varint("group")?),
+                meta: decode_snapshot_meta(r)?,
+            },
+            _ => return Err(r.error("kind of repair message")),
+        })
+    }
+}
+
+fn put_request(out: &mut BytesMut, request: &EntryRequest) {
+    let &EntryRequest { group, round, from, to, term } = request;
+    [group.0, round, from.0, to.0, term.0].into_iter().for_each(|n| put_varint(out, n));
+}
+
+fn read_request(r: &mut Reader<'_>) -> Result<EntryRequest, DecodeError> {
+    Ok(EntryRequest {
+        group: GroupId(r.varint("group")?),
+        round: r.varint("round")?,
+        from: LogIndex(r.varint("first index")?),
+        to: LogIndex(r.varint("last index")?),
+        term: Term(r.varint("term")?),
+    })
+}
+
+fn put_leaf(out: &mut BytesMut, leaf: &LostLeaf) {
+    [leaf.group.0, leaf.entries, leaf.page, leaf.checkpoint]
+        .into_iter()
+        .for_each(|n| put_varint(out, n));
+    out.put_u8(leaf.kind.0);
+    out.put_u32_le(leaf.pages);
+    out.put_u32_le(leaf.crc);
+    put_bytes(out, &leaf.from);
+}
+
+fn read_leaf(r: &mut Reader<'_>) -> Result<LostLeaf, DecodeError> {
+    Ok(LostLeaf {
+        group: GroupId(r.varint("group")?),
+        entries: r.varint("entries of a leaf")?,
+        page: r.varint("page")?,
+        checkpoint: r.varint("checkpoint")?,
+        kind: TreeKind(r.u8("tree")?),
+        pages: r.u32_le("length of a leaf")?,
+        crc: r.u32_le("checksum of a leaf")?,
+        from: r.bytes("first key of a leaf")?,
+    })
+}

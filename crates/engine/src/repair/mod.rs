@@ -1,0 +1,39 @@
+//! Self-repair: the values that the core, the workers and the peers exchange to replace damaged
+//! data, and what the member reports about it.
+//!
+//! | damage | remedy | decided in |
+//! |---|---|---|
+//! | one copy of the WAL's metadata | the other copy | `quorate_storage::wal` |
+//! | a log entry | the same entry from any peer | `core/log_repair.rs` |
+//! | a leaf of the store | the cache, or a peer that has the same entries | `core/store_repair.rs` |
+//! | any other page of a tree | a snapshot of the group from any peer | `core/resync.rs` |
+//! | the store's catalogue, free-space map or a meta page | rebuilt from memory | `quorate_storage::btree` |
+//!
+//! None of this needs a leader, so members that are all damaged can repair each other. Damage is
+//! found by ordinary reads, at startup, and by the scrubber (`core/scrub.rs`).
+
+mod event;
+mod jobs;
+mod message;
+
+pub use event::{RepairEvent, RepairStatus, ScrubStatus};
+pub use jobs::{ApplyRepairJob, RepairAction, StoreRepairJob, WalRepairJob};
+pub use message::{EntryRequest, Holding, RepairMessage};
+
+/// How often and how fast the scrubber reads the store and the WAL.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ScrubConfig {
+    /// Time from the start of one pass to the start of the next. With 0, passes run only on
+    /// request. The first pass starts after this time or ten minutes, whichever is shorter, so that
+    /// a member that restarts often is scrubbed too.
+    pub interval_ms: u64,
+    /// Bytes read per second during a pass.
+    pub bytes_per_second: u64,
+}
+
+impl Default for ScrubConfig {
+    fn default() -> ScrubConfig {
+        ScrubConfig { interval_ms: 24 * 3_600_000, bytes_per_second: 4 << 20 }
+    }
+}

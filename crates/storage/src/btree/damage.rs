@@ -1,0 +1,55 @@
+//! The list of pages that reads have found damaged. Any thread adds to it, and `repair` works
+//! through it.
+
+use super::page::PageRef;
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, MutexGuard};
+
+/// Maximum number of pages in the list. Any others are added when they are read again.
+const PAGES_MAX: usize = 4096;
+
+#[derive(Debug, Default)]
+pub(super) struct DamageList {
+    /// Each page's reference, and whether it has been examined.
+    pages: Mutex<BTreeMap<u64, (PageRef, bool)>>,
+    is_new: AtomicBool,
+}
+
+impl DamageList {
+    fn pages(&self) -> MutexGuard<'_, BTreeMap<u64, (PageRef, bool)>> {
+        self.pages.lock().expect("no holder panics")
+    }
+
+    pub fn add(&self, at: PageRef) {
+        let mut pages = self.pages();
+        if pages.len() < PAGES_MAX && pages.get(&at.page).is_none_or(|known| known.0 != at) {
+            pages.insert(at.page, (at, false));
+            self.is_new.store(true, Ordering::Release);
+        }
+    }
+
+    /// Returns whether the list has a page that has not been examined.
+    pub fn is_new(&self) -> bool {
+        self.is_new.load(Ordering::Acquire)
+    }
+
+    /// Empties the list. Pages that are still damaged return to it when they are read again.
+    pub fn take(&self) -> BTreeMap<u64, PageRef> {
+        let mut pages = self.pages();
+        self.is_new.store(false, Ordering::Release);
+        std::mem::take(&mut *pages).into_iter().map(|(page, (at, _))| (page, at)).collect()
+    }
+
+    pub fn mark_examined(&self, examined: impl Iterator<Item = u64>) {
+        let mut pages = self.pages();
+        for page in examined {
+            pages.entry(page).and_modify(|known| known.1 = true);
+        }
+        self.is_new.store(pages.values().any(|known| !known.1), Ordering::Release);
+    }
+
+    pub fn forget(&self, at: &PageRef) {
+        self.pages().remove(&at.page);
+    }
+}

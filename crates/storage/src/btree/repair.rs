@@ -1,0 +1,218 @@
+//! Repairs damaged pages in place.
+//!
+//! A parent stores the checksum of each child's page, and a node's entries determine its encoding.
+//! Whoever has the same entries can therefore reproduce a lost leaf byte for byte, although their
+//! own file is laid out differently, and the checksum proves that they did. Writing those bytes
+//! back repairs every checkpoint and view that references the page, and a crash in the middle
+//! leaves it no worse than before.
+//!
+//! The pager records each page that fails its checksum, on whichever thread it was read.
+//! `Store::examine_damage` finds out what those pages held. The methods that write must run on the
+//! thread that runs checkpoints, so that the newest checkpoint cannot change under them.
+
+use super::catalogue::TreeKind;
+use super::page::{HEADER_BYTES, PAGE_BYTES, PageRef, Slotted};
+use super::pager::unless_damaged;
+use super::store::Store;
+use super::view::View;
+use crate::types::{GroupId, StorageError};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+
+/// Maximum size of a leaf that can be rebuilt, in pages. It has to fit in one message.
+const LEAF_PAGES_MAX: u32 = 1024;
+
+/// Everything that is needed to rebuild a leaf from another copy of its tree.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LostLeaf {
+    /// The group that the tree belongs to.
+    pub group: GroupId,
+    /// Which of the group's trees has the leaf.
+    pub kind: TreeKind,
+    /// A lower bound of the leaf's keys, above all keys of the leaves before it.
+    pub from: Bytes,
+    /// Number of entries in the leaf.
+    pub entries: u64,
+    /// Number of the leaf's first page.
+    pub page: u64,
+    /// Length of the leaf in pages.
+    pub pages: u32,
+    /// Number of the checkpoint that wrote the leaf.
+    pub checkpoint: u64,
+    /// Checksum of the leaf's pages.
+    pub crc: u32,
+}
+
+impl LostLeaf {
+    fn reference(&self) -> PageRef {
+        PageRef { page: self.page, checkpoint: self.checkpoint, crc: self.crc, pages: self.pages }
+    }
+}
+
+/// A damaged node of a tree in the newest checkpoint.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DamagedPage {
+    /// The group that the tree belongs to.
+    pub group: GroupId,
+    /// The node's byte offset in the store file.
+    pub offset: u64,
+    /// How to rebuild the node. `None` for an inner node, which no other store can supply.
+    pub leaf: Option<LostLeaf>,
+}
+
+/// The result of `Store::examine_damage`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Examination {
+    /// All nodes that are known to be damaged.
+    pub damaged: Vec<DamagedPage>,
+    /// The nodes that were just rewritten from their copies in the cache.
+    pub repaired: Vec<DamagedPage>,
+}
+
+/// A node to visit, with what its parent says about it.
+struct Visit {
+    at: PageRef,
+    level: u8,
+    from: Bytes,
+    entries: u64,
+}
+
+impl Store {
+    /// Returns whether a read has found a damaged page since `examine_damage` last ran.
+    pub fn has_new_damage(&self) -> bool {
+        self.pager().damage.is_new()
+    }
+
+    /// Locates the pages that reads have found damaged, and repairs those that are cached. Pages
+    /// that the newest checkpoint does not use are forgotten. This reads the inner nodes of every
+    /// tree, which are about 1% of the file.
+    pub fn examine_damage(&self) -> Result<Examination, StorageError> {
+        let (pager, mut found) = (self.pager(), Examination::default());
+        let suspects = pager.damage.take();
+        let Some(oldest) = suspects.values().map(|at| at.checkpoint).min() else {
+            return Ok(found);
+        };
+        let trees = self.0.state().catalogue.trees.clone();
+        for ((group, kind), root) in trees {
+            let Some(at) = root.page() else { continue };
+            let mut stack =
+                vec![Visit { at, level: root.level, from: Bytes::new(), entries: root.entries }];
+            while let Some(Visit { at, level, from, entries }) = stack.pop() {
+                let describe = || {
+                    let PageRef { page, checkpoint, crc, pages } = at;
+                    let from = Bytes::copy_from_slice(&from);
+                    let leaf =
+                        LostLeaf { group, kind, from, entries, page, pages, checkpoint, crc };
+                    let leaf = Some(leaf).filter(|_| level == 0 && pages <= LEAF_PAGES_MAX);
+                    DamagedPage { group, offset: at.offset(), leaf }
+                };
+                if is_among(&suspects, &at) && unless_damaged(pager.read_extent(&at))?.is_none() {
+                    if !self.rewrite_from_cache(&at)? {
+                        found.damaged.push(describe());
+                        continue;
+                    }
+                    found.repaired.push(describe());
+                }
+                // A node is never older than its children.
+                if level == 0 || at.checkpoint < oldest {
+                    continue;
+                }
+                let Some(node) = unless_damaged(pager.load_once(&at, level))? else {
+                    found.damaged.push(describe());
+                    continue;
+                };
+                for i in 0..node.body.len() {
+                    let child = node.body.record(i);
+                    if level > 1 || is_among(&suspects, &child.page) {
+                        let from = if i == 0 { from.clone() } else { node.body.key_shared(i) };
+                        stack.push(Visit {
+                            at: child.page,
+                            level: level - 1,
+                            from,
+                            entries: child.entries,
+                        });
+                    }
+                }
+            }
+        }
+        pager.damage.mark_examined(found.damaged.iter().map(|it| it.offset / PAGE_BYTES as u64));
+        Ok(found)
+    }
+
+    fn rewrite_from_cache(&self, at: &PageRef) -> Result<bool, StorageError> {
+        let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
+        // A node that was read from the file still has the bytes of its page. Earlier releases
+        // encoded the same entries in any order.
+        Ok(self.rewrite(at, node.body.buffer())?
+            || self.rewrite(at, &encode(&node.body, node.level, at))?)
+    }
+
+    /// Writes `image` to the extent at `at` if it has the right checksum.
+    fn rewrite(&self, at: &PageRef, image: &[u8]) -> Result<bool, StorageError> {
+        if !is_image_of(at, image) {
+            return Ok(false);
+        }
+        let pager = self.pager();
+        pager.file.write_at(&[image], at.offset())?;
+        pager.file.sync_data().inspect_err(|_| self.0.mark_unsynced())?;
+        pager.damage.forget(at);
+        Ok(true)
+    }
+
+    /// Rebuilds a leaf of another store from this store's newest checkpoint. Returns `None` if the
+    /// entries in that range differ here, or are damaged too.
+    pub fn rebuild_leaf(&self, leaf: &LostLeaf) -> Result<Option<Bytes>, StorageError> {
+        let state = self.0.state();
+        let root = state.catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();
+        let view =
+            View::new(self.clone(), root.unwrap_or_default(), self.0.epochs.durable(), None, None);
+        drop(state);
+        let capacity = leaf.pages.min(LEAF_PAGES_MAX) as usize * PAGE_BYTES;
+        let collect = || {
+            let (mut cursor, mut body) = (view.cursor_once(), Slotted::with_capacity(capacity));
+            cursor.seek(&leaf.from)?;
+            while (body.len() as u64) < leaf.entries
+                && body.used_bytes() <= capacity.max(HEADER_BYTES)
+            {
+                let Some((key, value, live)) = cursor.next()? else { break };
+                body.push(&key, &value, live);
+            }
+            Ok(body)
+        };
+        let at = leaf.reference();
+        let image = unless_damaged(collect())?.map(|body| encode(&body, 0, &at));
+        Ok(image.filter(|image| is_image_of(&at, image)).map(Bytes::from))
+    }
+
+    /// Writes `image`, the result of `rebuild_leaf` in another store, over a damaged leaf. Returns
+    /// false and writes nothing if the checksum is wrong, or if the leaf is no longer in use.
+    pub fn repair_leaf(&self, leaf: &LostLeaf, image: &[u8]) -> Result<bool, StorageError> {
+        let root = self.0.state().catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();
+        let Some((mut at, top)) = root.and_then(|root| Some((root.page()?, root.level))) else {
+            return Ok(false);
+        };
+        for level in (1..=top).rev() {
+            let Some(node) = unless_damaged(self.pager().load_once(&at, level))? else {
+                return Ok(false);
+            };
+            at = node.body.record(node.body.child_for(&leaf.from)).page;
+        }
+        Ok(at == leaf.reference() && self.rewrite(&at, image)?)
+    }
+}
+
+fn is_among(pages: &BTreeMap<u64, PageRef>, at: &PageRef) -> bool {
+    pages.get(&at.page) == Some(at)
+}
+
+fn is_image_of(at: &PageRef, image: &[u8]) -> bool {
+    image.len() == at.pages as usize * PAGE_BYTES && crc32fast::hash(image) == at.crc
+}
+
+fn encode(body: &Slotted, level: u8, at: &PageRef) -> Vec<u8> {
+    let mut image = Vec::new();
+    body.encode(level, at.page, at.checkpoint, &mut image, |_| None);
+    image
+}

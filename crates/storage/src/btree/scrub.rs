@@ -1,0 +1,175 @@
+//! Reads every page of the newest checkpoint back from the disk in small steps, to find damage
+//! while other copies of the data still exist.
+//!
+//! A pass remembers only a tree and a key, so it keeps no pages from being reused. Each step
+//! continues in whichever checkpoint is the newest by then.
+
+use super::allocator::StoredMap;
+use super::catalogue::{self, TreeKind};
+use super::meta::Meta;
+use super::page::{PAGE_BYTES, PageRef};
+use super::pager::{Pager, unless_damaged};
+use super::store::Store;
+use crate::io::reread::{is_medium_error, read_twice};
+use crate::types::{GroupId, StorageError};
+use std::sync::atomic::Ordering;
+
+/// The progress of one pass over the store.
+#[derive(Debug, Default)]
+pub struct StoreScrub {
+    /// The tree and the key at which to continue.
+    position: Option<((GroupId, TreeKind), Vec<u8>)>,
+}
+
+/// The result of `Store::scrub_step`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoreScrubStep {
+    /// Bytes read from the disk.
+    pub bytes: u64,
+    /// The names of the damaged structures that all groups share. They are rebuilt from memory, and
+    /// the caller must run a checkpoint to complete that.
+    pub rebuilt: Vec<&'static str>,
+    /// Whether the pass is complete.
+    pub is_done: bool,
+}
+
+struct Walk<'a> {
+    pager: &'a Pager,
+    bytes: u64,
+    budget: u64,
+    has_damage: bool,
+}
+
+impl Walk<'_> {
+    /// Reads the nodes of a subtree from key `from` on, or all of them for `None`. If the budget
+    /// runs out, returns the key at which to continue.
+    fn node(
+        &mut self,
+        at: &PageRef,
+        level: u8,
+        from: Option<&[u8]>,
+    ) -> Result<Option<Vec<u8>>, StorageError> {
+        let length = u64::from(at.pages) * PAGE_BYTES as u64;
+        self.pager.file.drop_cache(at.offset(), length);
+        self.bytes += length;
+        let read = unless_damaged(self.pager.read(at, level))?;
+        self.has_damage |= read.is_none();
+        let Some(node) = read.filter(|_| level > 0) else { return Ok(None) };
+        let first = from.map_or(0, |from| node.body.child_for(from));
+        for i in first..node.body.len() {
+            // The first child is read whatever the budget, so that every step makes progress.
+            if i > first && self.bytes >= self.budget {
+                return Ok(Some(node.body.key(i).to_vec()));
+            }
+            let rest =
+                self.node(&node.body.record(i).page, level - 1, from.filter(|_| i == first))?;
+            if rest.is_some() {
+                return Ok(rest);
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl Store {
+    /// Reads about `budget` bytes. Damaged pages of trees are recorded for `examine_damage`. This
+    /// must run on the thread that runs checkpoints.
+    pub fn scrub_step(
+        &self,
+        scrub: &mut StoreScrub,
+        budget: u64,
+    ) -> Result<StoreScrubStep, StorageError> {
+        let mut walk =
+            Walk { pager: self.pager(), bytes: 0, budget: budget.max(1), has_damage: false };
+        let (mut tree, mut from) =
+            scrub.position.take().unwrap_or(((GroupId(0), TreeKind(0)), Vec::new()));
+        while walk.bytes < walk.budget {
+            let next = self
+                .0
+                .state()
+                .catalogue
+                .trees
+                .range(tree..)
+                .next()
+                .map(|(key, root)| (*key, root.clone()));
+            let Some((key, root)) = next else { return self.scrub_shared_pages(walk) };
+            let start = Some(&from[..]).filter(|_| key == tree);
+            let rest =
+                root.page().map(|at| walk.node(&at, root.level, start)).transpose()?.flatten();
+            (tree, from) = match (rest, key.1.0.checked_add(1)) {
+                (Some(rest), _) => (key, rest),
+                (None, Some(kind)) => ((key.0, TreeKind(kind)), Vec::new()),
+                (None, None) => ((GroupId(key.0.0 + 1), TreeKind(0)), Vec::new()),
+            };
+        }
+        scrub.position = Some((tree, from));
+        Ok(StoreScrubStep { bytes: walk.bytes, ..StoreScrubStep::default() })
+    }
+
+    fn scrub_shared_pages(&self, walk: Walk<'_>) -> Result<StoreScrubStep, StorageError> {
+        let (pager, meta, mut rebuilt) = (self.pager(), self.0.state().meta.clone(), Vec::new());
+        let mut walk = Walk { budget: u64::MAX, has_damage: false, ..walk };
+        let root = catalogue::root_of(&meta);
+        root.page().map(|at| walk.node(&at, root.level, None)).transpose()?;
+        if walk.has_damage {
+            self.0.state().is_catalogue_damaged = true;
+            rebuilt.push("catalogue");
+        }
+        let mut space = self.0.space();
+        space.ensure_read(pager)?;
+        for at in space.map_pages() {
+            pager.file.drop_cache(at.offset(), u64::from(at.pages) * PAGE_BYTES as u64);
+        }
+        if unless_damaged(StoredMap::read(pager, &meta))?.is_none() {
+            space.rewrite_map();
+            rebuilt.push("free-space map");
+        }
+        drop(space);
+        // A running checkpoint is about to replace one meta page, and the next one the other.
+        if !self.0.busy.load(Ordering::Acquire) {
+            if self.read_meta(meta.page())?.as_ref() != Some(&meta) {
+                // The next checkpoint overwrites the other meta page, so repair this one first.
+                pager.file.write_at(&[&meta.encode()], meta.page() * PAGE_BYTES as u64)?;
+                pager.file.sync_data().inspect_err(|_| self.0.mark_unsynced())?;
+                rebuilt.push("newest meta page");
+            }
+            if self
+                .read_meta(1 - meta.page())?
+                .is_none_or(|older| older.checkpoint + 1 != meta.checkpoint)
+            {
+                rebuilt.push("older meta page");
+            }
+        }
+        Ok(StoreScrubStep { bytes: walk.bytes, rebuilt, is_done: true })
+    }
+
+    /// Returns the tree and the file offset of each readable node of a group in the newest
+    /// checkpoint, so that a test can damage them.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn nodes_of(&self, group: GroupId) -> Vec<(TreeKind, u64)> {
+        let trees = self.0.state().catalogue.part(Some(&[group].into())).trees;
+        let roots =
+            trees.iter().filter_map(|((_, kind), root)| Some((*kind, root.page()?, root.level)));
+        let (mut stack, mut nodes) = (roots.collect::<Vec<_>>(), Vec::new());
+        while let Some((kind, at, level)) = stack.pop() {
+            nodes.push((kind, at.offset()));
+            if let Some(Ok(node)) = (level > 0).then(|| self.pager().load_once(&at, level)) {
+                stack.extend(
+                    (0..node.body.len()).map(|i| (kind, node.body.record(i).page, level - 1)),
+                );
+            }
+        }
+        nodes
+    }
+
+    fn read_meta(&self, page: u64) -> Result<Option<Meta>, StorageError> {
+        let (file, offset, mut bytes) =
+            (&*self.pager().file, page * PAGE_BYTES as u64, vec![0; PAGE_BYTES]);
+        file.drop_cache(offset, PAGE_BYTES as u64);
+        match read_twice(file, &mut bytes, offset) {
+            Err(error) if is_medium_error(&error) => Ok(None),
+            read => read.map(|()| Meta::decode(&bytes, page).ok()),
+        }
+    }
+}

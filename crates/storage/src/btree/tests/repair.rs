@@ -1,0 +1,146 @@
+//! Tests that damaged pages are found, rebuilt from other stores, and replaced without leaks.
+
+use super::*;
+use crate::btree::{DamagedPage, StoreScrub};
+use crate::io::OpenMode;
+
+const KEYS: u32 = 300;
+
+/// Returns a store with one tree. Its entries are the same for any `step` that is coprime with
+/// `KEYS`, but they are inserted in another order, so the file's layout differs.
+fn filled(disk: &MemDisk, step: u32) -> (Store, Tree) {
+    let store = create(disk, Shape::TINY);
+    let mut tree = store.tree(GROUP, KIND);
+    for n in (0..KEYS).map(|n| n * step % KEYS) {
+        tree.put(&n.to_be_bytes(), vec![n as u8; n as usize % 30].into(), n % 3 > 0).unwrap();
+        if n % 100 == 0 {
+            checkpoint(&store, &mut [&mut tree]);
+        }
+    }
+    checkpoint(&store, &mut [&mut tree]);
+    (store, tree)
+}
+
+/// Runs a whole pass. Returns the damaged nodes, and the names of the rebuilt structures.
+fn scrub(store: &Store) -> (Vec<DamagedPage>, Vec<&'static str>) {
+    let mut scrub = StoreScrub::default();
+    loop {
+        let step = store.scrub_step(&mut scrub, 20_000).unwrap();
+        if step.is_done {
+            return (store.examine_damage().unwrap().damaged, step.rebuilt);
+        }
+    }
+}
+
+#[test]
+fn any_leaf_is_rebuilt_from_a_store_with_another_layout() {
+    let (disk, peer_disk) = (MemDisk::new(1), MemDisk::new(2));
+    let ((store, tree), (peer, _)) = (filled(&disk, 7), filled(&peer_disk, 11));
+    let (expected, mut leaves) = (contents(&tree.view()), 0);
+    for (_, offset) in store.nodes_of(GROUP) {
+        let copy = disk.fork();
+        let store = open(&copy, Shape::TINY);
+        copy.flip_bit(PATH, (offset + 4000) * 8);
+        let (damaged, _) = scrub(&store);
+        let [page] = &damaged[..] else { panic!("at {offset}: {damaged:?}") };
+        assert_eq!((page.group, page.offset), (GROUP, offset));
+        let Some(leaf) = &page.leaf else { continue };
+        let image = peer.rebuild_leaf(leaf).unwrap().expect("the peer has the same entries");
+        assert!(!store.repair_leaf(leaf, &[0; 4096]).unwrap(), "an image with a wrong checksum");
+        assert!(store.repair_leaf(leaf, &image).unwrap());
+        assert_eq!(contents(&store.tree(GROUP, KIND).view()), expected);
+        leaves += 1;
+    }
+    assert!(leaves > 30, "{leaves}");
+}
+
+#[test]
+fn a_store_with_other_entries_does_not_rebuild_a_leaf() {
+    let (disk, peer_disk) = (MemDisk::new(1), MemDisk::new(2));
+    let (_, (peer, mut peer_tree)) = (filled(&disk, 7), filled(&peer_disk, 7));
+    for n in 0..KEYS {
+        peer_tree.put(&n.to_be_bytes(), "changed".into(), true).unwrap();
+    }
+    checkpoint(&peer, &mut [&mut peer_tree]);
+    let store = open(&disk, Shape::TINY);
+    let (_, offset) = *store.nodes_of(GROUP).last().unwrap();
+    disk.make_unreadable(PATH, offset, 1);
+    assert!(try_contents(&store.tree(GROUP, KIND).view()).unwrap_err().is_damaged_page());
+    assert!(store.has_new_damage());
+    let damaged = store.examine_damage().unwrap().damaged;
+    assert!(!store.has_new_damage());
+    assert_eq!(peer.rebuild_leaf(damaged[0].leaf.as_ref().unwrap()).unwrap(), None);
+}
+
+#[test]
+fn a_cached_node_is_rewritten_without_a_peer() {
+    let disk = MemDisk::new(1);
+    let (store, _tree) = filled(&disk, 7);
+    let (_, root) = store.nodes_of(GROUP)[0];
+    disk.overwrite(PATH, root, &[0; 4096]);
+    assert_eq!(scrub(&store).0, []);
+    assert_clean(&open(&disk.fork(), Shape::TINY));
+}
+
+#[test]
+fn replacing_a_tree_with_a_damaged_inner_node_leaks_no_pages() {
+    let disk = MemDisk::new(1);
+    let (_, root) = filled(&disk, 7).0.nodes_of(GROUP)[0];
+    disk.flip_bit(PATH, (root + 100) * 8);
+    let store = open(&disk, Shape::TINY);
+    let mut tree = store.empty_tree(GROUP, KIND);
+    tree.put(b"key", "value".into(), true).unwrap();
+    checkpoint(&store, &mut [&mut tree]);
+    assert_clean(&store);
+    assert!(store.sizes().in_use_bytes < 10 * 4096, "{:?}", store.sizes());
+}
+
+/// Damages each page that belongs to no tree: the meta pages, the catalogue and the free-space map.
+#[test]
+fn shared_pages_are_rebuilt_in_a_running_store() {
+    let disk = MemDisk::new(1);
+    let (store, tree) = filled(&disk, 7);
+    let (nodes, expected) = (store.nodes_of(GROUP), contents(&tree.view()));
+    let mut all = std::collections::BTreeSet::new();
+    let offsets = (0..store.sizes().file_bytes).step_by(4096);
+    for offset in offsets.filter(|offset| nodes.iter().all(|node| node.1 != *offset)) {
+        let copy = disk.fork();
+        let store = open(&copy, Shape::TINY);
+        let mut tree = store.tree(GROUP, KIND);
+        checkpoint(&store, &mut [&mut tree]);
+        copy.flip_bit(PATH, (offset + 10) * 8);
+        all.extend(scrub(&store).1);
+        checkpoint(&store, &mut [&mut tree]);
+        assert_eq!(scrub(&store), (Vec::new(), Vec::new()), "at {offset}");
+        let store = open(&copy, Shape::TINY);
+        assert_clean(&store);
+        assert_eq!(contents(&store.tree(GROUP, KIND).view()), expected);
+    }
+    assert_eq!(
+        Vec::from_iter(all),
+        ["catalogue", "free-space map", "newest meta page", "older meta page"]
+    );
+}
+
+#[test]
+fn a_store_opens_without_its_free_space_map_or_its_newest_catalogue() {
+    let disk = MemDisk::new(1);
+    let (store, _tree) = filled(&disk, 7);
+    let meta = store.0.state().meta.clone();
+    for (lost, checkpoints_lost) in [(meta.space.unwrap(), 0), (meta.catalogue.unwrap(), 1)] {
+        let copy = disk.fork();
+        copy.flip_bit(PATH, (lost.offset() + 10) * 8);
+        let opened = Store::open_or_older(
+            Arc::new(copy.clone()),
+            Path::new(PATH),
+            OPTIONS,
+            OpenMode::ReadWrite,
+        );
+        let store = opened.unwrap();
+        assert_eq!(store.checkpoint(), meta.checkpoint - checkpoints_lost);
+        let mut tree = store.tree(GROUP, KIND);
+        tree.put(b"key", "value".into(), true).unwrap();
+        checkpoint(&store, &mut [&mut tree]);
+        assert_clean(&open(&copy, Shape::TINY));
+    }
+}

@@ -1,0 +1,134 @@
+//! A segment's bytes in memory, for recovery and the scrubber. Walking its batches repairs damaged
+//! metadata from the other copy, in memory only, and finds the entries whose data is damaged.
+
+use super::batch::{
+    HEAD_BYTES, HEAD_MAGIC, Invalid, UNCONFIRMED_MAGIC, ValidBatch, batch_seed, find_marker, marker,
+};
+use super::location::EntryLocation;
+use super::mirror;
+use super::segment::Header;
+
+/// A batch with intact metadata.
+#[derive(Clone, Debug)]
+pub(super) struct Found {
+    pub batch: ValidBatch,
+    /// Offset of the end of the batch's mirror.
+    pub back: usize,
+    /// The entries whose data fails its checksum, in file order.
+    pub damaged: Vec<EntryLocation>,
+    /// Whether the batch's own metadata was invalid, and was taken from the mirror.
+    pub was_restored: bool,
+}
+
+impl Found {
+    pub fn is_damaged(&self, entry: EntryLocation) -> bool {
+        let found = self.damaged.binary_search_by_key(&entry.offset(), |it| it.offset());
+        found.is_ok_and(|at| self.damaged[at] == entry)
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Image {
+    pub bytes: Vec<u8>,
+    sequence: u64,
+    seed: u32,
+    pub is_mirrored: bool,
+    /// Offset of the next batch.
+    pub end: usize,
+    /// Offset of the end of the next batch's mirror.
+    pub back: usize,
+    /// Number of the next batch.
+    pub number: u64,
+    /// Number of the first batch for which one copy of the metadata was invalid. It is 0 if one
+    /// copy of the segment's header was.
+    pub first_healed: Option<u64>,
+}
+
+impl Image {
+    /// `bytes` must be the whole file that `header` was read from.
+    pub fn new(header: &Header, bytes: Vec<u8>) -> Image {
+        let mut image = Image {
+            bytes,
+            sequence: header.sequence,
+            seed: header.seed(),
+            is_mirrored: header.is_mirrored(),
+            end: header.bytes() as usize,
+            back: header.back() as usize,
+            number: header.first_batch,
+            first_healed: None,
+        };
+        image.heal(0, &header.encode(), 0);
+        if image.is_mirrored {
+            image.heal(image.back, &header.encode_mirror(), 0);
+        }
+        image
+    }
+
+    fn heal(&mut self, at: usize, expected: &[u8], number: u64) {
+        let found = &mut self.bytes[at..at + expected.len()];
+        if found != expected {
+            found.copy_from_slice(expected);
+            self.first_healed.get_or_insert(number);
+        }
+    }
+
+    /// Returns the next batch, or the reason why no valid batch follows.
+    pub fn next_batch(&mut self) -> Result<Found, Invalid> {
+        let &mut Image { seed, end, back, number, .. } = self;
+        let (batch, was_restored) = match ValidBatch::check(&self.bytes[..back], seed, end, number)
+        {
+            Ok(batch) => (batch, false),
+            Err(invalid) if self.is_mirrored => {
+                (mirror::restore(&mut self.bytes, seed, end, back, number).ok_or(invalid)?, true)
+            }
+            Err(invalid) => return Err(invalid),
+        };
+        if was_restored {
+            self.first_healed.get_or_insert(number);
+        }
+        if self.is_mirrored {
+            let mirror = mirror::encode(batch.metadata(&self.bytes), seed, back, number);
+            let start = back.checked_sub(mirror.len()).filter(|start| *start >= batch.end);
+            let what = "a batch that overlaps the copies of the segment's metadata";
+            self.back = start.ok_or(Invalid { offset: end, what })?;
+            self.heal(self.back, &mirror, number);
+        }
+        (self.end, self.number) = (batch.end, number + 1);
+        let damaged = batch.damaged_entries(&self.bytes, self.sequence);
+        Ok(Found { batch, back, damaged, was_restored })
+    }
+
+    /// Goes back to before `found`, which must be the batch that `next_batch` returned last.
+    pub fn rewind(&mut self, found: &Found) {
+        (self.end, self.back, self.number) = (found.batch.at, found.back, self.number - 1);
+    }
+
+    /// Searches the bytes after the batches returned so far for a trace of batch `number` or a
+    /// later one, and returns its offset. Such a trace proves that every earlier batch was synced.
+    pub fn find_begun(&self, number: u64) -> Option<usize> {
+        find_marker(&self.bytes[..self.back], self.seed, self.end, number)
+    }
+
+    /// Marks the last batch, `found`, as not known to have been synced. The mark outlives the
+    /// batches that follow, which would otherwise suggest that it was.
+    pub fn mark_unconfirmed(&mut self, found: &mut Found) {
+        let ValidBatch { at, end, .. } = found.batch;
+        let seed = batch_seed(self.seed, at);
+        let head = marker(UNCONFIRMED_MAGIC, seed, self.number - 1, (end - at) as u64);
+        for at in [at, self.back] {
+            self.bytes[at..at + HEAD_BYTES].copy_from_slice(&head);
+        }
+        found.batch.is_unconfirmed = true;
+    }
+
+    /// Erases everything after the batches returned so far. With `keep_trace`, it leaves a head
+    /// for the next batch, so that the last one is still known to have been synced.
+    pub fn erase_tail(&mut self, keep_trace: bool) {
+        let unused = &mut self.bytes[self.end..self.back];
+        unused.fill(0);
+        if let Some(head) = unused.get_mut(..HEAD_BYTES).filter(|_| keep_trace) {
+            let seed = batch_seed(self.seed, self.end);
+            head.copy_from_slice(&marker(HEAD_MAGIC, seed, self.number, 0));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! The second copy of each batch's metadata, in segments of format 2.
+//!
+//! A batch's *metadata* is everything but its entries' data: terms, votes, and the index, term and
+//! checksum of each entry. Peers can replace a lost entry, but they cannot know how this member has
+//! voted or which entries it has acknowledged. The metadata is therefore stored twice. The second
+//! copy, the *mirror*, is written before the same sync as the batch, at the other end of the
+//! segment. No disk block holds both.
+
+use super::batch::{
+    ALIGN, COMMIT_BYTES, HEAD_BYTES, MIRROR_MAGIC, SEAL_BATCH_BYTES, ValidBatch, batch_seed,
+    marker, marker_at,
+};
+use super::record::{Kind, RECORD_HEAD_BYTES, run_covered_bytes, u32_at, u64_at};
+use quorate_raft::types::variants::Numbered as _;
+
+/// Size of the mirror of a seal, the batch that ends a segment.
+pub(super) const SEAL_MIRROR_BYTES: u64 = SEAL_BATCH_BYTES + HEAD_BYTES as u64;
+
+/// Turns the metadata of batch `number` into a mirror that ends at offset `back`.
+pub(super) fn encode(
+    mut metadata: Vec<u8>,
+    segment_seed: u32,
+    back: usize,
+    number: u64,
+) -> Vec<u8> {
+    metadata.resize(metadata.len().next_multiple_of(ALIGN), 0);
+    let seed = batch_seed(segment_seed, back.saturating_sub(HEAD_BYTES));
+    let bytes = (metadata.len() + HEAD_BYTES) as u64;
+    metadata.extend_from_slice(&marker(MIRROR_MAGIC, seed, number, bytes));
+    metadata
+}
+
+/// Overwrites the metadata of the batch at offset `at` with the mirror that ends at offset `back`.
+/// Returns `None` and changes nothing unless the result is a valid batch with this `number`.
+pub(super) fn restore(
+    bytes: &mut [u8],
+    segment_seed: u32,
+    at: usize,
+    back: usize,
+    number: u64,
+) -> Option<ValidBatch> {
+    let trailer_at = back.checked_sub(HEAD_BYTES)?;
+    let (magic, found, length) = marker_at(bytes, segment_seed, trailer_at)?;
+    let start = back.checked_sub(usize::try_from(length).ok()?)?;
+    let fits = at <= start && start + HEAD_BYTES + COMMIT_BYTES <= trailer_at;
+    if (magic, found) != (MIRROR_MAGIC, number) || !fits {
+        return None;
+    }
+    let (front, mirrors) = bytes.split_at_mut(start);
+    let metadata = &mirrors[..trailer_at - start];
+    let end = at.checked_add(usize::try_from(u64_at(metadata, 16)).ok()?)?;
+    let before = front.get(at..end)?.to_vec();
+    let restored = scatter(metadata, &mut front[at..end])
+        .and_then(|()| ValidBatch::check(front, segment_seed, at, number).ok());
+    if restored.is_none() {
+        front[at..end].copy_from_slice(&before);
+    }
+    restored
+}
+
+/// Copies each record of `metadata` to its place in `batch`, leaving the entries' data in between.
+fn scatter(metadata: &[u8], batch: &mut [u8]) -> Option<()> {
+    batch.get_mut(..HEAD_BYTES)?.copy_from_slice(&metadata[..HEAD_BYTES]);
+    let (mut from, mut to) = (HEAD_BYTES, HEAD_BYTES);
+    loop {
+        let (head, rest) = metadata.get(from..)?.split_at_checked(RECORD_HEAD_BYTES)?;
+        let (payload_bytes, kind) = (u32_at(head, 0) as usize, Kind::of_number(head[8])?);
+        let mirrored = RECORD_HEAD_BYTES
+            + match kind {
+                Kind::Append | Kind::Copied => run_covered_bytes(rest).ok()?,
+                _ => payload_bytes,
+            };
+        let record = metadata[from..].get(..mirrored)?;
+        batch.get_mut(to..)?.get_mut(..mirrored)?.copy_from_slice(record);
+        if kind == Kind::Commit {
+            return Some(());
+        }
+        from += mirrored;
+        to = to.checked_add(RECORD_HEAD_BYTES)?.checked_add(payload_bytes)?;
+    }
+}

@@ -1,0 +1,217 @@
+//! Damaged entries: listing them, and replacing them with good copies.
+//!
+//! A damaged entry stays in its Raft log, because its index, term and checksum are known. It cannot
+//! be read until the caller supplies a copy with the same checksum. The copy is appended like an
+//! entry that is copied forward, so nothing is ever overwritten in place.
+
+use super::location::EntryLocation;
+use super::segment::{FORMAT, damage};
+use super::writer::{Copies, Need, segment_length};
+use super::{Wal, Write};
+use crate::io::reread::is_medium_error;
+use crate::types::{Entry, GroupId, LogIndex, StorageError, Term};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+/// An entry of a Raft log whose data cannot be read back from the WAL.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DamagedEntry {
+    /// The group whose log has the entry.
+    pub group: GroupId,
+    /// The entry's index.
+    pub index: LogIndex,
+    /// The entry's term.
+    pub term: Term,
+    /// Whether the entry is known to have been written in full. If not, a crash may have torn the
+    /// write before anything was acknowledged, or the entry may have been damaged afterwards.
+    pub was_synced: bool,
+    /// The segment file.
+    pub path: PathBuf,
+    /// Offset of the entry's data in that file.
+    pub offset: u64,
+}
+
+impl DamagedEntry {
+    /// Returns the error that a read of this entry reports.
+    pub fn error(&self) -> StorageError {
+        let expected = format!("log entry {} of Raft group {}", self.index, self.group);
+        damage(&self.path, self.offset, expected, "an entry with a wrong checksum")
+    }
+}
+
+/// The location of each entry that was found damaged, and whether it was written in full. An item
+/// is obsolete once the log's index has another location for the entry.
+pub(super) type Damaged = BTreeMap<(GroupId, LogIndex), (EntryLocation, bool)>;
+
+impl Wal {
+    /// Returns the entries that are known to be damaged, sorted by group and index.
+    pub fn damaged_entries(&self) -> Vec<DamagedEntry> {
+        let describe = |(&(group, index), &(at, was_synced)): (&_, &(EntryLocation, bool))| {
+            let log = self.groups.get(&group).filter(|log| log.slot(index) == Some(at))?;
+            let path = self.segment(self.live.sequence(at)).path.clone();
+            let (term, offset) = (log.term(index)?, at.offset());
+            Some(DamagedEntry { group, index, term, was_synced, path, offset })
+        };
+        self.damaged.iter().filter_map(describe).collect()
+    }
+
+    /// Returns the file and the offsets of an entry's data, so that a test can damage it.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn location_of(
+        &self,
+        group: GroupId,
+        index: LogIndex,
+    ) -> Option<(PathBuf, std::ops::Range<u64>)> {
+        let at = self.groups.get(&group)?.slot(index)?;
+        Some((self.segment(self.live.sequence(at)).path.clone(), at.offset()..at.end()))
+    }
+
+    /// Returns `damaged_entries` if more damage was found since the last call, and otherwise none.
+    pub fn take_new_damage(&mut self) -> Vec<DamagedEntry> {
+        match std::mem::take(&mut self.has_new_damage) {
+            true => self.damaged_entries(),
+            false => Vec::new(),
+        }
+    }
+
+    /// Like `read`, but stops before the first damaged entry instead of failing. The damage is
+    /// recorded for `take_new_damage`.
+    pub fn read_intact(
+        &mut self,
+        group: GroupId,
+        from: LogIndex,
+        to_inclusive: LogIndex,
+        bytes_max: usize,
+    ) -> Result<Vec<Entry>, StorageError> {
+        if let Some(entries) = unless_damaged(self.read(group, from, to_inclusive, bytes_max))? {
+            return Ok(entries);
+        }
+        let (mut entries, mut bytes) = (Vec::new(), 0);
+        let mut is_contiguous = true;
+        for index in (from.0..=to_inclusive.0).map(LogIndex) {
+            let Some(at) = self.groups[&group].slot(index) else { break };
+            bytes += at.cost();
+            if bytes > bytes_max && index > from {
+                break;
+            }
+            match unless_damaged(self.read(group, index, index, 0))? {
+                Some(entry) if is_contiguous => entries.extend(entry),
+                Some(_) => {}
+                None => {
+                    is_contiguous = false;
+                    self.record_damage(group, index, at);
+                }
+            }
+        }
+        Ok(entries)
+    }
+
+    /// Records damage that was found in a running WAL, where every readable entry has been synced.
+    pub(super) fn record_damage(&mut self, group: GroupId, index: LogIndex, at: EntryLocation) {
+        if self.damaged.get(&(group, index)).is_none_or(|known| known.0 != at) {
+            self.damaged.insert((group, index), (at, true));
+            self.retire(self.live.sequence(at));
+        }
+        self.has_new_damage = true;
+    }
+
+    /// Stops using a damaged segment as soon as possible: its entries are copied forward, and the
+    /// file is then deleted instead of being reused.
+    pub(super) fn retire(&mut self, sequence: u64) {
+        self.segments[(sequence - self.live.oldest()) as usize].is_damaged = true;
+    }
+
+    /// Returns whether the oldest segment holds a damaged entry, so that it cannot be emptied yet.
+    pub(super) fn is_oldest_blocked(&self) -> bool {
+        self.damaged.iter().any(|((group, index), (at, _))| {
+            self.groups.get(group).is_some_and(|log| log.slot(*index) == Some(*at))
+                && self.live.sequence(*at) == self.live.oldest()
+        })
+    }
+
+    /// Durably replaces entries of `group` with the copies in `entries`. A copy is used only if it
+    /// has the index, term, kind and checksum of the log's entry. Returns the index and term of each
+    /// replaced entry, which are none if the disk is too full.
+    pub fn repair(
+        &mut self,
+        group: GroupId,
+        mut entries: Vec<Entry>,
+    ) -> Result<Vec<(LogIndex, Term)>, StorageError> {
+        let Some(log) = self.groups.get(&group) else { return Ok(Vec::new()) };
+        entries.retain(|entry| {
+            log.term(entry.index) == Some(entry.term)
+                && log.slot(entry.index).is_some_and(|at| {
+                    (at.kind(), at.bytes(), at.crc)
+                        == (entry.kind, entry.data.len(), crc32fast::hash(&entry.data))
+                })
+        });
+        let replaced: Vec<_> = entries.iter().map(|entry| (entry.index, entry.term)).collect();
+        let copies = [Copies { group, entries }];
+        if replaced.is_empty() || !self.write_now(Write { copies: &copies, ..Write::default() })? {
+            return Ok(Vec::new());
+        }
+        replaced.iter().for_each(|(index, _)| _ = self.damaged.remove(&(group, *index)));
+        Ok(replaced)
+    }
+
+    /// Durably removes the entries of `group` from index `from` on, if it has any. Returns false
+    /// and changes nothing if the disk is too full.
+    pub fn truncate(&mut self, group: GroupId, from: LogIndex) -> Result<bool, StorageError> {
+        if self.groups.get(&group).is_none_or(|log| log.slot(from).is_none()) {
+            return Ok(true);
+        }
+        self.write_now(Write { truncation: Some((group, from)), ..Write::default() })
+    }
+
+    fn write_now(&mut self, write: Write<'_>) -> Result<bool, StorageError> {
+        self.guarded(|wal| {
+            wal.try_sync()?;
+            if !wal.ensure_space(Need::of(write))? {
+                return Ok(false);
+            }
+            wal.append(write)?;
+            wal.try_sync().map(|()| true)
+        })
+    }
+
+    /// Switches to the newest file format, which stores all metadata twice. Releases that know only
+    /// format 1 cannot open the WAL afterwards. If the disk is too full for a new segment, the
+    /// switch happens with the next one.
+    pub fn raise_format(&mut self) -> Result<(), StorageError> {
+        self.format = FORMAT;
+        self.guarded(Wal::replace_current).map(drop)
+    }
+
+    /// Returns whether batches are being written in a format that stores their metadata twice.
+    pub fn has_mirrors(&self) -> bool {
+        self.current().is_mirrored()
+    }
+
+    /// Starts a new segment early if the current one is damaged or has an older format. Returns
+    /// whether it did.
+    pub(super) fn replace_current(&mut self) -> Result<bool, StorageError> {
+        let current = self.current();
+        if !current.is_damaged && current.format == self.format {
+            return Ok(false);
+        }
+        // A new member's first segment is small. Its replacement should not take more space.
+        let segment_bytes = current.length.min(self.options.segment_bytes);
+        let options = super::WalOptions { segment_bytes, ..self.options };
+        let length = segment_length(options, self.format, self.groups.len(), Need::default());
+        self.try_sync()?;
+        if !self.spares.reserve(&*self.disk, length)? {
+            return Ok(false);
+        }
+        self.rotate(length).map(|()| true)
+    }
+}
+
+/// Returns `None` if a read failed because the data is damaged or unreadable.
+fn unless_damaged<T>(read: Result<T, StorageError>) -> Result<Option<T>, StorageError> {
+    match read {
+        Err(StorageError::Corrupt { .. }) => Ok(None),
+        Err(error) if is_medium_error(&error) => Ok(None),
+        read => read.map(Some),
+    }
+}

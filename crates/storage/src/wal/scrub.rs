@@ -1,0 +1,137 @@
+//! Reads the WAL back from the disk in small steps, to find damage before a restart needs the data.
+
+use super::Wal;
+use super::image::{Found, Image};
+use super::record::DecodedRecord;
+use super::segment::Header;
+use crate::io::SECTOR_BYTES;
+use crate::io::reread::read_around_errors;
+use crate::types::{LogIndex, StorageError};
+use std::path::PathBuf;
+
+/// The progress of one pass over the WAL. It holds at most one segment in memory.
+#[derive(Debug, Default)]
+pub struct WalScrub {
+    sequence: u64,
+    /// The newest segment when the pass began. Without this limit, a pass might never catch up with
+    /// the writes.
+    last: Option<u64>,
+    state: Option<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    /// The ends of the batches and of their mirrors when the segment's turn came. The bytes outside
+    /// this range never change.
+    unused: (usize, usize),
+    phase: Phase,
+}
+
+#[derive(Debug)]
+enum Phase {
+    Reading { bytes: Vec<u8>, at: usize },
+    Checking(Image),
+}
+
+/// The result of `Wal::scrub_step`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WalScrubStep {
+    /// Bytes read from the disk.
+    pub bytes: u64,
+    /// A segment that this step found damaged. It will be emptied and deleted.
+    pub retired: Option<PathBuf>,
+    /// Whether the pass is complete.
+    pub is_done: bool,
+}
+
+impl Wal {
+    /// Reads or checks about `budget` bytes. Damaged entries are recorded for `take_new_damage`.
+    pub fn scrub_step(
+        &mut self,
+        scrub: &mut WalScrub,
+        budget: usize,
+    ) -> Result<WalScrubStep, StorageError> {
+        self.check_usable()?;
+        if scrub.sequence < self.live.oldest() {
+            (scrub.sequence, scrub.state) = (self.live.oldest(), None);
+        }
+        let mut step = WalScrubStep::default();
+        if scrub.sequence > *scrub.last.get_or_insert(self.live.newest()) {
+            step.is_done = true;
+            return Ok(step);
+        }
+        let segment = self.segment(scrub.sequence);
+        let State { unused, phase } = scrub.state.take().unwrap_or_else(|| State {
+            unused: (segment.end as usize, segment.back as usize),
+            phase: Phase::Reading { bytes: vec![0; segment.length as usize], at: 0 },
+        });
+        let mut is_damaged = false;
+        let next = match phase {
+            Phase::Reading { mut bytes, at } if at < bytes.len() => {
+                let at =
+                    if at >= unused.0 { at.max(unused.1 - unused.1 % SECTOR_BYTES) } else { at };
+                let end = (at + budget.max(1).next_multiple_of(SECTOR_BYTES)).min(bytes.len());
+                segment.file.drop_cache(at as u64, (end - at) as u64);
+                let unreadable =
+                    read_around_errors(&*segment.file, &mut bytes[at..end], at as u64)?;
+                is_damaged = !unreadable.is_empty();
+                step.bytes = (end - at) as u64;
+                Some(Phase::Reading { bytes, at: end })
+            }
+            Phase::Reading { bytes, .. } => {
+                match Header::read(&*segment.file, &segment.path, segment.sequence) {
+                    Ok(header) if header.length == segment.length => {
+                        Some(Phase::Checking(Image::new(&header, bytes)))
+                    }
+                    _ => {
+                        is_damaged = true;
+                        None
+                    }
+                }
+            }
+            Phase::Checking(mut image) => {
+                let until = unused.0.min(image.end + budget.max(1));
+                let mut is_valid = true;
+                while is_valid && image.end < until {
+                    match image.next_batch() {
+                        Ok(found) => self.record_damaged(&image, &found, scrub.sequence),
+                        Err(_) => is_valid = false,
+                    }
+                }
+                is_damaged = !is_valid || image.first_healed.is_some();
+                (is_valid && image.end < unused.0).then_some(Phase::Checking(image))
+            }
+        };
+        // Copying a retired segment forward reads every entry that is still needed, so it finds any
+        // damaged entries that this pass could not reach.
+        if is_damaged && !self.segment(scrub.sequence).is_damaged {
+            self.retire(scrub.sequence);
+            step.retired = Some(self.segment(scrub.sequence).path.clone());
+        }
+        scrub.state = next.map(|phase| State { unused, phase });
+        scrub.sequence += u64::from(scrub.state.is_none());
+        Ok(step)
+    }
+
+    /// Records the damaged entries of a batch that are still part of a Raft log.
+    fn record_damaged(&mut self, image: &Image, found: &Found, sequence: u64) {
+        if found.damaged.is_empty() {
+            return;
+        }
+        for (_, record) in found.batch.records(&image.bytes) {
+            let (DecodedRecord::Append { group, run } | DecodedRecord::Copied { group, run }) =
+                record
+            else {
+                continue;
+            };
+            for (at, index) in run.slots(sequence).zip((run.first.0..).map(LogIndex)) {
+                let is_live =
+                    self.groups.get(&group).is_some_and(|log| log.slot(index) == Some(at));
+                if is_live && found.is_damaged(at) {
+                    self.record_damage(group, index, at);
+                }
+            }
+        }
+    }
+}

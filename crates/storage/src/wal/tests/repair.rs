@@ -1,0 +1,203 @@
+//! Tests of format 2: what survives damage, which entries are reported, and how they are repaired.
+
+use super::model::Model;
+use super::work::{Mix, random_batch};
+use super::*;
+use crate::io::SECTOR_BYTES;
+use crate::wal::{DamagedEntry, GroupLog, Scan, WalScrub};
+use quorate_raft::types::prng::Prng;
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+
+const OPTIONS: WalOptions = WalOptions { segment_bytes: 4096, spare_segments: 2 };
+
+fn mirrored(disk: &MemDisk) -> Wal {
+    let mut wal = create(disk, OPTIONS);
+    wal.raise_format().unwrap();
+    while wal.prepare_spare().unwrap() {}
+    assert!(wal.segments.iter().all(|segment| segment.is_mirrored()));
+    wal
+}
+
+fn scan(disk: &MemDisk) -> (Scan, BTreeMap<GroupId, GroupLog>) {
+    Wal::scan_with_damage(Arc::new(disk.clone()), dir(), OPTIONS).unwrap()
+}
+
+/// Returns a WAL of several segments, and a model of its contents.
+fn filled(disk: &MemDisk) -> (Wal, Model) {
+    let (mut wal, mut model) = (mirrored(disk), Model::default());
+    for index in 1..=20 {
+        let data = vec![index as u8; 30 + index as usize * 11];
+        let records = vec![append(1, vec![entry(1, index, data)]), vote(2, index)];
+        model.apply(&Batch { records: records.clone() });
+        put(&mut wal, records);
+    }
+    assert!(wal.segments.len() >= 3, "{:?}", wal.segments());
+    (wal, model)
+}
+
+fn paths(wal: &Wal) -> Vec<PathBuf> {
+    wal.segments.iter().map(|segment| segment.path.clone()).collect()
+}
+
+fn without_data(logs: BTreeMap<GroupId, GroupLog>) -> Vec<(GroupId, GroupLog)> {
+    logs.into_iter().map(|(id, log)| (id, GroupLog { tail: Vec::new(), ..log })).collect()
+}
+
+fn repair_from(model: &Model, wal: &mut Wal, damaged: &[DamagedEntry]) {
+    for it in damaged {
+        let log = &model.groups[&it.group];
+        let copy = log.entries.iter().find(|entry| entry.index == it.index).unwrap();
+        assert_eq!(wal.repair(it.group, vec![copy.clone()]).unwrap(), [(it.index, it.term)]);
+    }
+}
+
+/// The ways to damage the sector at `at`.
+fn damage(disk: &MemDisk, path: &Path, at: u64, how: u64) {
+    match how {
+        0 => disk.flip_bit(path, (at + at / 7 % SECTOR_BYTES as u64) * 8),
+        1 => disk.overwrite(path, at, &[0; SECTOR_BYTES]),
+        2 => disk.make_unreadable(path, at, 1),
+        _ => {
+            let other = (at as usize + 3 * SECTOR_BYTES) % OPTIONS.segment_bytes as usize;
+            disk.overwrite(path, at, &disk.contents(path).unwrap()[other..other + SECTOR_BYTES]);
+        }
+    }
+}
+
+fn every_damage(wal: &Wal) -> Vec<(PathBuf, u64, u64)> {
+    let sectors = || (0..OPTIONS.segment_bytes).step_by(SECTOR_BYTES);
+    let of_file = |path: PathBuf| {
+        sectors()
+            .flat_map(|at| (0..4).map(move |how| (at, how)))
+            .map(move |(at, how)| (path.clone(), at, how))
+    };
+    paths(wal).into_iter().flat_map(of_file).collect()
+}
+
+#[test]
+fn votes_and_the_identity_of_entries_survive_any_damaged_sector() {
+    let disk = MemDisk::new(1);
+    let (wal, model) = filled(&disk);
+    let mut repaired = 0;
+    for (path, at, how) in every_damage(&wal) {
+        let copy = disk.fork();
+        damage(&copy, &path, at, how);
+        let (scanned, logs) = scan(&copy);
+        assert_eq!(without_data(logs), without_data(model.logs()), "{path:?} at {at}, kind {how}");
+        let damaged = scanned.damaged_entries();
+        assert!(damaged.iter().all(|it| it.was_synced || it.index == LogIndex(20)), "{damaged:?}");
+        let mut wal = scanned.open().unwrap();
+        repair_from(&model, &mut wal, &damaged);
+        repaired += damaged.len();
+        while wal.prepare_spare().unwrap() {}
+        model.check_reads(&wal);
+        let (again, logs) = scan(&copy);
+        assert_eq!(logs, model.logs());
+        assert_eq!(again.segments_with_damaged_metadata(), [] as [PathBuf; 0]);
+    }
+    assert!(repaired > 50, "{repaired}");
+}
+
+#[test]
+fn the_scrubber_finds_every_damaged_sector_that_matters() {
+    let disk = MemDisk::new(1);
+    let (wal, model) = filled(&disk);
+    for (path, at, how) in every_damage(&wal) {
+        let copy = disk.fork();
+        let mut wal = scan(&copy).0.open().unwrap();
+        damage(&copy, &path, at, how);
+        let mut scrub = WalScrub::default();
+        while !wal.scrub_step(&mut scrub, 700).unwrap().is_done {}
+        let damaged = wal.take_new_damage();
+        repair_from(&model, &mut wal, &damaged);
+        while wal.prepare_spare().unwrap() {}
+        let (again, logs) = scan(&copy);
+        assert_eq!(logs, model.logs(), "{path:?} at {at}, kind {how}");
+        assert_eq!(again.segments_with_damaged_metadata(), [] as [PathBuf; 0]);
+    }
+}
+
+#[test]
+fn a_flipped_bit_in_the_last_batch_is_not_taken_for_a_torn_write() {
+    for bytes in [20, 1500] {
+        let disk = MemDisk::new(1);
+        let mut wal = mirrored(&disk);
+        put(&mut wal, vec![append(1, vec![entry(1, 1, vec![7; bytes])])]);
+        let at = wal.groups[&group(1)].slot(LogIndex(1)).unwrap().offset() + bytes as u64 / 2;
+        disk.flip_bit(&wal.current().path, at * 8);
+        let damaged = scan(&disk).0.damaged_entries();
+        assert!(matches!(&damaged[..], [it] if it.was_synced), "{damaged:?}");
+    }
+}
+
+#[test]
+fn doubt_about_the_last_batch_outlives_later_batches() {
+    let disk = MemDisk::new(1);
+    let mut wal = mirrored(&disk);
+    put(&mut wal, vec![append(1, vec![entry(1, 1, vec![7; 1500])])]);
+    disk.overwrite(&wal.current().path, 1024, &[0; SECTOR_BYTES]);
+    for term in 1..=3 {
+        let (scanned, _) = scan(&disk);
+        let damaged = scanned.damaged_entries();
+        assert!(matches!(&damaged[..], [it] if !it.was_synced), "{damaged:?}");
+        wal = scanned.open().unwrap();
+        put(&mut wal, vec![vote(1, term)]);
+    }
+    assert_eq!(wal.repair(group(1), vec![entry(1, 1, vec![8; 1500])]).unwrap(), [], "other data");
+    assert_eq!(wal.repair(group(1), vec![entry(2, 1, vec![7; 1500])]).unwrap(), [], "other term");
+    assert!(wal.truncate(group(1), LogIndex(1)).unwrap());
+    let (scanned, logs) = scan(&disk);
+    assert_eq!((scanned.damaged_entries(), logs[&group(1)].last), (Vec::new(), LogIndex(0)));
+}
+
+#[test]
+fn proof_that_the_last_batch_was_synced_outlives_a_restart() {
+    let disk = MemDisk::new(1);
+    let mut wal = mirrored(&disk);
+    put(&mut wal, vec![append(1, vec![entry(1, 1, vec![7; 1500])])]);
+    let (path, end, back) = (wal.current().path.clone(), wal.current().end, wal.current().back);
+    put(&mut wal, vec![vote(1, 2)]);
+    // Only the head of the second batch survives.
+    disk.overwrite(&path, end + 24, &vec![0; (back - end - 24) as usize]);
+    disk.overwrite(&path, 1024, &[0; SECTOR_BYTES]);
+    for _ in 0..2 {
+        let (scanned, _) = scan(&disk);
+        assert!(matches!(&scanned.damaged_entries()[..], [it] if it.was_synced));
+        scanned.open().unwrap();
+    }
+}
+
+/// Cuts the power in every disk operation in turn. A torn write must never count as damage, and
+/// only entries of the batch that was being written may be in doubt.
+#[test]
+fn a_power_failure_leaves_at_most_unconfirmed_entries() {
+    let mix = Mix { groups: 3, data_bytes_max: 400, trims: 15 };
+    let mut unconfirmed = 0;
+    for (seed, crash_after) in (0..4).flat_map(|seed| (1..120).map(move |after| (seed, after))) {
+        let disk = MemDisk::new(seed << 32 | crash_after);
+        let (mut wal, mut prng) = (mirrored(&disk), Prng::new(seed));
+        let (mut synced, mut written) = (Model::default(), Model::default());
+        disk.set_crash_after(crash_after);
+        while wal.prepare_spare().is_ok() {
+            let batch = random_batch(&mut prng, mix, &synced);
+            written.apply(&batch);
+            if wal.write(&batch).and_then(|()| wal.sync()).is_err() {
+                break;
+            }
+            synced = written.clone();
+        }
+        disk.crash();
+        let (scanned, logs) = scan(&disk);
+        let (damaged, logs) = (scanned.damaged_entries(), without_data(logs));
+        assert!(damaged.iter().all(|it| !it.was_synced), "seed {seed}, {crash_after}: {damaged:?}");
+        let is_written = !damaged.is_empty() || logs != without_data(synced.logs());
+        let model = if is_written { written } else { synced };
+        assert_eq!(logs, without_data(model.logs()), "seed {seed}, operation {crash_after}");
+        let mut wal = scanned.open().unwrap();
+        repair_from(&model, &mut wal, &damaged);
+        assert_eq!(wal.damaged_entries(), []);
+        unconfirmed += damaged.len();
+    }
+    assert!(unconfirmed > 5, "{unconfirmed}");
+}

@@ -1,0 +1,64 @@
+//! Recognizes damage in the WAL's last batch that no interrupted write can have caused.
+//!
+//! A write is torn along sector boundaries. Even if the disk tears a sector, the wrong bytes reach
+//! one end of the part that was being written. Wrong bytes with correct new bytes on both sides, in
+//! the same sector, were therefore written correctly and damaged later.
+
+use super::image::Found;
+use crate::io::SECTOR_BYTES;
+
+/// Number of correct, nonzero bytes that must lie on each side of the damage. Zeros prove nothing,
+/// because the sector may have held zeros before the write.
+const WITNESS_BYTES: usize = 8;
+/// The CRC-32 polynomial, with its bits in the order that `crc32fast` uses.
+const POLYNOMIAL: u32 = 0xedb8_8320;
+
+/// Returns whether `found`, a batch in the segment `bytes`, was certainly written in full.
+pub(super) fn was_written_in_full(bytes: &[u8], found: &Found) -> bool {
+    let ([entry], false) = (&found.damaged[..], found.was_restored) else { return false };
+    let (start, end) = (entry.offset() as usize, entry.end() as usize);
+    let (from, to) = match flipped_byte(&bytes[start..end], entry.crc) {
+        Some(at) => (start + at, start + at + 1),
+        None => (start, end),
+    };
+    let sector = from - from % SECTOR_BYTES;
+    let written = sector.max(found.batch.at)..(sector + SECTOR_BYTES).min(found.batch.end);
+    let is_witness = |side: &[u8]| side.iter().filter(|byte| **byte != 0).count() >= WITNESS_BYTES;
+    to <= written.end
+        && is_witness(&bytes[written.start..from])
+        && is_witness(&bytes[to..written.end])
+}
+
+/// Returns the position of the byte in which one flipped bit would explain why `data` does not have
+/// the checksum `crc`. The result only locates the damage. It is never used to correct the data,
+/// because other damage can look the same.
+fn flipped_byte(data: &[u8], crc: u32) -> Option<usize> {
+    // A CRC is linear, so a flipped bit changes it by a value that depends only on the bit's
+    // distance from the end.
+    let syndrome = crc32fast::hash(data) ^ crc;
+    let mut change = 1u32;
+    (0..data.len() * 8)
+        .position(|_| {
+            change = (change >> 1) ^ if change & 1 == 1 { POLYNOMIAL } else { 0 };
+            change == syndrome
+        })
+        .map(|distance| data.len() - 1 - distance / 8)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_flipped_bit_is_located_and_two_are_not() {
+        let data: Vec<u8> = (0..200u8).map(|byte| byte.wrapping_mul(37)).collect();
+        let crc = crc32fast::hash(&data);
+        for bit in 0..data.len() * 8 {
+            let mut damaged = data.clone();
+            damaged[bit / 8] ^= 1 << (bit % 8);
+            assert_eq!(flipped_byte(&damaged, crc), Some(bit / 8));
+            damaged[(bit / 8 + 9) % data.len()] ^= 4;
+            assert_eq!(flipped_byte(&damaged, crc), None);
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Checks that members repair their damage, and report none that does not exist. The fault injectors
+//! always leave one good copy of everything, so no damage may remain at the end of a run.
+
+use super::call::CallId;
+use super::raft::{Checked, broken, ensure};
+use crate::world::World;
+use crate::world::live_member::{Live, WAL_DIR};
+use quorate::kv::Action;
+use quorate::kv::types::{ApiError, NodeId, StorageError};
+use quorate_engine::boot::damage::discard_damaged_entries;
+use quorate_engine::io::Disk;
+use quorate_engine::repair::{RepairAction, RepairEvent};
+use quorate_storage::wal::{Wal, WalOptions};
+use std::path::Path;
+use std::sync::Arc;
+
+/// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
+/// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
+const PASSES_MAX: u64 = 4;
+
+impl World {
+    /// Handles the error of a client's read or a watcher's catch-up, as `Shared::read_failed` does.
+    pub fn read_failed(&mut self, m: usize, call: Option<CallId>, error: &StorageError) -> Checked {
+        if !error.is_damaged_page() || self.slots[m].damaged.is_none() {
+            return self.storage_error(m, "read", error);
+        }
+        self.report.coverage.reached("read-refused-for-damage");
+        self.deliver(m, Action::Repair(RepairAction::PageDamaged));
+        call.map_or(Ok(()), |call| self.refuse(call, ApiError::Damaged, false))
+    }
+
+    pub fn on_repair_event(&mut self, m: usize, event: &RepairEvent) -> Checked {
+        if let RepairEvent::Status(_) = event {
+            return Ok(());
+        }
+        self.report.coverage.reached(event.name());
+        self.note(|| format!("{m} group {:?}: {event}", event.group()));
+        let is_damage = matches!(
+            event,
+            RepairEvent::EntriesDamaged { was_synced: true, .. }
+                | RepairEvent::PageDamaged(..)
+                | RepairEvent::PageRepaired(..)
+                | RepairEvent::Quarantined(_)
+                | RepairEvent::SegmentRetired(_)
+        );
+        match (self.slots[m].damaged, event) {
+            (Some(fault), _) if is_damage => self.report.faults.mattered(fault),
+            (None, RepairEvent::EntryMissing { silent, .. }) => return self.accept_loss(m, silent),
+            (damaged, _) => {
+                ensure!(
+                    damaged.is_some() || !is_damage,
+                    "false-damage",
+                    "member {m} has an intact disk, but: {event}"
+                );
+            }
+        }
+        Ok(())
+    }
+
+    /// Acts as the operator when member `m` waits for the members in `silent` to say whether an
+    /// entry was torn. If they are lost for good, it restarts `m` without the entry.
+    fn accept_loss(&mut self, m: usize, silent: &[NodeId]) -> Checked {
+        let is_lost =
+            |id: &NodeId| self.slots.iter().any(|it| it.node == *id && (it.wiped || it.is_gone()));
+        if silent.is_empty()
+            || !silent.iter().all(is_lost)
+            || self.slots[m].armed_disk_fault.is_some()
+        {
+            return Ok(());
+        }
+        self.report.coverage.reached("loss-accepted");
+        self.slots[m].disk.kill_process();
+        self.stop_process(m);
+        self.schedule_restart(m, self.now_us + self.plan.tick_us);
+        let slot = &self.slots[m];
+        let config = Live::config(&self.plan, &slot.setup, slot.incarnation, 0);
+        let (node, disk): (_, Arc<dyn Disk>) = (slot.node, Arc::new(slot.disk.clone()));
+        for it in discard_damaged_entries(&disk, &config, true).into_iter().flatten() {
+            self.checkers.safety.on_discard(node, it.first.group, it.first.index)?;
+        }
+        // This fails only on a full disk. The member then reports the entry again.
+        let discarded = discard_damaged_entries(&disk, &config, false);
+        self.note(|| format!("the operator discards the damaged entries of {m}: {discarded:?}"));
+        Ok(())
+    }
+
+    /// Returns whether the member knows of no damage.
+    fn is_repaired(&self, m: usize) -> bool {
+        self.slots[m].live.as_ref().map_or(self.slots[m].is_gone(), |live| {
+            self.is_removed(m) || live.member.core.repair_status().damaged_groups.is_empty()
+        })
+    }
+
+    /// Waits until no member has an entry that a crash has torn.
+    pub fn wait_for_torn_entries(&mut self) -> Checked {
+        let all_repaired = |world: &World| (0..world.slots.len()).all(|m| world.is_repaired(m));
+        self.run_to(self.now_us + self.bound_us(), all_repaired).map(drop)
+    }
+
+    /// Scrubs every damaged member, and checks that no damage remains.
+    pub fn check_repaired(&mut self) -> Checked {
+        for pass in 1..=PASSES_MAX + 1 {
+            let left = |m: usize| Some((m, self.remaining_damage(m)?));
+            let left: Vec<(usize, String)> = (0..self.slots.len()).filter_map(left).collect();
+            let Some((m, what)) = left.first() else { break };
+            if pass > PASSES_MAX {
+                return broken!(
+                    "damage-unrepaired",
+                    format!("member {m} still has damage: {what}")
+                );
+            }
+            // Each request needs a higher number than the process has seen before.
+            let request = self.now_us;
+            left.iter().for_each(|(m, _)| {
+                self.deliver(*m, Action::Repair(RepairAction::StartScrub(request)))
+            });
+            let is_done = |world: &World| {
+                left.iter().all(|(m, _)| {
+                    let live = world.slots[*m].live.as_ref();
+                    live.is_none_or(|live| {
+                        live.member.core.repair_status().scrub.request_done >= request
+                    }) && world.is_repaired(*m)
+                })
+            };
+            self.run_to(self.now_us + self.bound_with_backlog_us() + self.fetch_us(), is_done)?;
+            // Rebuilt structures are written by the next checkpoint, and segments are retired in
+            // the background.
+            self.run_until(self.now_us + 3 * self.plan.election_us())?;
+        }
+        Ok(())
+    }
+
+    /// Describes the damage that is left in the member's files, by reading them directly.
+    fn remaining_damage(&self, m: usize) -> Option<String> {
+        let slot = &self.slots[m];
+        let live = slot.live.as_ref().filter(|_| slot.damaged.is_some() && !self.is_removed(m))?;
+        let scan = Wal::scan(Arc::new(slot.disk.fork()), Path::new(WAL_DIR), WalOptions::default());
+        let in_wal = match scan {
+            Ok((scan, _)) => {
+                scan.segments_with_damaged_metadata().first().map(|it| format!("{it:?}"))
+            }
+            Err(error) => Some(error.to_string()),
+        };
+        let known =
+            (!self.is_repaired(m)).then(|| format!("{:?}", live.member.core.repair_status()));
+        known.or(in_wal).or_else(|| live.verify_store().err())
+    }
+}
