@@ -48,6 +48,19 @@ groups:
         annotations:
           summary: "Member {{ $labels.instance }}: the disk that holds its {{ $labels.file }} is full"
           description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+      - alert: QuorateStorageDamaged
+        expr: max by (job, instance) (quorate_storage_damaged) > 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Member {{ $labels.instance }} has damaged data that it cannot repair"
+          description: "No other member has supplied a good copy. Start any stopped members. See docs/recovery/damage.md."
+      - alert: QuorateStorageRepaired
+        expr: sum by (job, instance) (increase(quorate_storage_repairs_total[1h])) > 0
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.instance }} has repaired damaged data"
+          description: "No data is lost, but the member's disk may be failing. Check the disk."
       - alert: QuorateSpaceLow
         expr: |
           etcd_mvcc_db_total_size_in_use_in_bytes{job=~".*(etcd|quorate).*"}

@@ -20,6 +20,10 @@ tests:
       - { series: 'etcd_network_active_peers{job="quorate",instance="a",Local="a",Remote="d"}', values: '0x9 stale' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="store"}', values: '0x30' }
       - { series: 'quorate_disk_full{job="quorate",instance="a",file="wal"}', values: '0x10 1x20' }
+      - { series: 'quorate_storage_damaged{job="quorate",instance="a",kind="page"}', values: '0x10 1x20' }
+      - { series: 'quorate_storage_damaged{job="quorate",instance="b",kind="page"}', values: '0x14 1 0x15' }
+      - { series: 'quorate_storage_repairs_total{job="quorate",instance="a",kind="page"}', values: '0x30' }
+      - { series: 'quorate_storage_repairs_total{job="quorate",instance="b",kind="page"}', values: '0x15 1x15' }
       - { series: 'quorate_backup_keyspace_followed{keyspace="default"}', values: '1x30' }
       - { series: 'quorate_backup_keyspace_followed{keyspace="shop"}', values: '1x5 0x25' }
       - { series: 'quorate_backup_lag_seconds', values: '2x30' }
@@ -47,6 +51,20 @@ tests:
             exp_annotations:
               summary: "Member a: the disk that holds its wal is full"
               description: "The member refuses writes that add data, and resumes by itself once there is space. See docs/disk-full.md."
+      - eval_time: 15m
+        alertname: QuorateStorageDamaged
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: a, severity: critical }
+            exp_annotations:
+              summary: "Member a has damaged data that it cannot repair"
+              description: "No other member has supplied a good copy. Start any stopped members. See docs/recovery/damage.md."
+      - eval_time: 20m
+        alertname: QuorateStorageRepaired
+        exp_alerts:
+          - exp_labels: { job: quorate, instance: b, severity: warning }
+            exp_annotations:
+              summary: "Member b has repaired damaged data"
+              description: "No data is lost, but the member's disk may be failing. Check the disk."
       - { eval_time: 9m, alertname: QuorateQuorumAtRisk }
       - eval_time: 15m
         alertname: QuorateQuorumAtRisk

@@ -666,6 +666,92 @@ crate::api::grpc::service! {
     bidi_stream {}
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageStatusRequest {}
+impl ::prost::Name for StorageStatusRequest {
+    const NAME: &'static str = "StorageStatusRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.StorageStatusRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.StorageStatusRequest".into()
+    }
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StorageStatusResponse {
+    /// etcd's response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The number of log entries that are damaged now.
+    #[prost(uint64, tag = "2")]
+    pub damaged_entries: u64,
+    /// The number of store pages that are damaged now.
+    #[prost(uint64, tag = "3")]
+    pub damaged_pages: u64,
+    /// The keyspaces whose replicas on this member are damaged now.
+    #[prost(string, repeated, tag = "4")]
+    pub damaged_keyspaces: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// The number of repairs of all kinds since the member started.
+    #[prost(uint64, tag = "5")]
+    pub repairs: u64,
+    /// A pass of the scrubber is running.
+    #[prost(bool, tag = "6")]
+    pub scrubbing: bool,
+    /// The bytes that the running pass has read, or that the last one read.
+    #[prost(uint64, tag = "7")]
+    pub scrubbed_bytes: u64,
+    /// The highest `ScrubResponse.ticket` whose pass is complete.
+    #[prost(uint64, tag = "8")]
+    pub completed_ticket: u64,
+}
+impl ::prost::Name for StorageStatusResponse {
+    const NAME: &'static str = "StorageStatusResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.StorageStatusResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.StorageStatusResponse".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubRequest {}
+impl ::prost::Name for ScrubRequest {
+    const NAME: &'static str = "ScrubRequest";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.ScrubRequest".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.ScrubRequest".into()
+    }
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ScrubResponse {
+    /// etcd's response header.
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<super::etcdserverpb::ResponseHeader>,
+    /// The pass is complete once `StorageStatusResponse.completed_ticket` has reached this number. The numbers start again
+    /// when the member restarts.
+    #[prost(uint64, tag = "2")]
+    pub ticket: u64,
+}
+impl ::prost::Name for ScrubResponse {
+    const NAME: &'static str = "ScrubResponse";
+    const PACKAGE: &'static str = "quorate";
+    fn full_name() -> ::prost::alloc::string::String {
+        "quorate.ScrubResponse".into()
+    }
+    fn type_url() -> ::prost::alloc::string::String {
+        "/quorate.ScrubResponse".into()
+    }
+}
+crate::api::grpc::service! {
+    "quorate.Storage", storage_server::Storage, storage_client::StorageClient, unary {
+    "Status" status(StorageStatusRequest) -> StorageStatusResponse; "Scrub"
+    scrub(ScrubRequest) -> ScrubResponse; } server_stream {} bidi_stream {}
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct UpgradeStatusRequest {}
 impl ::prost::Name for UpgradeStatusRequest {
     const NAME: &'static str = "UpgradeStatusRequest";

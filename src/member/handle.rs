@@ -27,6 +27,7 @@ use quorate_engine::core::action::Token;
 use quorate_engine::core::upgrade::UpgradeStatus;
 use quorate_engine::io::{BoxFuture, Mono, TaskKind};
 use quorate_engine::runtime::readiness::{CatchingUp, Cause};
+use quorate_engine::repair::{RepairStatus, ScrubConfig};
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue;
 use quorate_engine::transport::book::Release;
@@ -523,6 +524,22 @@ impl NodeHandle {
             return Some(Release::own());
         }
         self.shared.streams.get()?.release(member)
+    }
+
+    /// Returns the damage that this member knows of, and what it has repaired.
+    pub fn repair_status(&self) -> RepairStatus {
+        self.shared.repair_status()
+    }
+
+    /// Starts a pass of the scrubber. It is complete once `ScrubStatus::request_done` has reached
+    /// the returned number.
+    pub fn start_scrub(&self) -> u64 {
+        self.shared.start_scrub()
+    }
+
+    /// Sets how often and how fast the scrubber runs.
+    pub fn configure_scrub(&self, config: ScrubConfig) {
+        self.shared.configure_scrub(config);
     }
 
     /// Returns the cluster version and each member's upgrade state.

@@ -36,8 +36,10 @@
 //!
 //! Other kinds of source, such as the snapshots in `backup`, implement `RestoreSource`.
 
+mod salvage;
 mod store;
 
+pub use salvage::{AtDamagedEntry, Missing, salvage};
 pub use store::{StoreSource, WalSource};
 
 use crate::kv::mvcc::Keyspace;

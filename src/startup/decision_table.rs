@@ -58,6 +58,7 @@ pub enum RefusalKind {
 
 const REPLACE: &str = "remove this member from the cluster and add it again with empty \
                        directories, or restore the cluster from a backup";
+const SALVAGE: &str = "to save the intact data, run `quorate utl salvage`";
 const MIGRATE: &str = "take a snapshot of the etcd cluster (etcdctl snapshot save), restore each \
                        member from it (quorate utl snapshot restore), and start quorate on the \
                        restored directories";
@@ -134,7 +135,7 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
             ),
             "upgrade quorate to the release that wrote the data directory, or a later one",
         ),
-        (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), REPLACE),
+        (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), format!("{REPLACE}; {SALVAGE}")),
     }
 }
 
@@ -310,7 +311,7 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
 
 fn damaged_wal<T>(error: &str) -> Result<T, Refusal> {
     // The WAL's error message already ends with the advice to replace the member.
-    let remedy = "if no other member is left, restore the cluster from a backup";
+    let remedy = format!("if no other member is left, restore the cluster from a backup; {SALVAGE}");
     refuse(RefusalKind::Damaged, error.to_string(), remedy)
 }
 

@@ -23,6 +23,7 @@ lease keep-alive 694d77aa9e38260f
 member list -w table
 member add m4 --learner --peer-urls=https://10.0.0.4:2380
 member promote 8e9e05c52164694d
+member replace m3 --peer-urls=https://10.0.0.3:2380
 member update 8e9e05c52164694d --peer-urls=https://10.0.0.5:2380
 member remove 8e9e05c52164694d
 move-leader 8e9e05c52164694d
@@ -32,6 +33,7 @@ endpoint hashkv --cluster
 alarm list
 alarm disarm
 defrag --cluster
+scrub --cluster
 downgrade validate 3.5
 downgrade enable 3.5
 downgrade cancel
@@ -88,6 +90,8 @@ completion bash > quoratectl.bash";
 
 pub const UTL: &str = "\
 verify /var/lib/quorate/default
+salvage salvaged.db --data-dir=/var/lib/quorate/default
+discard-damaged-entries --data-dir=/var/lib/quorate/default
 defrag --data-dir=/var/lib/quorate/default
 migrate --data-dir=/var/lib/quorate/default --target-version=3.6
 snapshot status backup.db -w table

@@ -29,11 +29,15 @@ pub enum Member {
         learner: bool,
     },
     /// Remove a member permanently; its ID cannot be used again
+    // The aliases keep abbreviations working that `replace` would make ambiguous.
+    #[command(aliases = ["r", "re"])]
     Remove {
         /// Member ID, in hexadecimal
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
+    /// Replace a member that has lost its disk, and print the settings to start the new one with. If interrupted, run it again
+    Replace(super::member_replace::Replace),
     /// Change a member's peer URLs
     Update {
         /// Member ID, in hexadecimal
@@ -65,7 +69,7 @@ fn id(args: &[String]) -> Result<u64, Failure> {
     })
 }
 
-fn urls(list: &str) -> Result<Vec<String>, Failure> {
+pub(super) fn urls(list: &str) -> Result<Vec<String>, Failure> {
     match list {
         "" => Err(Failure::usage("member peer urls not provided")),
         urls => Ok(urls.split(',').map(str::to_string).collect()),
@@ -83,6 +87,7 @@ impl Member {
                 let reply = ctl.cluster().await?.member_remove(request).await?.into_inner();
                 changed(ctl, id, "removed from", &reply)
             }
+            Member::Replace(replace) => replace.run(ctl).await,
             Member::Update { args, peer_urls } => {
                 let (id, peer_ur_ls) = (id(args)?, urls(peer_urls)?);
                 let request = pb::MemberUpdateRequest { id, peer_ur_ls };
@@ -122,6 +127,11 @@ async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> C
     };
     let request = pb::MemberAddRequest { peer_ur_ls: urls(peer_urls)?, is_learner };
     let reply = ctl.cluster().await?.member_add(request).await?.into_inner();
+    print_added(ctl, name, peer_urls, &reply)
+}
+
+/// Prints a new member's ID and the settings to start it with.
+pub(super) fn print_added(ctl: &Ctl, name: &str, peer_urls: &str, reply: &pb::MemberAddResponse) -> CommandResult {
     let new = reply.member.clone().unwrap_or_default();
     let simple = |out: &mut Printer| {
         let how = if new.is_learner { "as learner to" } else { "to" };
@@ -137,7 +147,7 @@ async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> C
         out.line(format_args!("ETCD_INITIAL_ADVERTISE_PEER_URLS=\"{peer_urls}\""));
         out.line(format_args!("ETCD_INITIAL_CLUSTER_STATE=\"existing\""));
     };
-    ctl.print(&Renderings { json: in_hex(ctl, &reply), ..Renderings::of(&reply, &simple) })
+    ctl.print(&Renderings { json: in_hex(ctl, reply), ..Renderings::of(reply, &simple) })
 }
 
 async fn list_members(ctl: &Ctl, is_serializable: bool) -> CommandResult {

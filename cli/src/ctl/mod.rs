@@ -26,11 +26,13 @@ mod leases;
 mod load_test;
 mod locks;
 mod maintenance;
+mod member_replace;
 mod members;
 mod mirror;
 pub(super) mod output;
 pub(super) mod password;
 pub(super) mod snapshot;
+mod scrub;
 mod survey;
 mod top;
 mod txn;
@@ -119,7 +121,7 @@ enum Command {
     /// Grant, renew, inspect and revoke leases
     #[command(subcommand)]
     Lease(leases::Lease),
-    /// List, add, promote, update and remove cluster members
+    /// List, add, promote, update, remove and replace cluster members
     #[command(subcommand)]
     Member(members::Member),
     /// Transfer leadership to another member
@@ -131,11 +133,14 @@ enum Command {
     Alarm(maintenance::Alarm),
     /// Defragment the store of each endpoint, returning free space to the file system
     Defrag(maintenance::Defrag),
+    /// Make each endpoint read its whole store and WAL and repair any damage. The exit code is 1 if damage remains
+    Scrub(scrub::Scrub),
     /// Validate, start or cancel an etcd downgrade. These commands do not change Quorate members; for Quorate releases, use `upgrade`
     #[command(subcommand)]
     Downgrade(maintenance::Downgrade),
     /// Save, inspect and restore snapshots
-    #[command(subcommand)]
+    // The alias keeps an abbreviation working that `scrub` would make ambiguous.
+    #[command(subcommand, alias = "s")]
     Snapshot(Snapshot),
     /// Enable, disable or show the status of authentication
     #[command(subcommand)]
@@ -358,6 +363,7 @@ impl Cli {
             Command::Keyspace(keyspace) => wait_for(Box::pin(keyspace.run(ctl))),
             Command::MakeMirror(mirror) => wait_for(Box::pin(mirror.run(ctl))),
             Command::Check(check) => wait_for(Box::pin(check.run(ctl))),
+            Command::Scrub(scrub) => wait_for(Box::pin(scrub.run(ctl))),
             Command::Top(top) => wait_for(Box::pin(top.run(ctl))),
             Command::Upgrade(upgrade) => wait_for(Box::pin(upgrade.run(ctl))),
             Command::Diagnose(diagnose) => wait_for(Box::pin(diagnose.run(ctl))),

@@ -175,6 +175,10 @@ async fn serve_clients(
     stop: impl Future<Output = ()>,
 ) -> Result<(), String> {
     let handle = running.handle.clone();
+    let mut scrub = quorate_engine::repair::ScrubConfig::default();
+    scrub.interval_ms = config.scrub_interval_ms;
+    scrub.bytes_per_second = config.scrub_bytes_per_second;
+    handle.configure_scrub(scrub);
     let mut stop = std::pin::pin!(stop);
     if config.initial_corrupt_check {
         biased_select! {

@@ -4,6 +4,7 @@
 pub(super) mod backup;
 mod backup_file;
 pub(super) mod backup_location;
+mod damage;
 mod decompress;
 mod restore;
 mod snapshot;
@@ -59,7 +60,15 @@ enum Command {
         #[arg(long)]
         wal_dir: Option<PathBuf>,
     },
+    /// Save a snapshot of everything intact in a damaged data directory, and list what is missing.
+    /// The exit code is 1 if anything is
+    Salvage(damage::Salvage),
+    /// Cut each Raft log of a stopped member at its first damaged entry, when no member has a good
+    /// copy. This can lose acknowledged writes
+    DiscardDamagedEntries(damage::Discard),
     /// Defragment the store of a stopped member (for a running member, use `quorate ctl defrag`)
+    // This alias and that of `snapshot` keep abbreviations working that would be ambiguous.
+    #[command(alias = "d")]
     Defrag {
         /// Data directory of the stopped member
         #[arg(long)]
@@ -79,7 +88,7 @@ enum Command {
         force: bool,
     },
     /// Inspect or restore a snapshot, or save a snapshot from the data directories of stopped members
-    #[command(subcommand)]
+    #[command(subcommand, alias = "s")]
     Snapshot(Snapshot),
     /// Run, list and verify continuous backups of a Quorate or etcd cluster, for point-in-time
     /// restore
@@ -237,6 +246,14 @@ impl Cli {
                 let _progress = Progress::of_reading("verify", &data_dir.join("member/snap/db"), 1);
                 verify::verify(disk, data_dir, wal_dir.as_deref())
                     .map_err(|error| error.to_string())
+            }
+            Command::Salvage(salvage) => {
+                format.check_text()?;
+                salvage.run(&disk).map_err(|error| error.to_string())
+            }
+            Command::DiscardDamagedEntries(discard) => {
+                format.check_text()?;
+                discard.run(&disk).map_err(|error| error.to_string())
             }
             Command::Defrag { data_dir } => defrag(data_dir),
             Command::Hashkv { file, rev, wal } => {

@@ -162,18 +162,7 @@ pub fn save(
         err += &backup_file::warnings(&warnings, &[]);
     }
     let missing = image.missing();
-    let partial = with_suffix(file, "part");
-    // Remove any partial file from an earlier attempt.
-    let _ = disk.unlink(&partial);
-    let write = || {
-        SnapshotWriter::of_image(image).write_file(&**disk, &partial)?;
-        disk.rename(&partial, file)?;
-        disk.sync_dir(file.parent().unwrap_or(Path::new("/")))
-    };
-    if let Err(error) = write() {
-        let _ = disk.unlink(&partial);
-        return Err(error.to_string());
-    }
+    write_image(disk, image, file)?;
     if !missing.is_empty() {
         err += &format!(
             "Error: {} was saved, but it is incomplete: it lacks {}. To include them, add a \
@@ -185,6 +174,22 @@ pub fn save(
         return Ok(Exit::fail(1, err));
     }
     Ok(Exit { code: 0, out: format!("Snapshot saved at {}\n", file.display()), err })
+}
+
+/// Writes a snapshot file, which appears under its name only when it is complete.
+pub(super) fn write_image(disk: &Arc<dyn Disk>, image: Image, file: &Path) -> Result<(), String> {
+    let partial = with_suffix(file, "part");
+    // Remove any partial file from an earlier attempt.
+    let _ = disk.unlink(&partial);
+    let write = || {
+        SnapshotWriter::of_image(image).write_file(&**disk, &partial)?;
+        disk.rename(&partial, file)?;
+        disk.sync_dir(file.parent().unwrap_or(Path::new("/")))
+    };
+    write().map_err(|error| {
+        let _ = disk.unlink(&partial);
+        error.to_string()
+    })
 }
 
 pub fn hash(

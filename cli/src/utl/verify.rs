@@ -16,6 +16,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
+const REMEDY: &str = "A running member repairs damage from its peers; see docs/recovery/damage.md\n";
+
 pub fn verify(
     disk: Arc<dyn Disk>,
     data_dir: &Path,
@@ -71,6 +73,29 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
+    // A torn write leaves the same traces as damage to the last batch, so that is only a warning.
+    let (damaged, torn): (Vec<_>, Vec<_>) = wal.damaged_entries.iter().partition(|it| it.was_synced);
+    if let Some(first) = torn.first() {
+        writeln!(
+            text,
+            "Warning: the last write to the WAL is incomplete, at offset {} of {}. After a power \
+             failure, this is expected and needs no action. Otherwise check the disk",
+            first.offset,
+            first.path.display()
+        )?;
+        exit.out = exit.out.replace("no damage found", "no other damage found");
+    }
+    for it in &damaged {
+        let (path, offset, index, group) = (it.path.display(), it.offset, it.index, it.group);
+        writeln!(text, "{path}: offset {offset}: log entry {index} of the keyspace with internal ID {group} is damaged")?;
+    }
+    for path in &wal.damaged_segments {
+        writeln!(text, "{}: one of the two copies of some metadata is damaged", path.display())?;
+    }
+    let problems = damaged.len() + wal.damaged_segments.len();
+    if problems > 0 {
+        return Ok(Exit::fail(1, format!("{text}Error: {problems} problems\n{REMEDY}")));
+    }
     exit.out.insert_str(0, &text);
     Ok(exit)
 }
@@ -95,7 +120,7 @@ fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {
     }
     writeln!(text, "Error: {} problems", report.problem_count)
         .expect("writing to a String cannot fail");
-    Exit::fail(1, text)
+    Exit::fail(1, text + REMEDY)
 }
 
 #[cfg(test)]

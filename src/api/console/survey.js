@@ -92,6 +92,8 @@ async function look(past) {
         watchers: sum(lines, 'etcd_debugging_mvcc_watcher_total'),
         selected: { keyspace: keyspace(), watchers: lines.find(([name, labels]) => name === 'quorate_keyspace_watchers' && labels === `keyspace="${keyspace()}"`)?.[2] },
         slow: sum(lines, 'etcd_debugging_mvcc_slow_watcher_total'),
+        damaged: sum(lines, 'quorate_storage_damaged'),
+        repairs: sum(lines, 'quorate_storage_repairs_total'),
         sent: sum(lines, 'etcd_debugging_mvcc_events_total'),
       });
     } catch (error) {
@@ -152,6 +154,8 @@ export function findings({ members, alarms, troubled }) {
     for (const error of (m.status.errors ?? []).filter((error) => error.startsWith(DISK_FULL))) {
       found.push([`${m.name} has a full disk`, error.slice(DISK_FULL.length).replace(/\.$/, '')]);
     }
+    if (m.damaged) found.push([`${m.name} has damaged data that is not repaired yet`, 'start any stopped members, which may have a good copy (see docs/recovery/damage.md)']);
+    else if (m.repairs) found.push([`${m.name} has repaired damaged data since it started`, 'no data is lost, but its disk may be failing. Check the disk']);
     const isLed = members.some((other) => other.leads);
     if (isLed && !m.learner && m.readMs === null) found.push([`${m.name} cannot serve linearizable reads`, 'check that it and the leader can reach each other at their peer URLs']);
     if (m.lag > LAG_MAX) found.push([`${m.name} is ${m.lag} Raft entries behind`, 'check whether its disk, CPU or network is overloaded']);

@@ -82,6 +82,8 @@ const PATHS: &[(&str, &str)] = &[
     ("keyspace/sites", "/quorate.Keyspaces/Sites"),
     ("keyspace/probe", "/quorate.Keyspaces/Probe"),
     ("keyspace/follow", "/quorate.Keyspaces/Follow"),
+    ("storage/status", "/quorate.Storage/Status"),
+    ("storage/scrub", "/quorate.Storage/Scrub"),
     ("upgrade/status", "/quorate.Upgrade/Status"),
     ("upgrade/finalize", "/quorate.Upgrade/Finalize"),
 ];

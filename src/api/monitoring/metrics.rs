@@ -106,6 +106,7 @@ pub fn keyspaces(page: &mut Page, node: &NodeHandle) {
     if node.is_default() {
         placements(page, node);
         crate::api::services::upgrade::metrics(page, node);
+        crate::api::services::storage::metrics(page, node);
         let name = "quorate_member_is_learner";
         page.family(
             name,

@@ -26,6 +26,7 @@ use crate::api::services::kv::KvService;
 use crate::api::services::lease::LeaseService;
 use crate::api::services::lock::LockService;
 use crate::api::services::maintenance::MaintenanceService;
+use crate::api::services::storage::StorageService;
 use crate::api::services::upgrade::UpgradeService;
 use crate::api::services::watch::WatchService;
 use crate::kv::types::limits::GRPC_OVERHEAD_BYTES;
@@ -55,6 +56,7 @@ struct Services {
     lock: LockService,
     election: ElectionService,
     keyspaces: KeyspacesService,
+    storage: StorageService,
     upgrade: UpgradeService,
 }
 
@@ -94,6 +96,7 @@ impl Front {
             lock: LockService { node: node.clone() },
             election: ElectionService { node: node.clone() },
             keyspaces: KeyspacesService { node: node.clone(), naming, relay },
+            storage: StorageService { node: node.clone() },
             upgrade: UpgradeService { node: node.clone() },
             message_bytes_max: bytes,
             keyspace,

@@ -161,6 +161,8 @@ pub static RPCS: &[Rpc] = &[
     Rpc { kind: Kind::ServerStream, ..cluster(Access::AdminNow, "/quorate.Keyspaces/Follow") },
     Rpc { on_learner: true, ..cluster(Access::Known, "/quorate.Upgrade/Status") },
     cluster(Access::AdminNow, "/quorate.Upgrade/Finalize"),
+    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Status") },
+    Rpc { on_learner: true, ..cluster(Access::Admin, "/quorate.Storage/Scrub") },
 ];
 
 /// Index in `RPCS` of the Watch stream, whose service counts the messages itself.
@@ -339,6 +341,7 @@ mod tests {
             include_str!("../../../proto/rpc.proto"),
             include_str!("../../../proto/health.proto"),
             include_str!("../../../proto/keyspaces.proto"),
+            include_str!("../../../proto/storage.proto"),
             include_str!("../../../proto/upgrade.proto"),
             include_str!("../../../proto/v3lock.proto"),
             include_str!("../../../proto/v3election.proto"),

@@ -12,5 +12,6 @@ pub mod lock;
 pub(crate) mod lock_recipe;
 pub mod maintenance;
 pub(crate) mod snapshot;
+pub(crate) mod storage;
 pub(crate) mod upgrade;
 pub mod watch;

@@ -85,7 +85,7 @@ impl State {
         Bytes::from(out)
     }
 
-    fn decode(bytes: &[u8]) -> Option<State> {
+    pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         let mut scan = VarintReader { bytes, at: 0 };
         if scan.varint()? != STATE_FORMAT {
             return None;

@@ -44,7 +44,7 @@ impl LeaseInfo {
         put_varint(&mut out, self.granted.0);
         Bytes::from(out)
     }
-    fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
+    pub(super) fn decode(id: LeaseId, value: &[u8]) -> Result<LeaseInfo, StorageError> {
         let mut scan = VarintReader { bytes: value, at: 0 };
         let (ttl, remaining) = (scan.signed(), scan.signed());
         // Rows written by older releases have no grant index.

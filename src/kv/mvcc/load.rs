@@ -23,7 +23,7 @@ use std::sync::Arc;
 /// reaches it. It is far below `i64::MAX`, so later writes cannot overflow a restored counter.
 const NUMBER_MAX: i64 = 1 << 61;
 /// The value of `Keyspace::next_chunk` once the last chunk of a backup has been applied.
-const ALL_LOADED: u64 = u64::MAX;
+pub(super) const ALL_LOADED: u64 = u64::MAX;
 
 impl<'a> From<&'a Version> for NewRecord<'a> {
     fn from(from: &'a Version) -> NewRecord<'a> {

@@ -82,6 +82,7 @@ mod put;
 mod range;
 mod range_read;
 mod record;
+mod salvage;
 mod state_hash;
 mod txn;
 mod view;
@@ -106,6 +107,7 @@ pub use lease::{LeaseInfo, LeaseKeysRead};
 pub use quorate_engine::ApplyContext;
 pub use range_read::{EntryCallback, RangeEntry, RangeRead, SuspendedRead, Totals};
 pub use record::NewRecord;
+pub use salvage::Loss;
 pub use txn::TxnRead;
 #[cfg(any(test, feature = "inside"))]
 pub use txn::complete;

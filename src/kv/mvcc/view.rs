@@ -148,6 +148,11 @@ impl KeyspaceView {
         self.0.loaded == Loaded::All || self.0.loaded == Loaded::Nothing && !is_restore_target
     }
 
+    /// Returns whether the keyspace has any version of `key`, even a deletion.
+    pub(crate) fn has_version_of(&self, key: &[u8]) -> Result<bool, StorageError> {
+        Ok(self.reads().by_key.get(key)?.is_some())
+    }
+
     /// Returns an upper bound on the number of keys that `command` creates.
     pub fn new_keys(&self, command: &Command) -> Result<u64, StorageError> {
         match command {

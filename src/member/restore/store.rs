@@ -31,6 +31,7 @@ use quorate_engine::apply::checkpoint::CheckpointPolicy;
 use quorate_engine::apply::meta::GroupMeta;
 use quorate_engine::cluster::catalogue::CatalogueEntry;
 use quorate_engine::io::{Disk, DiskLock, OpenMode, OverlayDisk};
+use quorate_engine::types::Entry;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{GroupLog, Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -39,7 +40,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 /// Maximum size of the entries that are read from the WAL in one batch.
-const REPLAY_BYTES: usize = 1 << 20;
+pub(super) const REPLAY_BYTES: usize = 1 << 20;
 
 /// Which WAL to replay onto a store file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -180,15 +181,29 @@ impl StoreSource {
             ));
         }
         if entries > 0 {
-            let segments = disk.list(&dir)?.into_iter().filter(|name| name.ends_with(".wal"));
-            let times = segments.filter_map(|name| modified(disk, &dir.join(name)));
-            self.timestamp = times.chain(self.timestamp).max_by_key(|time| time.unix_ms);
+            let store = self.applier.store().path().to_path_buf();
+            self.set_timestamp_from(disk, &store, &dir);
         }
         self.replayed = Some((dir, entries));
         Ok(())
     }
 
-    fn meta(&self, group: GroupId) -> &GroupMeta {
+    /// Sets the timestamp to the last change of the store file `store` or the WAL in `dir`.
+    pub(super) fn set_timestamp_from(&mut self, disk: &Arc<dyn Disk>, store: &Path, dir: &Path) {
+        let segments = disk.list(dir).into_iter().flatten().filter(|name| name.ends_with(".wal"));
+        let files = segments.map(|name| dir.join(name)).chain([store.to_path_buf()]);
+        self.timestamp = files.filter_map(|it| modified(disk, &it)).max_by_key(|time| time.unix_ms);
+    }
+
+    pub(super) fn apply(&mut self, group: GroupId, entries: &[Entry]) -> Result<(), StorageError> {
+        self.applier.apply(group, entries).map(drop)
+    }
+
+    pub(super) fn warn(&mut self, warning: &str) {
+        self.warnings.push(warning.into());
+    }
+
+    pub(super) fn meta(&self, group: GroupId) -> &GroupMeta {
         self.applier.meta(group).expect("the applier named this group")
     }
 
@@ -314,7 +329,7 @@ impl RestoreSource for StoreSource {
 }
 
 /// Takes the lock of the data directory that the store file is in, if it is in one.
-fn lock_member(
+pub(super) fn lock_member(
     disk: &Arc<dyn Disk>,
     path: &Path,
 ) -> Result<Option<Box<dyn DiskLock>>, RestoreError> {
@@ -358,7 +373,7 @@ fn open_checkpoint(disk: &Arc<dyn Disk>, path: &Path) -> Result<Applier, Restore
     let store = Store::open_to_read(disk.clone(), path, options).map_err(unsound)?;
     let report = store.verify()?;
     if let Some(problem) = report.problems.first() {
-        let hint = "if the file was copied from a running member, it may have changed during the copy: copy the file again";
+        let hint = "if the file was copied from a running member, it may have changed during the copy: copy the file again. If the disk has damaged it, run `quorate utl salvage`";
         return Err(damaged(problem.offset, format!("{} ({hint})", problem.what)));
     }
     if !store.group_metas().contains_key(&GroupId::ROOT) {
@@ -396,7 +411,7 @@ fn find_wal(
 
 /// Whether the log contains the last entry that the store has applied. By Raft's log matching
 /// property the entries after it then continue the store's history.
-fn continues(log: &GroupLog, meta: &GroupMeta) -> bool {
+pub(super) fn continues(log: &GroupLog, meta: &GroupMeta) -> bool {
     if meta.applied == log.start.0 {
         return meta.term == log.start.1;
     }

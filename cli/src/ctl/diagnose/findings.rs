@@ -52,6 +52,7 @@ pub fn findings(survey: &Survey) -> Vec<Finding> {
     found.extend(others.filter_map(|report| reachability(report, has_leader)));
     found.extend(membership(survey, has_leader));
     found.extend(alarms(survey));
+    found.extend(survey.endpoints.iter().filter_map(damage));
     found.extend(resources(survey));
     found
 }
@@ -333,6 +334,18 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         )
     }));
     found
+}
+
+/// Reports damage in a member's files that is not repaired yet.
+fn damage(report: &EndpointReport) -> Option<Finding> {
+    (report.sum("quorate_storage_damaged") > 0.0).then(|| {
+        Finding::new(
+            "storage-damaged",
+            format!("{} has damaged data that is not repaired yet", report.endpoint),
+            "start any stopped members, which may have a good copy. The member's log says what is \
+             damaged. See docs/recovery/damage.md",
+        )
+    })
 }
 
 fn resources(survey: &Survey) -> Vec<Finding> {

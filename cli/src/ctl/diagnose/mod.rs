@@ -64,6 +64,15 @@ impl Diagnose {
                 report.endpoint
             )
         }));
+        for report in &survey.endpoints {
+            let repairs = report.sum("quorate_storage_repairs_total");
+            if repairs > 0.0 {
+                notes.push(format!(
+                    "{} has repaired damaged data since it started (repairs: {repairs}). Check its disk.",
+                    report.endpoint
+                ));
+            }
+        }
         let members = survey.endpoints.len();
         let text = text(members, &found, &notes);
         if ctl.format == Format::Json {

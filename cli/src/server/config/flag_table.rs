@@ -388,6 +388,11 @@ const STORAGE: &[Flag] = &[
     flag("cache-bytes", "BYTES", "268435456",
         "Size of the store's page cache, in bytes (minimum: 1048576). The default is lowered, if \
          needed, to a quarter of the cgroup memory limit"),
+    flag("scrub-interval", "DURATION", "24h",
+        "How often the member reads its whole store and WAL to find and repair damage. With 0s, it \
+         does so only when you run `quorate ctl scrub`"),
+    flag("scrub-bytes-per-second", "BYTES", "4194304",
+        "The rate at which the member reads while it scrubs (minimum: 65536)"),
     switch("memory-mlock", false,
         "Lock the process's memory in RAM, so that it is never swapped out").was_experimental(),
     flag("corrupt-check-time", "DURATION", "0s",

@@ -105,6 +105,8 @@ pub struct Config {
     /// Storage quota; `None` disables the quota.
     pub quota_bytes: Option<u64>,
     pub cache_bytes: usize,
+    pub scrub_interval_ms: u64,
+    pub scrub_bytes_per_second: u64,
     pub auto_compaction: Option<Retention>,
     /// The store is defragmented at startup if it has at least this much free space; 0 disables
     /// this.
@@ -312,6 +314,8 @@ impl Config {
                 Some(_) => flags.number("cache-bytes", 1 << 20),
                 None => Memory::of_this_process().cache_bytes(),
             },
+            scrub_interval_ms: flags.duration_ms("scrub-interval"),
+            scrub_bytes_per_second: flags.number("scrub-bytes-per-second", 64 << 10),
             auto_compaction: auto_compaction(flags),
             defrag_threshold_bytes: flags
                 .number("bootstrap-defrag-threshold-megabytes", 0u64)

@@ -288,7 +288,7 @@ pub enum BootError {
         "{} is damaged at offset {}: log entry {} of one keyspace (internal ID {}) fails its \
          checksum, and the cluster has no other member to supply a copy. All earlier entries are \
          intact, and the log ends at entry {last}. Restore a backup, salvage the intact data, or \
-         discard the damaged entries and accept the loss",
+         discard the damaged entries and accept the loss (see docs/recovery/damage.md)",
         entry.path.display(), entry.offset, entry.index, entry.group
     )]
     EntryLost {

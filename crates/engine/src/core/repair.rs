@@ -78,6 +78,7 @@ impl<M: StateMachine> Core<M> {
                 self.on_wal_worker(WalRepairJob::ReadForReplay { group, from, to });
             }
             RepairAction::Released(group) => self.released(group),
+            RepairAction::ConfigureScrub(config) => self.configure_scrub(config),
             RepairAction::StartScrub(request) => self.start_scrub(request),
             RepairAction::Scrubbed { bytes, is_done, rebuilt, retired } => {
                 self.repair.totals.structures_rebuilt += rebuilt.len() as u64;

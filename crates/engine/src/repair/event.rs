@@ -174,7 +174,7 @@ impl fmt::Display for RepairEvent {
                 f,
                 "log entry {index} is damaged, and no member has a good copy. This replica cannot \
                  apply later entries. Restore a backup, or discard the damaged entries and accept \
-                 the loss"
+                 the loss (see docs/recovery/damage.md)"
             ),
             EntryMissing { index, silent, .. } => {
                 let silent: Vec<String> = silent.iter().map(NodeId::to_string).collect();
@@ -182,7 +182,7 @@ impl fmt::Display for RepairEvent {
                     f,
                     "log entry {index} is damaged and may have been acknowledged; waiting for \
                      these members, which may have a copy: {}. Start them. If they are lost, \
-                     discard the damaged entries and accept the loss",
+                     discard the damaged entries and accept the loss (see docs/recovery/damage.md)",
                     silent.join(", ")
                 )
             }
@@ -203,7 +203,7 @@ impl fmt::Display for RepairEvent {
                 f,
                 "the store file is still damaged, because no member has supplied a good copy. \
                  Requests that need the damaged pages fail. Start the other members; if there are \
-                 none, restore a backup or salvage the intact data"
+                 none, restore a backup or salvage the intact data (see docs/recovery/damage.md)"
             ),
             Quarantined(_) => {
                 write!(f, "stopped applying entries until a damaged page is repaired")

@@ -106,6 +106,8 @@ pub enum RepairAction {
     /// Starts a pass of the scrubber now. `ScrubStatus::request_done` reports the number once that
     /// pass is complete.
     StartScrub(u64),
+    /// Sets how often and how fast the scrubber runs.
+    ConfigureScrub(super::ScrubConfig),
     /// A step of the scrubber has finished.
     Scrubbed {
         /// Bytes read.

@@ -3,7 +3,7 @@
 use super::Frontend;
 use super::shared::{ExitReason, Shared, lock};
 use crate::core::action::Action;
-use crate::repair::{RepairAction, RepairEvent, RepairStatus};
+use crate::repair::{RepairAction, RepairEvent, RepairStatus, ScrubConfig};
 use crate::types::StorageError;
 use crate::types::group::ROOT_GROUP_NAME;
 use std::sync::Mutex;
@@ -36,6 +36,11 @@ impl<F: Frontend> Shared<F> {
         let request = self.repairs.scrub_requests.fetch_add(1, Ordering::Relaxed) + 1;
         self.core.send(Action::Repair(RepairAction::StartScrub(request)));
         request
+    }
+
+    /// Sets how often and how fast the scrubber runs.
+    pub fn configure_scrub(&self, config: ScrubConfig) {
+        self.core.send(Action::Repair(RepairAction::ConfigureScrub(config)));
     }
 
     /// Handles the error of a read from a view. Returns true if a page is damaged, which starts its

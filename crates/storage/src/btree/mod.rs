@@ -139,6 +139,7 @@ mod reclaim;
 mod relocate;
 mod repair;
 mod reserve;
+mod salvage;
 mod scrub;
 mod store;
 #[cfg(test)]
@@ -161,6 +162,7 @@ pub use meta::{FORMAT, StoreIdentity, format_of};
 pub use node::Item;
 pub use repair::{DamagedPage, Examination, LostLeaf};
 pub use reserve::Reusable;
+pub use salvage::LostRange;
 pub use scrub::{StoreScrub, StoreScrubStep};
 pub use store::{Sizes, Store, StoreOptions};
 pub use tree::Tree;

@@ -214,6 +214,17 @@ impl Store {
         Ok(store)
     }
 
+    /// Like `open_to_read`, but opens the checkpoint before the newest, if its meta page is valid.
+    pub fn open_older_to_read(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: StoreOptions,
+    ) -> Result<Option<Store>, StorageError> {
+        let file = disk.open(path, OpenMode::Read)?;
+        let (_, older) = read_metas(&*file, file.len()? / PAGE_BYTES as u64)?;
+        older.map(|it| Store::open_at(disk, file, (it, None), options, Shape::DEFAULT)).transpose()
+    }
+
     pub(super) fn open_shaped(
         disk: Arc<dyn Disk>,
         path: &Path,

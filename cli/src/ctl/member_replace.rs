@@ -1,0 +1,130 @@
+//! The `member replace` command: removes a lost member and adds a new one in its place.
+//!
+//! Each step is chosen from the current member list, so the same command line continues after an
+//! interruption at any point. Removing comes first, because the lost member counts towards the
+//! quorum size until then.
+
+use super::members::{print_added, urls};
+use super::{CommandResult, Ctl, Failure};
+use clap::Args;
+use quorate::api::proto::etcdserverpb as pb;
+use quorate::api::proto::quorate::UpgradeStatusRequest;
+use quorate::api::proto::quorate::upgrade_client::UpgradeClient;
+use quorate_engine::types::url::Url;
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use tonic::Code;
+
+/// How long to retry while the cluster refuses membership changes as unhealthy. It does so for five
+/// seconds after a member has connected.
+const PATIENCE: Duration = Duration::from_secs(15);
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+#[derive(Args)]
+pub struct Replace {
+    /// Name of the lost member, which the new member keeps
+    name: String,
+    /// Peer URLs of the new member, comma-separated; they may be those of the lost member
+    #[arg(long, required = true)]
+    peer_urls: String,
+    /// Add the new member as a learner. Required if the lost member is one
+    #[arg(long)]
+    learner: bool,
+}
+
+impl Replace {
+    pub async fn run(&self, ctl: &Ctl) -> CommandResult {
+        let (name, peer_urls) = (&self.name, urls(&self.peer_urls)?);
+        let wanted = normalized(&peer_urls).map_err(Failure::usage)?;
+        let mut cluster = ctl.cluster().await?;
+        let deadline = Instant::now() + PATIENCE;
+        let mut has_removed = false;
+        loop {
+            let request = pb::MemberListRequest { linearizable: true };
+            let list = cluster.member_list(request).await?.into_inner();
+            let (lost, added) = self.find(&list.members, &wanted)?;
+            let step = match (lost, added) {
+                (Some(lost), _) => {
+                    check_disconnected(ctl, lost).await?;
+                    let removed = cluster.member_remove(pb::MemberRemoveRequest { id: lost.id }).await;
+                    has_removed |= removed.is_ok();
+                    removed.map(|_| eprintln!("Removed member {:x} ({name})", lost.id))
+                }
+                (None, Some(added)) => {
+                    let member = Some(added.clone());
+                    let reply = pb::MemberAddResponse { header: list.header, member, members: list.members };
+                    print_added(ctl, name, &self.peer_urls, &reply)?;
+                    eprintln!("Start {name} with these settings and an empty data directory.");
+                    return Ok(());
+                }
+                (None, None) => {
+                    if !std::mem::replace(&mut has_removed, true) {
+                        eprintln!("No member is named {name}, so there is none to remove");
+                    }
+                    let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: self.learner };
+                    cluster.member_add(request).await.map(|_| ())
+                }
+            };
+            match step {
+                Ok(()) => {}
+                Err(status) if status.message() == "etcdserver: unhealthy cluster" && Instant::now() < deadline => {
+                    tokio::time::sleep(RETRY_DELAY).await;
+                }
+                Err(status) => {
+                    let text = Failure::from(status).text;
+                    return Err(format!("{text}. The replacement is not complete; run the same command again to continue it").into());
+                }
+            }
+        }
+    }
+
+    /// Returns the lost member and its replacement, if they are in the list. It also makes the
+    /// checks that could otherwise fail only after the removal.
+    fn find<'a>(
+        &self,
+        members: &'a [pb::Member],
+        wanted: &BTreeSet<String>,
+    ) -> Result<(Option<&'a pb::Member>, Option<&'a pb::Member>), Failure> {
+        let (name, mut lost, mut added) = (&self.name, None, None);
+        if name.is_empty() {
+            return Err(Failure::usage("member name not provided"));
+        }
+        for member in members {
+            let urls = normalized(&member.peer_ur_ls).unwrap_or_default();
+            if member.name == *name {
+                if lost.replace(member).is_some() {
+                    return Err(format!("several members are named {name}; use `member remove` and `member add`").into());
+                }
+                if member.is_learner && !self.learner {
+                    return Err(Failure::usage(format!("{name} is a learner; add --learner")));
+                }
+            } else if member.name.is_empty() && urls == *wanted {
+                added = Some(member);
+            } else if let Some(url) = urls.intersection(wanted).next() {
+                let other = format!("{:x} ({})", member.id, member.name.escape_debug());
+                return Err(format!("the peer URL {url} belongs to member {other}; check the name and --peer-urls").into());
+            }
+        }
+        Ok((lost, added))
+    }
+}
+
+fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
+    let parse = |url: &String| Url::parse(url).map(|url| url.to_string()).map_err(|error| format!("invalid peer URL {url:?}: {error}"));
+    urls.iter().map(parse).collect()
+}
+
+/// Refuses to replace a running member. It may be the replacement from an earlier run.
+async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
+    let members = match UpgradeClient::new(ctl.member().await?).status(UpgradeStatusRequest {}).await {
+        Err(status) if status.code() == Code::Unimplemented => {
+            return Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into());
+        }
+        status => status?.into_inner().members,
+    };
+    if members.iter().any(|it| it.id == lost.id && it.connected) {
+        let name = lost.name.escape_debug();
+        return Err(format!("member {:x} ({name}) is running; stop it before you replace it", lost.id).into());
+    }
+    Ok(())
+}

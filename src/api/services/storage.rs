@@ -1,0 +1,94 @@
+//! The Storage service and its metrics, which report damage and repairs and start the scrubber. The
+//! repair logic is in `quorate_engine::repair`.
+
+use super::common::header;
+use crate::api::proto::quorate as pb;
+use crate::api::proto::quorate::storage_server::Storage;
+use crate::kv::types::keyspace::DEFAULT_KEYSPACE;
+use crate::member::NodeHandle;
+use crate::telemetry::metrics::{Page, Type};
+use quorate_engine::repair::RepairStatus;
+use tonic::codegen::async_trait;
+use tonic::{Request, Response, Status};
+
+pub struct StorageService {
+    pub node: NodeHandle,
+}
+
+#[async_trait]
+impl Storage for StorageService {
+    async fn status(
+        &self,
+        _: Request<pb::StorageStatusRequest>,
+    ) -> Result<Response<pb::StorageStatusResponse>, Status> {
+        let (status, root) = (self.node.repair_status(), self.node.cluster_state());
+        let name = |group| {
+            root.catalogue.groups.get(group).map_or(DEFAULT_KEYSPACE, |it| &it.keyspace.name).into()
+        };
+        Ok(Response::new(pb::StorageStatusResponse {
+            header: Some(header(&self.node, self.node.view().revision())),
+            damaged_entries: status.damaged_entries,
+            damaged_pages: status.damaged_pages,
+            damaged_keyspaces: status.damaged_groups.iter().map(name).collect(),
+            repairs: repairs(&status).iter().map(|(_, count)| count).sum(),
+            scrubbing: status.scrub.is_running,
+            scrubbed_bytes: status.scrub.pass_bytes,
+            completed_ticket: status.scrub.request_done,
+        }))
+    }
+
+    async fn scrub(
+        &self,
+        _: Request<pb::ScrubRequest>,
+    ) -> Result<Response<pb::ScrubResponse>, Status> {
+        let header = Some(header(&self.node, self.node.view().revision()));
+        Ok(Response::new(pb::ScrubResponse { header, ticket: self.node.start_scrub() }))
+    }
+}
+
+fn repairs(status: &RepairStatus) -> [(&'static str, u64); 4] {
+    [
+        ("entry", status.entries_repaired),
+        ("page", status.pages_repaired),
+        ("structure", status.structures_rebuilt),
+        ("snapshot", status.snapshots_installed),
+    ]
+}
+
+pub fn metrics(page: &mut Page, node: &NodeHandle) {
+    let status = node.repair_status();
+    let name = "quorate_storage_damaged";
+    let help = "Damage that this member has found and not yet repaired, by kind: entry (of the \
+                Raft log), page (of the store file) or replica (of a keyspace with any damage).";
+    page.family(name, Type::Gauge, help);
+    page.value(name, &[("kind", "entry")], status.damaged_entries);
+    page.value(name, &[("kind", "page")], status.damaged_pages);
+    page.value(name, &[("kind", "replica")], status.damaged_groups.len());
+    let name = "quorate_storage_repairs_total";
+    let help = "Repairs of damaged data, by kind: entry, page, structure (a WAL segment or a \
+                shared part of the store file) or snapshot (a whole replica).";
+    page.family(name, Type::Counter, help);
+    for (kind, count) in repairs(&status) {
+        page.value(name, &[("kind", kind)], count);
+    }
+    page.one(
+        "quorate_storage_discarded_entries_total",
+        Type::Counter,
+        "Log entries that were discarded because they were unreadable and never committed, as \
+         after a power failure.",
+        status.entries_discarded,
+    );
+    let scrub = status.scrub;
+    let help = "Completed passes of the scrubber over the store and the WAL.";
+    page.one("quorate_scrub_passes_total", Type::Counter, help, scrub.passes);
+    let help = "Bytes that the scrubber has read.";
+    page.one("quorate_scrub_read_bytes_total", Type::Counter, help, scrub.total_bytes);
+    let help = "Whether a pass of the scrubber is running (1) or not (0).";
+    page.one("quorate_scrub_running", Type::Gauge, help, u8::from(scrub.is_running));
+    let help = "The fraction of the store that the running or last pass of the scrubber has read.";
+    let fraction = match scrub.is_running {
+        true => (scrub.pass_bytes as f64 / scrub.store_bytes.max(1) as f64).min(1.0),
+        false => f64::from(scrub.passes > 0),
+    };
+    page.one("quorate_scrub_progress_ratio", Type::Gauge, help, fraction);
+}

@@ -1,0 +1,201 @@
+//! Rebuilds a keyspace in another store from the intact pages of its trees, and says what is lost.
+//!
+//! The trees overlap, so much damage costs nothing. The key index and the lease attachments follow
+//! from the history. The index in turn names each key whose latest version was in a lost part of
+//! the history, and has the value too if it is small. A key whose latest value is lost is left out
+//! altogether, so that an older value never takes its place.
+
+use super::Keyspace;
+use super::import::{Import, ImportedState};
+use super::key::{META_AUTH, META_LOADED, META_STATE, alarm_of, lease_key, lease_of, revision_key};
+use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASES, META, State, TREE_KINDS};
+use super::lease::LeaseInfo;
+use super::load::ALL_LOADED;
+use super::record::{NewRecord, Record};
+use crate::kv::auth::AuthState;
+use crate::kv::types::{GroupId, LeaseId, Revision, StorageError};
+use bytes::Bytes;
+use quorate_storage::btree::{LostRange, Store};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The TTL of a lease that is recreated because keys are attached to it.
+const LEASE_TTL_SECONDS: i64 = 3600;
+
+/// Something that a salvaged keyspace lacks.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Loss {
+    /// This key, whose latest value was written at this revision.
+    Key(Bytes, i64),
+    /// Keys from the first up to the second (or to the end) may be absent, outdated, or present
+    /// although they were deleted. Both the history and the key index are damaged.
+    UncertainKeys(Bytes, Option<Bytes>),
+    /// The history up to this revision, which becomes the compact revision.
+    History(i64),
+    /// This many leases. Those without keys are gone.
+    Leases(u64),
+    /// The TTL of this lease, which is recreated with the given number of seconds.
+    LeaseTtl(LeaseId, i64),
+    /// All users and roles. Authentication is disabled.
+    Auth,
+}
+
+/// What the META tree still holds.
+#[derive(Default)]
+struct Meta {
+    counters: Option<State>,
+    loaded: Option<Bytes>,
+    state: ImportedState,
+}
+
+impl Keyspace {
+    /// Copies what is intact of `group` in `from` into `into`.
+    pub fn salvage(
+        group: GroupId,
+        from: &Store,
+        into: &Store,
+    ) -> Result<(Keyspace, Vec<Loss>), StorageError> {
+        let mut gaps = BTreeMap::new();
+        for kind in TREE_KINDS {
+            gaps.insert(kind, from.tree(group, kind).view().scan_intact(&mut |_, _| Ok(()))?);
+        }
+        if gaps.values().all(Vec::is_empty) {
+            let copy = |kind| Ok((kind, into.copy(&from.tree(group, kind))?));
+            let trees: Result<_, StorageError> = TREE_KINDS.into_iter().map(copy).collect();
+            return Ok((Keyspace::from_trees(group, trees?)?, Vec::new()));
+        }
+        let mut losses = Vec::new();
+        let Meta { counters, loaded, mut state } = read_meta(group, from, &mut losses)?;
+        let mut latest = latest_in_gaps(group, from, &gaps[&BY_REV])?;
+        let mut newest = latest.values().map(|it| it.revision.main).max().unwrap_or(1);
+        from.tree(group, BY_REV).view().scan_intact(&mut |_, value| {
+            let record = Record::decode(value)?;
+            newest = newest.max(record.revision.main);
+            if latest.get(record.key()).is_some_and(|it| it.revision < record.revision) {
+                latest.remove(record.key());
+            }
+            Ok(())
+        })?;
+        state.revision = counters.as_ref().map_or(newest, |it| it.revision);
+        // A read at an old revision could need a lost version, and would then be answered wrongly.
+        let compact_revision = match counters.filter(|_| gaps[&BY_REV].is_empty()) {
+            Some(counters) => counters.compact_revision,
+            None => {
+                losses.push(Loss::History(state.revision));
+                state.revision
+            }
+        };
+        state.compaction_pending = compact_revision >= 0;
+        if !gaps[&BY_REV].is_empty() {
+            let ranges = gaps[&BY_KEY].iter().chain(&gaps[&BY_KEY_BUFFER]);
+            losses.extend(ranges.map(|it| Loss::UncertainKeys(it.from.clone(), it.to.clone())));
+        }
+        let mut import = Import::new(into, group, compact_revision);
+        import_history(group, from, latest, &mut import, &mut losses)?;
+        from.tree(group, LEASES).view().scan_intact(&mut |key, value| {
+            state.leases.push(LeaseInfo::decode(lease_of(&key).unwrap_or_default(), &value)?);
+            Ok(())
+        })?;
+        let mut keyspace = import.finish(state)?;
+        if !gaps[&LEASES].is_empty() {
+            losses.push(Loss::Leases(gaps[&LEASES].iter().map(|it| it.entries).sum()));
+            keyspace.recreate_leases(&mut losses)?;
+        }
+        // If the record of a restore's progress is lost, assume that the restore had finished.
+        let is_lost = gaps[&META].iter().any(|it| it.contains(META_LOADED));
+        let assumed = is_lost.then(|| Bytes::copy_from_slice(&ALL_LOADED.to_le_bytes()));
+        if let Some(loaded) = loaded.or(assumed) {
+            keyspace.meta.put(META_LOADED, loaded, true)?;
+        }
+        Ok((keyspace, losses))
+    }
+
+    /// Creates each missing lease that has keys attached.
+    fn recreate_leases(&mut self, losses: &mut Vec<Loss>) -> Result<(), StorageError> {
+        let mut in_use = BTreeSet::new();
+        self.lease_keys.view().scan_intact(&mut |key, _| {
+            in_use.extend(lease_of(&key));
+            Ok(())
+        })?;
+        for id in in_use {
+            if self.leases.get(&lease_key(id))?.is_none() {
+                let lease = LeaseInfo { id, ttl_seconds: LEASE_TTL_SECONDS, ..LeaseInfo::default() };
+                self.leases.put(&lease_key(id), lease.encode(), true)?;
+                losses.push(Loss::LeaseTtl(id, LEASE_TTL_SECONDS));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn read_meta(group: GroupId, from: &Store, losses: &mut Vec<Loss>) -> Result<Meta, StorageError> {
+    let (mut meta, mut auth) = (Meta::default(), Vec::new());
+    let gaps = from.tree(group, META).view().scan_intact(&mut |key, value| {
+        match &key[..] {
+            META_STATE => meta.counters = State::decode(&value),
+            META_LOADED => meta.loaded = Some(value),
+            [META_AUTH, ..] => auth.push((key.slice(1..), value)),
+            key => meta.state.alarms.extend(alarm_of(key)),
+        }
+        Ok(())
+    })?;
+    // Users and roles are the last rows. A part of them could grant access that nobody intended, or
+    // lock the root user out.
+    let is_whole = gaps.iter().all(|it| it.to.as_ref().is_some_and(|to| to[..] <= [META_AUTH][..]));
+    match AuthState::load(auth).ok().filter(|_| is_whole) {
+        Some(auth) => meta.state.auth = auth,
+        None => losses.push(Loss::Auth),
+    }
+    Ok(meta)
+}
+
+/// Returns the index entries whose versions were in the lost parts of the history.
+fn latest_in_gaps(
+    group: GroupId,
+    from: &Store,
+    gaps: &[LostRange],
+) -> Result<BTreeMap<Bytes, Record>, StorageError> {
+    let mut latest = BTreeMap::new();
+    for kind in [BY_KEY, BY_KEY_BUFFER] {
+        from.tree(group, kind).view().scan_intact(&mut |key, value| {
+            let record = Record::decode_index_entry(key.clone(), value)?;
+            let revision = revision_key(record.revision);
+            let gap = gaps[..gaps.partition_point(|it| it.from[..] <= revision[..])].last();
+            match gap.is_some_and(|it| it.contains(&revision)) {
+                true => latest.insert(key, record),
+                false => latest.remove(&key),
+            };
+            Ok(())
+        })?;
+    }
+    Ok(latest)
+}
+
+/// Imports the intact history, merged with those versions in `latest` that have their values.
+fn import_history(
+    group: GroupId,
+    from: &Store,
+    latest: BTreeMap<Bytes, Record>,
+    import: &mut Import,
+    losses: &mut Vec<Loss>,
+) -> Result<(), StorageError> {
+    let (recovered, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
+        latest.into_iter().partition(|(_, record)| record.value_bytes().is_some());
+    let mut recovered: BTreeMap<Revision, Record> =
+        recovered.into_values().map(|record| (record.revision, record)).collect();
+    let mut push = |record: &Record| {
+        let Record { revision, create, version, lease, .. } = *record;
+        let value = record.value_bytes().filter(|_| !record.tombstone());
+        import.push(&NewRecord { revision, create, version, lease, key: record.key(), value })
+    };
+    from.tree(group, BY_REV).view().scan_intact(&mut |_, value| {
+        let record = Record::decode(value)?;
+        while let Some(earlier) = recovered.first_entry().filter(|it| *it.key() < record.revision) {
+            push(&earlier.remove())?;
+        }
+        if lost.contains_key(record.key()) { Ok(()) } else { push(&record) }
+    })?;
+    recovered.values().try_for_each(push)?;
+    losses.extend(lost.into_iter().map(|(key, record)| Loss::Key(key, record.revision.main)));
+    Ok(())
+}
