@@ -1436,6 +1436,7 @@ mod wrappers {
             Pulse = NodeHeartbeat(pulse: Pulse);
             VersionReport = VersionReport(report: wire::VersionReport);
             PrepareVersion = PrepareVersion { version: ClusterVersion, is_automatic: bool };
+            Repair = Repair(message: Box<quorate_engine::repair::RepairMessage>);
         }
         only {
             LeaseAsk { group: GroupId, id: RequestId, lease: LeaseId, renew: bool },
@@ -1467,8 +1468,6 @@ mod wrappers {
                 }
                 Err(_) => unreachable!("only `decode` sees foreign bytes, and it checks them"),
             },
-            // The old type cannot express it. An empty batch has no effect, like a lost message.
-            NewMessage::Repair(_) => NodeMessage::Raft(Vec::new()),
         }
     }
 

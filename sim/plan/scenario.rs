@@ -3,7 +3,7 @@
 //! When faults are drawn independently, a bug that needs three related faults and the right limits
 //! appears once in hundreds of seeds. So some seeds pick a scenario: successive membership changes,
 //! leader changes over diverging logs, leases that expire while leadership moves, snapshot
-//! transfers, or keyspace moves. A scenario sets only what it needs, and the rest of the plan is
+//! transfers, keyspace moves, or damaged data. A scenario sets only what it needs, and the rest of the plan is
 //! drawn as usual.
 
 use crate::faults::Fault;
@@ -28,6 +28,8 @@ pub enum Scenario {
     /// moving a keyspace's only replica to it. This also rules out the `quorum_liveness` check,
     /// which leaves some members broken.
     Moves,
+    /// Data is damaged at rest, on one member or on several, while members crash and leaders change.
+    Damage,
 }
 
 /// The membership changes of `Scenario::Members`.
@@ -120,8 +122,30 @@ const MOVES: &[Fault] = &[
     Fault::GroupDestroy,
 ];
 
+const ON_ONE_MEMBER: &[Fault] =
+    &[Fault::BitRot, Fault::LatentSector, Fault::ZeroedPage, Fault::StalePage, Fault::Misdirected];
+/// Faults that may interrupt a repair.
+const DURING_REPAIRS: &[Fault] = &[
+    Fault::Crash,
+    Fault::CrashBetween,
+    Fault::CrashInWrite,
+    Fault::Minority,
+    Fault::IsolateLeader,
+    Fault::OneWay,
+    Fault::Transfer,
+    Fault::SlowDisk,
+    Fault::Pause,
+    Fault::RollingRestart,
+    Fault::GroupCreate,
+    Fault::GroupDestroy,
+];
+
 impl Scenario {
     pub fn new(seed: &Seed) -> Scenario {
+        // Chosen by number, so that a list of seeds can select this scenario.
+        if seed.number % 16 == 6 {
+            return Scenario::Damage;
+        }
         match seed.stream("theme").below(10) {
             0 | 1 => Scenario::Members,
             2 => Scenario::Turns,
@@ -170,6 +194,14 @@ impl Scenario {
                 faults.extend([(Fault::CoreOnly, false), (Fault::StandAlone, false)]);
                 faults.extend([(Fault::GroupMove, true), (Fault::LateReplay, rng.chance(1, 2))]);
                 take(&mut rng, MOVES, (1, 7))
+            }
+            Scenario::Damage => {
+                let mut chosen = take(&mut rng, DURING_REPAIRS, (1, 6));
+                match rng.chance(1, 2) {
+                    true => chosen.push(Fault::ScatteredDamage),
+                    false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
+                }
+                chosen
             }
             Scenario::Leases => {
                 faults.insert(Fault::DropClass, rng.chance(1, 3));
@@ -229,6 +261,13 @@ impl Scenario {
                 (plan.groups, plan.quota_bytes) = (1, 0);
                 plan.tick_us = 20 * MS;
                 plan.think_us = pick(&[10, 40]) * MS;
+            }
+            Scenario::Damage => {
+                plan.members = pick(&[3, 3, 3, 5, 2]) as usize;
+                plan.groups = pick(&[1, 2, 3]);
+                plan.cache_bytes = pick(&[64 << 10, 64 << 10, 256 << 10]) as usize;
+                plan.think_us = pick(&[10, 40]) * MS;
+                plan.chaos_us = 6_000 * MS;
             }
             Scenario::Leases => {
                 plan.lease_keepers = pick(&[3, 5, 8]);

@@ -135,7 +135,9 @@ pub(super) fn decide(found: &Found) -> Result<Action, Refusal> {
             ),
             "upgrade quorate to the release that wrote the data directory, or a later one",
         ),
-        (StoreFile::Damaged(error), _) => refuse(RefusalKind::Damaged, error.clone(), format!("{REPLACE}; {SALVAGE}")),
+        (StoreFile::Damaged(error), _) => {
+            refuse(RefusalKind::Damaged, error.clone(), format!("{REPLACE}; {SALVAGE}"))
+        }
     }
 }
 
@@ -311,7 +313,8 @@ fn foreign_wal<T>(found: &Found) -> Result<T, Refusal> {
 
 fn damaged_wal<T>(error: &str) -> Result<T, Refusal> {
     // The WAL's error message already ends with the advice to replace the member.
-    let remedy = format!("if no other member is left, restore the cluster from a backup; {SALVAGE}");
+    let remedy =
+        format!("if no other member is left, restore the cluster from a backup; {SALVAGE}");
     refuse(RefusalKind::Damaged, error.to_string(), remedy)
 }
 

@@ -207,7 +207,9 @@ fn field_row(declaration: &str, comment: &str, is_first: bool) -> String {
 
 #[test]
 fn the_keyspace_api_reference_is_current() {
-    let source = ["keyspaces", "upgrade", "storage"].map(|name| read(&format!("proto/{name}.proto"))).concat();
+    let source = ["keyspaces", "upgrade", "storage"]
+        .map(|name| read(&format!("proto/{name}.proto")))
+        .concat();
     let (mut services, mut messages) = (String::new(), String::new());
     let (mut current, mut is_first_field, mut rpc_count) = ("", true, 0);
     for (line, comment) in commented_lines(&source) {

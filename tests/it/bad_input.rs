@@ -124,8 +124,8 @@ fn damage(path: &Path, offset: usize) {
     std::fs::write(path, bytes).expect("the file is writable");
 }
 
-fn written_member(name: &str) -> Cluster {
-    let mut cluster = Cluster::start(name, 1, &[]);
+fn written_member(name: &str, flags: &[&str]) -> Cluster {
+    let mut cluster = Cluster::start(name, 1, flags);
     runtime().block_on(async {
         let client = crate::client::Client::new(&cluster.members[0].client());
         for n in 0..200 {
@@ -138,7 +138,8 @@ fn written_member(name: &str) -> Cluster {
 
 #[test]
 fn a_log_damaged_before_its_end() {
-    let mut cluster = written_member("wal-damage");
+    // At cluster version 1, the WAL has only one copy of its metadata.
+    let mut cluster = written_member("wal-damage", &["--hold-cluster-version"]);
     let wal = cluster.members[0].data_dir.join("member/wal");
     let segment = std::fs::read_dir(&wal)
         .expect("the log has a folder")
@@ -147,7 +148,7 @@ fn a_log_damaged_before_its_end() {
         .filter(|path| path.extension().is_some_and(|e| e == "wal"))
         .min()
         .expect("the log has a segment");
-    damage(&segment, 20_000);
+    (20_000..21_000).step_by(64).for_each(|offset| damage(&segment, offset));
     let text = run_until_exit(&mut cluster);
     assert!(text.contains("damaged at offset"), "{text}");
     assert!(
@@ -158,7 +159,7 @@ fn a_log_damaged_before_its_end() {
 
 #[test]
 fn a_damaged_store() {
-    let mut cluster = written_member("store-damage");
+    let mut cluster = written_member("store-damage", &[]);
     // A clean stop writes a checkpoint, so that the store holds the data.
     cluster.members[0].start();
     cluster.wait_ready();

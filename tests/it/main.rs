@@ -19,6 +19,7 @@ mod compat;
 mod connections;
 mod console;
 mod continuous;
+mod damage;
 mod diagnostics;
 mod errors;
 mod etcd_migration;

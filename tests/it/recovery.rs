@@ -9,6 +9,12 @@ use quorate_requires::requires;
 
 #[requires(etcdctl)]
 #[test]
+fn damage() {
+    run_page("recovery/damage.md", "127.3.42");
+}
+
+#[requires(etcdctl)]
+#[test]
 fn one_member() {
     run_page("recovery/one-member.md", "127.3.1");
 }

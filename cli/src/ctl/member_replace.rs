@@ -1,6 +1,6 @@
 //! The `member replace` command: removes a lost member and adds a new one in its place.
 //!
-//! Each step is chosen from the current member list, so the same command line continues after an
+//! Each step is chosen from the current member list, so the command can continue after an
 //! interruption at any point. Removing comes first, because the lost member counts towards the
 //! quorum size until then.
 
@@ -15,9 +15,11 @@ use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tonic::Code;
 
-/// How long to retry while the cluster refuses membership changes as unhealthy. It does so for five
-/// seconds after a member has connected.
+/// How long to retry a change that is refused with one of `TEMPORARY`.
 const PATIENCE: Duration = Duration::from_secs(15);
+/// The cluster counts as unhealthy for five seconds after a member has connected. A new member's ID
+/// depends on the time in seconds, so it can be that of a member that was just removed.
+const TEMPORARY: [&str; 2] = ["etcdserver: unhealthy cluster", "etcdserver: member not found"];
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 #[derive(Args)]
@@ -30,6 +32,9 @@ pub struct Replace {
     /// Add the new member as a learner. Required if the lost member is one
     #[arg(long)]
     learner: bool,
+    /// Continue a run that was interrupted after it had removed the lost member
+    #[arg(long)]
+    resume: bool,
 }
 
 impl Replace {
@@ -38,7 +43,7 @@ impl Replace {
         let wanted = normalized(&peer_urls).map_err(Failure::usage)?;
         let mut cluster = ctl.cluster().await?;
         let deadline = Instant::now() + PATIENCE;
-        let mut has_removed = false;
+        let mut may_add = self.resume;
         loop {
             let request = pb::MemberListRequest { linearizable: true };
             let list = cluster.member_list(request).await?.into_inner();
@@ -46,33 +51,52 @@ impl Replace {
             let step = match (lost, added) {
                 (Some(lost), _) => {
                     check_disconnected(ctl, lost).await?;
-                    let removed = cluster.member_remove(pb::MemberRemoveRequest { id: lost.id }).await;
-                    has_removed |= removed.is_ok();
+                    let removed =
+                        cluster.member_remove(pb::MemberRemoveRequest { id: lost.id }).await;
+                    may_add = true;
                     removed.map(|_| eprintln!("Removed member {:x} ({name})", lost.id))
                 }
                 (None, Some(added)) => {
                     let member = Some(added.clone());
-                    let reply = pb::MemberAddResponse { header: list.header, member, members: list.members };
+                    let reply = pb::MemberAddResponse {
+                        header: list.header,
+                        member,
+                        members: list.members,
+                    };
                     print_added(ctl, name, &self.peer_urls, &reply)?;
                     eprintln!("Start {name} with these settings and an empty data directory.");
                     return Ok(());
                 }
+                // A mistyped name must not make the cluster larger.
+                (None, None) if !may_add => {
+                    let names: Vec<&str> = list.members.iter().map(|it| it.name.as_str()).collect();
+                    return Err(format!(
+                        "no member is named {name}; the members are {names:?}. If an interrupted \
+                         run has already removed it, add --resume"
+                    )
+                    .into());
+                }
                 (None, None) => {
-                    if !std::mem::replace(&mut has_removed, true) {
-                        eprintln!("No member is named {name}, so there is none to remove");
-                    }
-                    let request = pb::MemberAddRequest { peer_ur_ls: peer_urls.clone(), is_learner: self.learner };
+                    let request = pb::MemberAddRequest {
+                        peer_ur_ls: peer_urls.clone(),
+                        is_learner: self.learner,
+                    };
                     cluster.member_add(request).await.map(|_| ())
                 }
             };
             match step {
                 Ok(()) => {}
-                Err(status) if status.message() == "etcdserver: unhealthy cluster" && Instant::now() < deadline => {
+                Err(status)
+                    if TEMPORARY.contains(&status.message()) && Instant::now() < deadline =>
+                {
                     tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Err(status) => {
                     let text = Failure::from(status).text;
-                    return Err(format!("{text}. The replacement is not complete; run the same command again to continue it").into());
+                    return Err(format!(
+                        "{text}. To complete the replacement, run the command again with --resume"
+                    )
+                    .into());
                 }
             }
         }
@@ -93,7 +117,10 @@ impl Replace {
             let urls = normalized(&member.peer_ur_ls).unwrap_or_default();
             if member.name == *name {
                 if lost.replace(member).is_some() {
-                    return Err(format!("several members are named {name}; use `member remove` and `member add`").into());
+                    return Err(format!(
+                        "several members are named {name}; use `member remove` and `member add`"
+                    )
+                    .into());
                 }
                 if member.is_learner && !self.learner {
                     return Err(Failure::usage(format!("{name} is a learner; add --learner")));
@@ -102,7 +129,10 @@ impl Replace {
                 added = Some(member);
             } else if let Some(url) = urls.intersection(wanted).next() {
                 let other = format!("{:x} ({})", member.id, member.name.escape_debug());
-                return Err(format!("the peer URL {url} belongs to member {other}; check the name and --peer-urls").into());
+                return Err(format!(
+                    "the peer URL {url} belongs to member {other}; check the name and --peer-urls"
+                )
+                .into());
             }
         }
         Ok((lost, added))
@@ -110,13 +140,20 @@ impl Replace {
 }
 
 fn normalized(urls: &[String]) -> Result<BTreeSet<String>, String> {
-    let parse = |url: &String| Url::parse(url).map(|url| url.to_string()).map_err(|error| format!("invalid peer URL {url:?}: {error}"));
+    let parse = |url: &String| {
+        Url::parse(url)
+            .map(|url| url.to_string())
+            .map_err(|error| format!("invalid peer URL {url:?}: {error}"))
+    };
     urls.iter().map(parse).collect()
 }
 
 /// Refuses to replace a running member. It may be the replacement from an earlier run.
 async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
-    let members = match UpgradeClient::new(ctl.member().await?).status(UpgradeStatusRequest {}).await {
+    let members = match UpgradeClient::new(ctl.member().await?)
+        .status(UpgradeStatusRequest {})
+        .await
+    {
         Err(status) if status.code() == Code::Unimplemented => {
             return Err("etcd and Quorate 0.1 do not support this command; use `member remove` and `member add`".to_string().into());
         }
@@ -124,7 +161,11 @@ async fn check_disconnected(ctl: &Ctl, lost: &pb::Member) -> CommandResult {
     };
     if members.iter().any(|it| it.id == lost.id && it.connected) {
         let name = lost.name.escape_debug();
-        return Err(format!("member {:x} ({name}) is running; stop it before you replace it", lost.id).into());
+        return Err(format!(
+            "member {:x} ({name}) is running; stop it before you replace it",
+            lost.id
+        )
+        .into());
     }
     Ok(())
 }

@@ -36,7 +36,7 @@ pub enum Member {
         #[arg(value_name = "ID")]
         args: Vec<String>,
     },
-    /// Replace a member that has lost its disk, and print the settings to start the new one with. If interrupted, run it again
+    /// Replace a member that has lost its disk, and print the settings to start the new one with. If interrupted, run it again with --resume
     Replace(super::member_replace::Replace),
     /// Change a member's peer URLs
     Update {
@@ -131,7 +131,12 @@ async fn add(ctl: &Ctl, args: &[String], peer_urls: &str, is_learner: bool) -> C
 }
 
 /// Prints a new member's ID and the settings to start it with.
-pub(super) fn print_added(ctl: &Ctl, name: &str, peer_urls: &str, reply: &pb::MemberAddResponse) -> CommandResult {
+pub(super) fn print_added(
+    ctl: &Ctl,
+    name: &str,
+    peer_urls: &str,
+    reply: &pb::MemberAddResponse,
+) -> CommandResult {
     let new = reply.member.clone().unwrap_or_default();
     let simple = |out: &mut Printer| {
         let how = if new.is_learner { "as learner to" } else { "to" };

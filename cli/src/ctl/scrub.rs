@@ -73,7 +73,9 @@ impl Pass {
         let mut member = StorageClient::new(ctl.connection.channel(endpoint).await?);
         let repairs_before = match member.status(StorageStatusRequest {}).await {
             Err(status) if status.code() == Code::Unimplemented => {
-                return Err("it runs etcd or Quorate 0.1, which have no scrubber".to_string().into());
+                return Err("it runs etcd or Quorate 0.1, which have no scrubber"
+                    .to_string()
+                    .into());
             }
             status => status?.into_inner().repairs,
         };

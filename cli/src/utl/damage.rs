@@ -61,7 +61,12 @@ impl Salvage {
         exit
     }
 
-    fn save(&self, disk: &Arc<dyn Disk>, file: &Path, scratch: &Path) -> Result<Exit, Box<dyn Error>> {
+    fn save(
+        &self,
+        disk: &Arc<dyn Disk>,
+        file: &Path,
+        scratch: &Path,
+    ) -> Result<Exit, Box<dyn Error>> {
         let MemberFiles { data_dir, wal_dir } = &self.member;
         let store = data_dir.join("member/snap/db");
         if !disk.exists(&store)? {
@@ -69,21 +74,33 @@ impl Salvage {
         }
         let wal = match wal_dir {
             Some(dir) => dir.clone(),
-            None => boot::last_wal_dir(&**disk, data_dir).ok().flatten().unwrap_or(data_dir.join("member/wal")),
+            None => boot::last_wal_dir(&**disk, data_dir)
+                .ok()
+                .flatten()
+                .unwrap_or(data_dir.join("member/wal")),
         };
-        let at_damaged_entry = if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
+        let at_damaged_entry =
+            if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
         let (source, missing) = salvage(disk, (&store, &wal), scratch, at_damaged_entry)?;
         let mut err = super::backup_file::warnings(&source.warnings()?, &[]);
         let (image, _) = Image::newest_of(std::slice::from_ref(&source))?;
         let mut missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
-        missing.extend(image.missing().iter().map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)));
+        missing.extend(
+            image
+                .missing()
+                .iter()
+                .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
+        );
         write_image(disk, image, file)?;
         if missing.is_empty() {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
             return Ok(Exit { code: 0, out, err });
         }
         let out = missing.iter().map(|line| format!("missing: {line}\n")).collect();
-        err += &format!("Error: {} was saved and can be restored, but it lacks the data listed as missing\n", file.display());
+        err += &format!(
+            "Error: {} was saved and can be restored, but it lacks the data listed as missing\n",
+            file.display()
+        );
         Ok(Exit { code: 1, out, err })
     }
 }
@@ -114,10 +131,14 @@ impl Discard {
                 None => format!("with internal ID {group}"),
             };
             let state = match it.commit >= first {
-                true => format!("those up to {} were committed, and later ones may have been", it.commit),
+                true => format!(
+                    "those up to {} were committed, and later ones may have been",
+                    it.commit
+                ),
                 false => "they may have been committed".into(),
             };
-            out += &format!("keyspace {name}: {verb} log entries {first} to {}; {state}\n", it.last);
+            out +=
+                &format!("keyspace {name}: {verb} log entries {first} to {}; {state}\n", it.last);
         }
         if self.accept_data_loss {
             return Ok(Exit::print(out));

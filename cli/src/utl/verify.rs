@@ -16,7 +16,8 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-const REMEDY: &str = "A running member repairs damage from its peers; see docs/recovery/damage.md\n";
+const REMEDY: &str = "A running member repairs damage from its peers. Without peers, restore a \
+                      backup or run `quorate utl salvage`. See docs/recovery/damage.md\n";
 
 pub fn verify(
     disk: Arc<dyn Disk>,
@@ -64,6 +65,11 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     config.wal_dir = location.wal_dir;
     let wal = boot::check(disk, &config)?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
+    if store.had_one_checkpoint() {
+        text += "Warning: the store file has only one valid checkpoint. After a power failure, this \
+                 is expected and needs no action. Otherwise check the disk\n";
+        exit.out = exit.out.replace("no damage found", "no other damage found");
+    }
     if let Some(tail) = wal.torn_tail {
         writeln!(
             text,
@@ -74,7 +80,8 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
     // A torn write leaves the same traces as damage to the last batch, so that is only a warning.
-    let (damaged, torn): (Vec<_>, Vec<_>) = wal.damaged_entries.iter().partition(|it| it.was_synced);
+    let (damaged, torn): (Vec<_>, Vec<_>) =
+        wal.damaged_entries.iter().partition(|it| it.was_synced);
     if let Some(first) = torn.first() {
         writeln!(
             text,
@@ -87,7 +94,10 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     for it in &damaged {
         let (path, offset, index, group) = (it.path.display(), it.offset, it.index, it.group);
-        writeln!(text, "{path}: offset {offset}: log entry {index} of the keyspace with internal ID {group} is damaged")?;
+        writeln!(
+            text,
+            "{path} is damaged at offset {offset}: log entry {index} of the keyspace with internal ID {group}"
+        )?;
     }
     for path in &wal.damaged_segments {
         writeln!(text, "{}: one of the two copies of some metadata is damaged", path.display())?;

@@ -119,7 +119,8 @@ impl Keyspace {
         })?;
         for id in in_use {
             if self.leases.get(&lease_key(id))?.is_none() {
-                let lease = LeaseInfo { id, ttl_seconds: LEASE_TTL_SECONDS, ..LeaseInfo::default() };
+                let lease =
+                    LeaseInfo { id, ttl_seconds: LEASE_TTL_SECONDS, ..LeaseInfo::default() };
                 self.leases.put(&lease_key(id), lease.encode(), true)?;
                 losses.push(Loss::LeaseTtl(id, LEASE_TTL_SECONDS));
             }

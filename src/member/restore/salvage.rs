@@ -51,7 +51,9 @@ impl fmt::Display for Missing {
             Missing::Data(name, loss) => {
                 write!(f, "keyspace {name}: ")?;
                 match loss {
-                    Loss::Key(key, revision) => write!(f, "key {} (last written at revision {revision})", quoted(key)),
+                    Loss::Key(key, revision) => {
+                        write!(f, "key {} (last written at revision {revision})", quoted(key))
+                    }
                     Loss::UncertainKeys(from, to) => write!(
                         f,
                         "possibly the latest changes to the keys from {} up to {}",
@@ -59,15 +61,26 @@ impl fmt::Display for Missing {
                         to.as_ref().map_or("the end".into(), quoted)
                     ),
                     Loss::History(revision) => write!(f, "the history before revision {revision}"),
-                    Loss::Leases(count) => write!(f, "the records of leases ({count}); those without keys are gone"),
-                    Loss::LeaseTtl(id, seconds) => write!(f, "the TTL of lease {:x}, which is now {seconds} s", id.0),
+                    Loss::Leases(count) => {
+                        write!(f, "the records of leases ({count}); those without keys are gone")
+                    }
+                    Loss::LeaseTtl(id, seconds) => {
+                        write!(f, "the TTL of lease {:x}, which is now {seconds} s", id.0)
+                    }
                     Loss::Auth => write!(f, "any users and roles; authentication is DISABLED"),
                 }
             }
-            Missing::Entries(name, first, last) if first == last => write!(f, "keyspace {name}: the write in log entry {first}"),
-            Missing::Entries(name, first, last) => write!(f, "keyspace {name}: the writes in log entries {first} to {last}"),
+            Missing::Entries(name, first, last) if first == last => {
+                write!(f, "keyspace {name}: the write in log entry {first}")
+            }
+            Missing::Entries(name, first, last) => {
+                write!(f, "keyspace {name}: the writes in log entries {first} to {last}")
+            }
             Missing::Wal(why) => write!(f, "all writes after the store's last checkpoint: {why}"),
-            Missing::KeyspaceNames => write!(f, "the names and settings of any named keyspaces, which are now called group-ID"),
+            Missing::KeyspaceNames => write!(
+                f,
+                "the names and settings of any named keyspaces, which are now called group-ID"
+            ),
         }
     }
 }
@@ -156,7 +169,9 @@ fn copy_intact(
     let (mut trees, mut losses) = (vec![(GroupId::ROOT, kind, cluster.view())], Vec::new());
     for &group in metas.keys() {
         let (mut keyspace, lost) = Keyspace::salvage(group, from, &into)?;
-        trees.extend(flushed_trees(&mut keyspace)?.into_iter().map(|(kind, view)| (group, kind, view)));
+        trees.extend(
+            flushed_trees(&mut keyspace)?.into_iter().map(|(kind, view)| (group, kind, view)),
+        );
         losses.extend(lost.into_iter().map(|loss| (group, loss)));
     }
     into.begin_checkpoint(trees, metas).run()?;
@@ -164,15 +179,27 @@ fn copy_intact(
 }
 
 fn open_wal(disk: &Arc<dyn Disk>, dir: &Path, store: StoreIdentity) -> Result<OpenWal, String> {
+    if !Wal::exists(&**disk, dir).unwrap_or(true) {
+        return Err(format!("there is no WAL in {}", dir.display()));
+    }
+    // The error ends with advice for a member that has peers.
+    let without_advice = |error: StorageError| {
+        error.to_string().split("; the WAL cannot be trusted").next().unwrap_or_default().to_owned()
+    };
     let overlay = Arc::new(OverlayDisk::new(disk.clone()));
     let scanned = Wal::scan_with_damage(overlay, dir, WalOptions::default());
-    let (scan, logs) = scanned.map_err(|error| error.to_string())?;
+    let (scan, logs) = scanned.map_err(without_advice)?;
     let StoreIdentity { cluster, node, incarnation } = store;
     if *scan.identity() != (WalIdentity { cluster, node, incarnation }) {
         return Err(format!("the WAL in {} belongs to another data directory", dir.display()));
     }
     let (damaged, has_invalid_tail) = (scan.damaged_entries(), scan.torn_tail().is_some());
-    Ok(OpenWal { wal: scan.open().map_err(|error| error.to_string())?, logs, damaged, has_invalid_tail })
+    Ok(OpenWal {
+        wal: scan.open().map_err(|error| error.to_string())?,
+        logs,
+        damaged,
+        has_invalid_tail,
+    })
 }
 
 impl OpenWal {
@@ -195,7 +222,9 @@ impl OpenWal {
         missing: &mut Vec<Missing>,
     ) -> Result<(), StorageError> {
         if self.has_invalid_tail {
-            source.warn("the WAL ends with an incomplete write, which is harmless after a power failure");
+            source.warn(
+                "the WAL ends with an incomplete write, which is harmless after a power failure",
+            );
         }
         // The root group comes first, because its log creates and destroys the other groups.
         let mut next = Some(GroupId::ROOT);
@@ -208,7 +237,10 @@ impl OpenWal {
                 } else if meta.applied < log.start.0 && !meta.is_empty() {
                     lost.push((meta.applied.next(), log.last));
                 }
-                missing.extend(lost.into_iter().map(|(first, last)| Missing::Entries(name.clone(), first, last)));
+                missing.extend(
+                    lost.into_iter()
+                        .map(|(first, last)| Missing::Entries(name.clone(), first, last)),
+                );
             }
             next = source.applier().groups().find(|other| *other > group);
         }
@@ -241,7 +273,10 @@ impl OpenWal {
             if at_damaged_entry == AtDamagedEntry::Stop {
                 return Ok(vec![(index, last)]);
             }
-            source.apply(group, &[Entry { term, index, kind: EntryKind::Empty, data: Bytes::new() }])?;
+            source.apply(
+                group,
+                &[Entry { term, index, kind: EntryKind::Empty, data: Bytes::new() }],
+            )?;
             match lost.last_mut().filter(|range| range.1.next() == index) {
                 Some(range) => range.1 = index,
                 None => lost.push((index, index)),

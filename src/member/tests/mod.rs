@@ -4,6 +4,7 @@
 mod backpressure;
 mod boots;
 pub(crate) mod cluster;
+mod damage;
 mod divergence;
 mod file_age;
 mod full_disk;

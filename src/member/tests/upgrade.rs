@@ -24,7 +24,7 @@ fn old_release(config: &mut BootConfig) {
 }
 
 /// Reports each member's supported version to the others, as the transport does after a handshake.
-fn introduce(cluster: &mut Cluster) {
+pub fn introduce(cluster: &mut Cluster) {
     for peer in cluster.ids() {
         let version = cluster.nodes[&peer].config.core.upgrade.supported;
         for id in cluster.ids().into_iter().filter(|id| *id != peer) {

@@ -28,11 +28,12 @@ const ROOTS: [&str; 10] = [
 /// The source paths that declare the types in `ROOTS` and their nested types. If two paths declare
 /// the same name, the later path wins. For example, `Proposal` is the server's type, not the
 /// engine's generic one.
-const SOURCES: [&str; 8] = [
+const SOURCES: [&str; 9] = [
     "crates/raft/src/types",
     "crates/engine/src/types",
     "crates/engine/src/transport",
     "crates/engine/src/multiraft/wire.rs",
+    "crates/engine/src/repair/message.rs",
     "crates/engine/src/cluster/change.rs",
     "crates/engine/src/cluster/membership.rs",
     "src/kv/types",

@@ -342,8 +342,8 @@ fn damage(report: &EndpointReport) -> Option<Finding> {
         Finding::new(
             "storage-damaged",
             format!("{} has damaged data that is not repaired yet", report.endpoint),
-            "start any stopped members, which may have a good copy. The member's log says what is \
-             damaged. See docs/recovery/damage.md",
+            "start any stopped members, which may have a good copy. If there are none, restore a \
+             backup or salvage the intact data. See docs/recovery/damage.md",
         )
     })
 }

@@ -604,6 +604,13 @@ impl Recovery {
         }
         let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;
         config.core.incarnation = store.identity().incarnation;
+        if store.had_one_checkpoint() {
+            tracing::warn!(
+                file = %path.display(),
+                "the store file has only one valid checkpoint, from which the WAL is replayed. \
+                 This is normal after a power failure; otherwise check the disk"
+            );
+        }
         // Opening the applier reads store pages, and may fail if they are damaged. Do that before
         // modifying the WAL, so that such a failure leaves the WAL unchanged.
         let mut applier = Applier::open_with(

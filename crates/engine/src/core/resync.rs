@@ -93,9 +93,6 @@ impl<M: StateMachine> Core<M> {
         let should_transfer = leads
             && (resync.source.is_some() || quarantined_ms.is_some())
             && now >= resync.transfer_at_ms;
-        if should_transfer {
-            resync.transfer_at_ms = now + 3 * election_ms;
-        }
         let voters = &self.groups[&group].conf.voters;
         let source = resync.source.map(|(peer, _)| peer).filter(|peer| voters.contains(peer));
         let was_suspended = std::mem::replace(&mut resync.is_suspended, should_suspend);
@@ -114,6 +111,11 @@ impl<M: StateMachine> Core<M> {
         }
         if should_transfer {
             self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
+            // No follower counts as active just after a quorum check, so try again until one does.
+            let has_begun = self.status(group).is_some_and(|it| !it.transferee.is_none());
+            if let Some(resync) = self.repair.resyncs.own.get_mut(&group).filter(|_| has_begun) {
+                resync.transfer_at_ms = now + 3 * election_ms;
+            }
         }
         if let Some(peer) = asked {
             let at_least = self.resync_index(group);

@@ -56,7 +56,11 @@ impl View {
             }
             let range = LostRange {
                 from: if i == 0 { range.from.clone() } else { body.key_shared(i) },
-                to: if i + 1 == body.len() { range.to.clone() } else { Some(body.key_shared(i + 1)) },
+                to: if i + 1 == body.len() {
+                    range.to.clone()
+                } else {
+                    Some(body.key_shared(i + 1))
+                },
                 entries: body.record(i).entries,
             };
             match unless_damaged(self.pager().child_on_walk(node, i, &mut 0))? {

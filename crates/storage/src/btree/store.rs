@@ -89,6 +89,8 @@ pub(super) struct State {
     pub part: Option<BTreeSet<GroupId>>,
     /// Whether the next checkpoint must write the whole catalogue to new pages.
     pub is_catalogue_damaged: bool,
+    /// Whether only one checkpoint was valid when the store was opened.
+    pub had_one_checkpoint: bool,
 }
 
 /// The writes for which disk space is reserved: those of the next checkpoint, and those of bulk
@@ -305,6 +307,7 @@ impl Store {
             older_metas,
             part: None,
             is_catalogue_damaged: false,
+            had_one_checkpoint: older.is_none(),
         };
         Ok(Store(Arc::new(StoreInner {
             disk,
@@ -346,6 +349,11 @@ impl Store {
     /// Returns the number of the newest durable checkpoint.
     pub fn checkpoint(&self) -> u64 {
         self.0.state().meta.checkpoint
+    }
+    /// Returns whether only one of the two checkpoints was valid when the store was opened. Either
+    /// a crash interrupted a checkpoint, or the disk has damaged one.
+    pub fn had_one_checkpoint(&self) -> bool {
+        self.0.state().had_one_checkpoint
     }
     /// Makes future checkpoints write the file format version `format`, unless the store already
     /// has a newer one.

@@ -169,7 +169,10 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
     }
     let (mut wal, mut logs) = match Wal::open(disk.clone(), dir, OPTIONS) {
         Ok(opened) => opened,
-        Err(StorageError::Corrupt { .. } | StorageError::Mismatch { .. }) => return false,
+        Err(StorageError::Corrupt { .. } | StorageError::Mismatch { .. }) => {
+            check_with_damage(disk, dir);
+            return false;
+        }
         Err(other) => panic!("neither damage nor somebody else's: {other}"),
     };
     for (group, log) in &logs {
@@ -188,6 +191,20 @@ pub fn fuzz_recover(data: &[u8]) -> bool {
     let (_, again) = Wal::open(disk, dir, OPTIONS).expect("a log that opened opens again");
     assert!(again == logs, "a log changed by itself: {again:?} is not {logs:?}");
     true
+}
+
+/// Checks that a WAL whose only fault is damaged entries yields exactly the others.
+fn check_with_damage(disk: Arc<MemDisk>, dir: &Path) {
+    let Ok((scan, logs)) = Wal::scan_with_damage(disk, dir, OPTIONS) else { return };
+    let damaged = scan.damaged_entries();
+    let mut wal = scan.open().expect("a WAL that scans opens");
+    for (&group, log) in &logs {
+        for index in (log.start.0.0..log.last.0).map(|before| LogIndex(before + 1)) {
+            let read = wal.read_intact(group, index, index, 0).expect("a healthy disk");
+            let is_damaged = damaged.iter().any(|it| (it.group, it.index) == (group, index));
+            assert!(read.is_empty() == is_damaged, "entry {index} of group {group}");
+        }
+    }
 }
 
 fn check_group(wal: &Wal, group: GroupId, log: &GroupLog) {

@@ -299,6 +299,10 @@ impl Loaded {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
             return Err(missing_segment(dir, self.segment.sequence + 1));
         };
+        if !self.has_room_for_seal() {
+            let expected = "space for the record that ends the WAL segment";
+            return Err(self.damaged(self.image.end, expected, "none"));
+        }
         let image = &mut self.image;
         if let Some(later) = image.find_begun(image.number + 1) {
             let expected = format!("a valid batch (a later batch follows at offset {later})");
@@ -320,6 +324,11 @@ impl Loaded {
             image.mark_unconfirmed(last);
         }
         Ok(false)
+    }
+
+    fn has_room_for_seal(&self) -> bool {
+        let mirror = if self.segment.is_mirrored() { SEAL_MIRROR_BYTES } else { 0 };
+        self.segment.end + SEAL_BATCH_BYTES + mirror <= self.segment.back
     }
 
     /// Returns whether any part of a batch was ever written to this segment.
@@ -455,11 +464,10 @@ impl Replay {
     /// the final batch (the seal) that marks it as finished.
     fn rotation_was_interrupted(&self, loaded: &Loaded, tail: &Loaded) -> bool {
         let (segment, next) = (&loaded.segment, &tail.header);
-        let mirror = if segment.is_mirrored() { SEAL_MIRROR_BYTES } else { 0 };
         segment.sequence + 1 == next.sequence
             && segment.end == next.previous_end
             && self.next_batch + 1 == next.first_batch
-            && segment.end + SEAL_BATCH_BYTES + mirror <= segment.back
+            && loaded.has_room_for_seal()
             && !tail.is_begun()
     }
 

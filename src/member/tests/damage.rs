@@ -1,0 +1,151 @@
+//! Damaged log entries on three members. The first test is the experiment of "Protocol-Aware
+//! Recovery for Consensus-Based Storage" (Alagappan et al., FAST 2018).
+
+use super::cluster::Cluster;
+use super::upgrade::introduce;
+use crate::kv::BootConfig;
+use crate::kv::types::{GroupId, LogIndex, NodeId};
+use quorate_engine::boot::damage::discard_damaged_entries;
+use quorate_engine::io::{Disk, MemDisk};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+const G: GroupId = GroupId::ROOT;
+const KEYS: [&str; 4] = ["a", "b", "c", "d"];
+/// Several election timeouts.
+const LONG_MS: u64 = 600;
+
+fn tune(config: &mut BootConfig) {
+    config.core.tick_ms = 10;
+    config.wal.segment_bytes = 16 << 10;
+}
+
+fn started() -> Cluster {
+    let mut cluster = Cluster::settled(3, 1, tune);
+    introduce(&mut cluster);
+    cluster.run_until("WAL format 2", 5_000, |cluster| {
+        cluster.ids().iter().all(|id| cluster.member(*id).log.wal.has_mirrors())
+    });
+    cluster.run(200);
+    cluster
+}
+
+/// Writes `key` through the leader, and returns the index of its entry.
+fn write(cluster: &mut Cluster, key: &str) -> LogIndex {
+    let leader = cluster.leader(G).expect("a leader");
+    cluster.write(leader, G, key, "value").expect("a quorum");
+    applied(cluster, leader)
+}
+
+fn applied(cluster: &Cluster, id: NodeId) -> LogIndex {
+    cluster.member(id).state.applier.meta(G).expect("the root group").applied
+}
+
+/// Returns the file and the position of one bit of the entry's data.
+fn bit_of(cluster: &Cluster, id: NodeId, index: LogIndex) -> (PathBuf, u64) {
+    let (path, data) = cluster.member(id).log.wal.location_of(G, index).expect("a written entry");
+    (path, data.start * 8)
+}
+
+fn has(cluster: &Cluster, id: NodeId, key: &str) -> bool {
+    cluster.value(id, G, key).is_some()
+}
+
+#[test]
+fn a_log_is_recovered_exactly_if_each_entry_has_a_good_copy() {
+    let mut cluster = started();
+    let indexes = KEYS.map(|key| write(&mut cluster, key));
+    cluster.converge(1);
+    // A later batch proves that the four entries were synced.
+    write(&mut cluster, "later");
+    cluster.converge(1);
+    let ids = cluster.ids();
+    let bits: Vec<_> = ids.iter().map(|id| indexes.map(|it| bit_of(&cluster, *id, it))).collect();
+    ids.iter().for_each(|id| cluster.crash(*id));
+    let disks: Vec<MemDisk> = ids.iter().map(|id| cluster.nodes[id].disk.fork()).collect();
+
+    let (mut recovered, mut stopped) = (0, 0);
+    for pattern in 0..1 << 12 {
+        let is_damaged = |member: usize, entry: usize| pattern >> (4 * member + entry) & 1 == 1;
+        for (member, id) in ids.iter().enumerate() {
+            let disk = disks[member].fork();
+            let damaged = bits[member].iter().enumerate().filter(|(it, _)| is_damaged(member, *it));
+            damaged.for_each(|(_, (path, bit))| disk.flip_bit(path, *bit));
+            cluster.nodes.get_mut(id).expect("a member").disk = Arc::new(disk);
+            cluster.start(*id).expect("damaged entries do not stop a start");
+        }
+        introduce(&mut cluster);
+        match (0..4).find(|entry| (0..3).all(|member| is_damaged(member, *entry))) {
+            None => {
+                cluster.run_until(&format!("recovery from {pattern:012b}"), 10_000, |cluster| {
+                    let is_whole = |id: &NodeId| {
+                        cluster.member(*id).log.wal.damaged_entries().is_empty()
+                            && has(cluster, *id, "later")
+                    };
+                    cluster.leader(G).is_some() && ids.iter().all(is_whole)
+                });
+                assert!(ids.iter().all(|id| KEYS.iter().all(|key| has(&cluster, *id, key))));
+                recovered += 1;
+            }
+            Some(lost) => {
+                cluster.run(LONG_MS);
+                assert_eq!(cluster.leader(G), None, "{pattern:012b}");
+                for id in &ids {
+                    assert!(applied(&cluster, *id) < indexes[lost], "{pattern:012b}");
+                    let (_, last) = cluster.member(*id).core.logged(G).expect("a log");
+                    assert!(last > indexes[3], "{pattern:012b} cut the log");
+                }
+                stopped += 1;
+            }
+        }
+        ids.iter().for_each(|id| cluster.crash(*id));
+    }
+    assert_eq!((recovered, stopped), (2_401, 1_695));
+}
+
+/// Returns a stopped cluster in which only the first two members have the acknowledged key `a`, and
+/// the first one's copy, in its last batch, has a flipped bit.
+fn with_damaged_tail() -> (Cluster, [NodeId; 3]) {
+    let mut cluster = started();
+    let intact = cluster.leader(G).expect("a leader");
+    let others: Vec<NodeId> = cluster.ids().into_iter().filter(|id| *id != intact).collect();
+    let (damaged, behind) = (others[0], others[1]);
+    cluster.crash(behind);
+    let token = cluster.put(intact, G, "a", "value");
+    cluster.turn_until("the acknowledgement", |cluster| cluster.answers.contains_key(&token));
+    cluster.answers[&token].as_ref().expect("a quorum");
+    let (path, bit) = bit_of(&cluster, damaged, applied(&cluster, intact));
+    cluster.crash(damaged);
+    cluster.crash(intact);
+    cluster.nodes[&damaged].disk.flip_bit(&path, bit);
+    (cluster, [damaged, intact, behind])
+}
+
+#[test]
+fn a_damaged_tail_does_not_help_to_elect_a_leader_without_it() {
+    let (mut cluster, [damaged, intact, behind]) = with_damaged_tail();
+    [damaged, behind].into_iter().for_each(|id| cluster.start(id).expect("a start"));
+    introduce(&mut cluster);
+    cluster.run(5 * LONG_MS);
+    assert_eq!(cluster.leader(G), None);
+    cluster.start(intact).expect("a start");
+    introduce(&mut cluster);
+    cluster.run_until("the key everywhere", 10_000, |cluster| {
+        cluster.ids().iter().all(|id| has(cluster, *id, "a"))
+    });
+}
+
+#[test]
+fn the_operator_can_give_up_a_tail_whose_only_good_copy_is_lost() {
+    let (mut cluster, [damaged, _, behind]) = with_damaged_tail();
+    let node = &cluster.nodes[&damaged];
+    let disk: Arc<dyn Disk> = node.disk.clone();
+    let discard =
+        |is_dry_run| discard_damaged_entries(&disk, &node.config, is_dry_run).expect("a log");
+    assert_eq!([true, true, false, false].map(|it| discard(it).len()), [1, 1, 1, 0]);
+    [damaged, behind].into_iter().for_each(|id| cluster.start(id).expect("a start"));
+    cluster.settle(1);
+    write(&mut cluster, "b");
+    cluster.converge(1);
+    assert!(has(&cluster, behind, "b") && !has(&cluster, behind, "a"));
+}

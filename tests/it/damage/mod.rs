@@ -1,0 +1,189 @@
+//! Damaged files on real processes: repair from peers, `scrub`, `salvage` and `member replace`.
+
+mod rounds;
+mod salvage;
+
+use crate::client::Client;
+use crate::harness::{Cluster, Member, http_get, runtime};
+use crate::keyspaces::{ctl, ok, tool};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const FLAGS: [&str; 3] =
+    ["--heartbeat-interval=20", "--election-timeout=400", "--scrub-bytes-per-second=4000000000"];
+const KEYS: usize = 120;
+
+fn key(n: usize) -> String {
+    format!("key/{n:04}")
+}
+
+/// A value that can be found in a file, and is too large to be repeated in the key index.
+fn value(n: usize) -> String {
+    format!("<value {n:04}>{}", "v".repeat(600))
+}
+
+/// Starts a cluster, and writes `KEYS` keys once its WALs have the newest format.
+fn filled(name: &str, members: usize) -> Cluster {
+    let cluster = Cluster::start(name, members, &FLAGS);
+    cluster.members.iter().for_each(|it| it.wait_for_log(&["raised the cluster version"]));
+    runtime().block_on(async {
+        let client = Client::new(&cluster.members[0].client());
+        for n in 0..KEYS {
+            client.put(&key(n), &value(n)).await.expect("a put");
+        }
+    });
+    cluster.wait_ready();
+    cluster
+}
+
+fn store(member: &Member) -> PathBuf {
+    member.data_dir.join("member/snap/db")
+}
+
+fn segments(member: &Member) -> Vec<PathBuf> {
+    let files = std::fs::read_dir(member.data_dir.join("member/wal")).expect("a WAL").flatten();
+    let mut paths: Vec<_> =
+        files.map(|it| it.path()).filter(|it| it.extension() == Some("wal".as_ref())).collect();
+    paths.sort();
+    paths
+}
+
+/// Flips a bit in every occurrence of `text` in the first megabytes of the file, and returns their
+/// number.
+fn flip_in(path: &Path, text: &str) -> usize {
+    use std::io::Read as _;
+    use std::os::unix::fs::FileExt as _;
+    let file = std::fs::File::options().read(true).write(true).open(path).expect("a file");
+    let mut bytes = Vec::new();
+    (&file).take(4 << 20).read_to_end(&mut bytes).expect("a readable file");
+    let found = bytes.windows(text.len()).enumerate().filter(|(_, it)| *it == text.as_bytes());
+    found.map(|(at, _)| file.write_all_at(&[bytes[at] ^ 1], at as u64).expect("a write")).count()
+}
+
+fn damage_store(member: &Member, n: usize) {
+    assert!(flip_in(&store(member), &value(n)[..12]) > 0, "value {n} is not in the store");
+}
+
+fn damage_wal(member: &Member, n: usize) {
+    let flipped: usize = segments(member).iter().map(|it| flip_in(it, &value(n)[..12])).sum();
+    assert!(flipped > 0, "value {n} is not in the WAL");
+}
+
+/// Returns the numbers of the keys that the member lacks, and checks the values of the others.
+fn absent(member: &Member) -> Vec<usize> {
+    let all = runtime()
+        .block_on(async { Client::new(&member.client()).all("key/").await })
+        .expect("a read");
+    let is_absent = |n: &usize| {
+        let found = all.kvs.iter().find(|it| it.key == key(*n));
+        found.inspect(|it| assert_eq!(it.value, value(*n))).is_none()
+    };
+    (0..KEYS).filter(is_absent).collect()
+}
+
+/// Runs `quoratectl` until its output contains `text`.
+#[track_caller]
+fn wait_for(member: &Member, args: &[&str], text: &str) {
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while let ran = ctl(member, args)
+        && !(ran.stdout.contains(text) || ran.stderr.contains(text))
+    {
+        assert!(Instant::now() < deadline, "{args:?} never says {text:?}: {ran:?}");
+        std::thread::sleep(Duration::from_millis(20));
+    }
+}
+
+#[test]
+fn members_with_different_damaged_pages_repair_each_other() {
+    let mut cluster = filled("damage-pages", 3);
+    for (at, member) in cluster.members.iter_mut().enumerate().rev() {
+        assert!(member.terminate().0.success());
+        damage_store(member, 10 + 40 * at);
+    }
+    cluster.members.iter_mut().for_each(Member::start);
+    cluster.wait_ready();
+    let first = &cluster.members[0];
+    assert_eq!(ok(first, &["scrub", "--cluster"]).matches("all damage repaired").count(), 3);
+    assert_eq!(ok(first, &["scrub", "--cluster"]).matches("no damage found").count(), 3);
+    assert!(ok(first, &["diagnose"]).contains("has repaired damaged data"));
+    for member in &cluster.members {
+        assert_eq!(absent(member), [0; 0]);
+        let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
+        assert!(
+            metrics.contains("\nquorate_storage_repairs_total{kind=\"page\"} 1\n"),
+            "{metrics}"
+        );
+        assert!(metrics.contains("\nquorate_storage_repairs_total{kind=\"snapshot\"} 0\n"));
+    }
+}
+
+#[test]
+fn members_with_different_damaged_entries_repair_each_other() {
+    let mut cluster = filled("damage-entries", 3);
+    cluster.members.iter_mut().for_each(Member::kill);
+    for (at, member) in cluster.members.iter_mut().enumerate() {
+        // Each of the last three writes keeps one good copy.
+        (0..3).filter(|it| *it != at).for_each(|it| damage_wal(member, KEYS - 1 - it));
+        member.start();
+    }
+    cluster.wait_ready();
+    ok(&cluster.members[0], &["scrub", "--cluster"]);
+    cluster.members.iter().for_each(|member| assert_eq!(absent(member), [0; 0]));
+}
+
+#[test]
+fn a_lone_member_serves_everything_but_its_damaged_page() {
+    let mut cluster = filled("damage-lone", 1);
+    let member = &mut cluster.members[0];
+    member.terminate();
+    damage_store(member, 50);
+    member.start();
+    member.wait_until_serving();
+    ctl(member, &["get", &key(50)]).fails("damaged");
+    assert!(ok(member, &["get", &key(5)]).contains(&value(5)));
+    ok(member, &["put", "other", "value"]);
+    wait_for(member, &["diagnose"], "has damaged data that is not repaired yet");
+}
+
+#[test]
+fn a_damaged_meta_page_is_reported() {
+    let mut cluster = filled("damage-meta", 1);
+    let member = &mut cluster.members[0];
+    member.terminate();
+    let mut bytes = std::fs::read(store(member)).expect("a store");
+    bytes[4096..8192].fill(0);
+    std::fs::write(store(member), bytes).expect("a store");
+    let verified = tool("quorateutl", &["verify", &member.data_dir.display().to_string()]);
+    assert!(verified.stdout.contains("only one valid checkpoint"), "{verified:?}");
+    member.start();
+    member.wait_for_log(&["only one valid checkpoint"]);
+    member.wait_until_serving();
+    assert_eq!(absent(member), [0; 0]);
+}
+
+#[test]
+fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
+    let mut cluster = filled("damage-replace", 3);
+    let urls = format!("--peer-urls={}", cluster.members[2].peer_url());
+    let replace = ["member", "replace", "m3", &urls];
+    ctl(&cluster.members[0], &replace).fails("is running");
+    cluster.members[2].kill();
+    std::fs::remove_dir_all(&cluster.members[2].data_dir).expect("a directory");
+    let first = &cluster.members[0];
+    wait_for(first, &["upgrade", "status"], "not connected");
+    ctl(first, &["member", "replace", "m2", &urls]).fails("belongs to member");
+    ctl(first, &["member", "replace", "m3", "--peer-urls=nonsense"]).fails("invalid peer URL");
+    let settings = ok(first, &replace);
+    assert!(settings.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{settings}");
+    assert_eq!(ok(first, &replace), settings);
+    // An interruption between the two steps leaves the cluster without the member.
+    ok(first, &["member", "re", settings.split_whitespace().nth(1).expect("an ID")]);
+    ctl(first, &replace).fails("no member is named m3");
+    assert_ne!(ok(first, &[&replace[..], &["--resume"]].concat()), settings);
+    let new = &mut cluster.members[2];
+    new.set_flag("--initial-cluster-state", "existing");
+    new.start();
+    new.wait_until_serving();
+    assert_eq!(absent(new), [0; 0]);
+    assert_eq!(ok(new, &["member", "list"]).lines().count(), 3);
+}

@@ -1,0 +1,133 @@
+//! `salvage` and `discard-damaged-entries` on the directory of a lone member.
+
+use super::{KEYS, absent, damage_store, damage_wal, filled, flip_in, key, store, value};
+use crate::harness::{Cluster, CommandOutput, Member};
+use crate::keyspaces::{ctl, ok, tool};
+use quorate_engine::io::OsDisk;
+use quorate_storage::btree::{Store, StoreOptions};
+use std::sync::Arc;
+use std::time::Duration;
+
+fn utl(member: &Member, args: &[&str]) -> CommandOutput {
+    tool("quorateutl", &[args, &["--data-dir", &member.data_dir.display().to_string()]].concat())
+}
+
+/// Salvages the member's directory, and starts a new cluster from the result.
+fn salvaged(member: &Member, flags: &[&str]) -> (CommandOutput, Cluster) {
+    let mut restored = Cluster::prepare("salvaged", 1, &super::FLAGS);
+    let file = restored.dir.path().join("salvaged.db").display().to_string();
+    let before = std::fs::read(store(member)).expect("a store");
+    let output = utl(member, &[&["salvage", &file], flags].concat());
+    assert!(before == std::fs::read(store(member)).expect("a store"), "the store was changed");
+    assert_eq!(output.code, i32::from(output.stdout.contains("missing: ")), "{output:?}");
+    utl(member, &["salvage", &file]).fails("exists");
+    let new = &mut restored.members[0];
+    let place =
+        ["--initial-cluster", &new.initial(), "--initial-advertise-peer-urls", &new.peer_url()];
+    let restore = ["snapshot", "restore", &file, "--name=m1", "--initial-cluster-token=it"];
+    assert_eq!(utl(new, &[&restore[..], &place].concat()).code, 0, "{output:?}");
+    new.start();
+    new.wait_until_serving();
+    (output, restored)
+}
+
+/// Stops the member twice, so that both of the store's checkpoints use the same pages.
+fn stop_with_two_checkpoints(member: &mut Member) {
+    member.terminate();
+    member.start();
+    member.wait_until_serving();
+    ok(member, &["keyspace", "create", "other"]);
+    ok(member, &["--keyspace=other", "put", "kept", "intact"]);
+    member.terminate();
+}
+
+#[test]
+fn exactly_the_keys_of_a_damaged_page_are_missing() {
+    let mut cluster = filled("salvage-page", 1);
+    let member = &mut cluster.members[0];
+    stop_with_two_checkpoints(member);
+    damage_store(member, 50);
+    let (output, restored) = salvaged(member, &[]);
+    let listed: Vec<usize> =
+        (0..KEYS).filter(|n| output.stdout.contains(&format!("key \"{}\"", key(*n)))).collect();
+    assert!(listed.contains(&50) && listed.len() < 30, "{output:?}");
+    let new = &restored.members[0];
+    assert_eq!(absent(new), listed);
+    ctl(new, &["get", &key(5), "--rev=20"]).fails("compacted");
+    assert!(ok(new, &["--keyspace=other", "get", "kept"]).contains("intact"));
+}
+
+#[test]
+fn an_overwritten_value_does_not_replace_a_lost_one() {
+    let mut cluster = filled("salvage-stale", 1);
+    let member = &mut cluster.members[0];
+    ok(member, &["del", &key(4)]);
+    ok(member, &["put", "small", "recovered from the index"]);
+    ok(member, &["put", &key(3), &format!("<newer>{}", "v".repeat(600))]);
+    stop_with_two_checkpoints(member);
+    assert!(flip_in(&store(member), "<newer>") > 0);
+    let (output, restored) = salvaged(member, &[]);
+    assert!(output.stdout.contains(&key(3)) && !output.stdout.contains(&key(4)), "{output:?}");
+    assert_eq!(absent(&restored.members[0])[..2], [3, 4]);
+    assert!(ok(&restored.members[0], &["get", "small"]).contains("recovered from the index"));
+}
+
+#[test]
+fn a_page_that_only_the_newest_checkpoint_has_is_rebuilt_from_the_wal() {
+    let mut cluster = filled("salvage-older", 1);
+    let member = &mut cluster.members[0];
+    // Repeat if a periodic checkpoint comes between the put and the stop.
+    for attempt in 0.. {
+        let value = format!("<attempt {attempt}>{}", "v".repeat(600));
+        ok(member, &["put", "last", &value]);
+        member.terminate();
+        let (disk, options) = (Arc::new(OsDisk), StoreOptions::default());
+        let newest = Store::open_to_read(disk.clone(), &store(member), options).expect("a store");
+        let older = Store::open_older_to_read(disk, &store(member), options).expect("a store");
+        if older.is_some_and(|it| it.group_metas() != newest.group_metas()) {
+            assert!(flip_in(&store(member), &value[..20]) > 0);
+            break;
+        }
+        member.start();
+        member.wait_until_serving();
+    }
+    let (output, restored) = salvaged(member, &[]);
+    assert!(output.stdout.contains("nothing is missing"), "{output:?}");
+    assert_eq!(absent(&restored.members[0]), [0; 0]);
+    assert!(ok(&restored.members[0], &["get", "last"]).contains("<attempt "));
+}
+
+#[test]
+fn a_lone_member_refuses_a_damaged_entry_until_the_loss_is_accepted() {
+    let mut cluster = filled("salvage-wal", 1);
+    let member = &mut cluster.members[0];
+    let tail = [KEYS - 3, KEYS - 2, KEYS - 1];
+    ok(member, &["del", &key(KEYS - 3), &key(KEYS)]);
+    member.terminate();
+    let checkpoint = std::fs::read(store(member)).expect("a store");
+    member.start();
+    member.wait_until_serving();
+    tail.iter().for_each(|n| drop(ok(member, &["put", &key(*n), &value(*n)])));
+    member.kill();
+    // Undo any checkpoint, so that only the WAL has the last three writes.
+    std::fs::write(store(member), checkpoint).expect("a store");
+    damage_wal(member, KEYS - 3);
+    member.start();
+    assert!(!member.wait_for_exit(Duration::from_secs(30)).success());
+    member.wait_for_log(&["is damaged at offset", "no other member"]);
+    tool("quorateutl", &["verify", &member.data_dir.display().to_string()]).fails("is damaged");
+
+    let (output, restored) = salvaged(member, &[]);
+    assert!(output.stdout.contains("the writes in log entries"), "{output:?}");
+    assert_eq!(absent(&restored.members[0]), tail);
+    let (_, restored) = salvaged(member, &["--skip-damaged-entries"]);
+    assert_eq!(absent(&restored.members[0]), [KEYS - 3]);
+
+    utl(member, &["discard-damaged-entries"]).fails("--accept-data-loss");
+    let discard = || utl(member, &["discard-damaged-entries", "--accept-data-loss"]).stdout;
+    assert!(discard().contains("discarded log entries"));
+    assert!(discard().contains("nothing to discard"));
+    member.start();
+    member.wait_until_serving();
+    assert_eq!(absent(member), tail);
+}
