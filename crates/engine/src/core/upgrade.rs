@@ -181,7 +181,7 @@ impl<M: StateMachine> Core<M> {
             NodeMessage::VersionReport(_) | NodeMessage::PrepareVersion { .. } => {
                 self.member_version(to).supports(needed)
             }
-            NodeMessage::Repair(_) => {
+            NodeMessage::Repair(_) if needed > self.root.version => {
                 self.member_version(to).supports(needed) && needed <= self.config.upgrade.supported
             }
             _ => needed <= self.root.version,
