@@ -6,8 +6,8 @@
 //! To run two servers at the same time, each on its own device, and plot both results:
 //!
 //! ```text
-//! TMPDIR=/mnt/a cargo bench --features inside --bench versus -- --mix 60 --csv quorate.csv &
-//! TMPDIR=/mnt/b cargo bench --features inside --bench versus -- --mix 60 --csv etcd.csv --etcd /tmp/etcd35/usr/bin/etcd
+//! TMPDIR=/mnt/a cargo bench --features inside --bench versus -- --mix 16 --csv quorate.csv &
+//! TMPDIR=/mnt/b cargo bench --features inside --bench versus -- --mix 16 --csv etcd.csv --etcd PATH_TO_ETCD
 //! cargo bench --features inside --bench versus -- --plot quorate=quorate.csv,etcd=etcd.csv
 //! ```
 
