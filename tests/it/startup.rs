@@ -98,7 +98,8 @@ fn a_wal_dir_that_differs_from_the_restore_or_the_last_start_is_refused() {
 
 #[test]
 fn verify_and_the_server_agree_on_a_lost_old_or_torn_wal() {
-    let mut cluster = Cluster::start("verdicts", 1, &[]);
+    // Keep the WAL in one segment: raising the cluster version would start another.
+    let mut cluster = Cluster::start("verdicts", 1, &["--hold-cluster-version"]);
     let member = &mut cluster.members[0];
     let (wal, aside) = (member.data_dir.join("member/wal"), cluster.dir.path().join("aside"));
     let segment = wal.join("0000000000000001.wal");
