@@ -82,7 +82,6 @@ impl Salvage {
         let at_damaged_entry =
             if self.skip_damaged_entries { AtDamagedEntry::Skip } else { AtDamagedEntry::Stop };
         let (source, missing) = salvage(disk, (&store, &wal), scratch, at_damaged_entry)?;
-        let mut err = super::backup_file::warnings(&source.warnings()?, &[]);
         let (image, _) = Image::newest_of(std::slice::from_ref(&source))?;
         let mut missing: Vec<String> = missing.iter().map(ToString::to_string).collect();
         missing.extend(
@@ -91,13 +90,17 @@ impl Salvage {
                 .iter()
                 .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
         );
+        // An unreadable end of the WAL may have been acknowledged, so it is not a mere warning here.
+        missing.extend(
+            source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
+        );
         write_image(disk, image, file)?;
         if missing.is_empty() {
             let out = format!("Snapshot saved at {}; nothing is missing\n", file.display());
-            return Ok(Exit { code: 0, out, err });
+            return Ok(Exit::print(out));
         }
         let out = missing.iter().map(|line| format!("missing: {line}\n")).collect();
-        err += &format!(
+        let err = format!(
             "Error: {} was saved and can be restored, but it lacks the data listed as missing\n",
             file.display()
         );

@@ -98,6 +98,21 @@ fn a_page_that_only_the_newest_checkpoint_has_is_rebuilt_from_the_wal() {
 }
 
 #[test]
+fn a_damaged_end_of_a_format_1_wal_is_listed_as_missing() {
+    let mut cluster = Cluster::start("salvage-tail", 1, &["--hold-cluster-version"]);
+    let member = &mut cluster.members[0];
+    ok(member, &["put", "first", "value"]);
+    member.kill();
+    let segment = super::segments(member).pop().expect("a segment");
+    let mut bytes = std::fs::read(&segment).expect("a segment");
+    let last = bytes.iter().rposition(|byte| *byte != 0).expect("a batch");
+    bytes[last] ^= 1;
+    std::fs::write(&segment, bytes).expect("a segment");
+    let (output, _) = salvaged(member, &[]);
+    assert!(output.stdout.contains("missing: possibly the last writes"), "{output:?}");
+}
+
+#[test]
 fn a_lone_member_refuses_a_damaged_entry_until_the_loss_is_accepted() {
     let mut cluster = filled("salvage-wal", 1);
     let member = &mut cluster.members[0];
