@@ -108,7 +108,15 @@ impl<'a> Planner<'a> {
                 .difference(&placement.target)
                 .find(|id| self.loads.contains_key(id));
             let former = former.copied().filter(|_| !placement.homes.contains(&id));
-            let replacement = self.best(group, placement, &target).or(former);
+            // A removal cannot be cancelled, and waits until the member's last replicas have moved.
+            // They therefore go to a drained member if there is no other.
+            let is_stranded =
+                reason == Reason::Departs && target.is_empty() && placement.homes.contains(&id);
+            let drained = || {
+                let mut members = self.loads.keys().copied();
+                members.find(|id| is_stranded && self.can_host(placement, *id))
+            };
+            let replacement = self.best(group, placement, &target).or(former).or_else(drained);
             target.extend(replacement);
             if target.is_empty() && !placement.homes.contains(&id) {
                 return Some((placement.homes.clone(), reason));
@@ -179,8 +187,12 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the member is eligible for a new replica of this group.
     fn is_eligible(&self, placement: &Placement, id: NodeId) -> bool {
-        self.reason_to_leave(id).is_none()
-            && !self.unreachable.contains(&id)
+        self.reason_to_leave(id).is_none() && self.can_host(placement, id)
+    }
+
+    /// Returns whether the member could take a new replica of this group, drained or not.
+    fn can_host(&self, placement: &Placement, id: NodeId) -> bool {
+        !self.unreachable.contains(&id)
             && !placement.is_left_by(id)
             && self.root.members[&id].incarnation.is_some()
             && self.root.catalogue.sites.get(&id).is_none_or(|site| !site.is_full)

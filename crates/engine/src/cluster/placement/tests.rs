@@ -174,3 +174,13 @@ fn first_homes_are_the_same_whether_or_not_weights_were_heard_of() {
     };
     assert_eq!(homes(20), homes(0));
 }
+
+#[test]
+fn a_removed_members_only_replica_moves_to_a_drained_member_if_there_is_no_other() {
+    let mut root = Root::new(2, 0, 1);
+    root.mark(2, "", true, false);
+    root.create("k", 1, &[]).expect("member 1 is eligible");
+    assert_eq!(root.settle(&[]), [1, 0]);
+    root.state.members.remove(&NodeId(1));
+    assert_eq!(root.settle(&[]), [1]);
+}
