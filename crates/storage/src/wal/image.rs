@@ -39,8 +39,8 @@ pub(super) struct Image {
     pub back: usize,
     /// Number of the next batch.
     pub number: u64,
-    /// Number of the first batch for which one copy of the metadata was invalid. It is 0 if one
-    /// copy of the segment's header was.
+    /// Number of the first batch for which one copy of the metadata was invalid, or 0 if one copy
+    /// of the segment's header was invalid.
     pub first_healed: Option<u64>,
 }
 
@@ -109,8 +109,9 @@ impl Image {
         find_marker(&self.bytes[..self.back], self.seed, self.end, number)
     }
 
-    /// Marks the last batch, `found`, as not known to have been synced. The mark outlives the
-    /// batches that follow, which would otherwise suggest that it was.
+    /// Marks the last batch, `found`, as not known to have been synced. The mark is stored in the
+    /// batch's head and mirror. Without it, the next recovery would take any batch written later as
+    /// proof that this one was synced.
     pub fn mark_unconfirmed(&mut self, found: &mut Found) {
         let ValidBatch { at, end, .. } = found.batch;
         let seed = batch_seed(self.seed, at);

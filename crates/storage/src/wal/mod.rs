@@ -100,7 +100,7 @@
 //!   either the old or the new content, and that garbage appears only where new content was being
 //!   written.
 //!
-//! # Telling a torn tail from damage
+//! # Distinguishing a torn tail from damage
 //!
 //! In format 2, a batch counts as written if either copy of its metadata is valid. One damaged
 //! block therefore never hides a term, a vote or the identity of an entry. It can only make the

@@ -4,7 +4,7 @@ use super::index::GroupIndex;
 use super::location::EntryLocation;
 use super::segment::damage;
 use super::{GroupLog, Wal};
-use crate::io::reread::read_twice;
+use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::limits::LOG_CACHE_BYTES_MAX;
 use crate::types::{Entry, GroupId, LogIndex, StorageError};
 use bytes::Bytes;
@@ -92,7 +92,15 @@ impl Wal {
         let segment = self.segment(self.live.sequence(first));
         let mut bytes = vec![0; (last.end() - first.offset()) as usize];
         if !bytes.is_empty() {
-            read_twice(&*segment.file, &mut bytes, first.offset())?;
+            match read_twice(&*segment.file, &mut bytes, first.offset()) {
+                // The unreadable sector may lie between the entries, so read them one by one.
+                Err(error) if is_medium_error(&error) && span.len() > 1 => {
+                    let mut each = (from.0..).map(LogIndex).zip(span);
+                    return each
+                        .try_for_each(|(at, it)| self.read_span(index, at, &[*it], entries));
+                }
+                read => read?,
+            }
         }
         let bytes = Bytes::from(bytes);
         for (at, slot) in span.iter().enumerate() {
@@ -123,9 +131,15 @@ impl Wal {
             left = rest;
             first = first.prev();
         }
-        let tail = self.read(group, first, last, usize::MAX)?;
-        let expected = last.next().0 - first.0;
-        assert!(tail.len() as u64 == expected, "the tail of group {group} is incomplete");
+        let tail = match self.read(group, first, last, usize::MAX) {
+            // Recovery reads an unreadable sector as zeros, so it finds no damage if the entry's
+            // data in that sector was all zeros. Cache no entries then. The damage is reported when
+            // the entry is next read.
+            Err(error) if is_medium_error(&error) => Vec::new(),
+            tail => tail?,
+        };
+        let is_whole = tail.is_empty() || tail.len() as u64 == last.next().0 - first.0;
+        assert!(is_whole, "the tail of group {group} is incomplete");
         Ok(GroupLog { hard: index.hard, start, last, terms: index.terms(), tail })
     }
 }

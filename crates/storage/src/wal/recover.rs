@@ -38,7 +38,8 @@ pub struct Scan {
     wal: Wal,
     /// The header and contents of the newest segment.
     newest: (Header, Image),
-    /// The result of `Loaded::judge_tail`.
+    /// Whether recovery must keep a trace of the torn batch at the end of the WAL, as proof that
+    /// the batch before it was synced (`Loaded::classify_tail`).
     keeps_trace: bool,
     healed: Vec<PathBuf>,
     /// `Some` if `open` must rewrite the final batch (the seal) of the second newest segment,
@@ -172,7 +173,7 @@ fn read(
         return Err(damage(dir, 0, "a WAL segment", "none"));
     };
     let mut tail = Loaded::read(disk, dir, newest)?;
-    let keeps_trace = tail.judge_tail()?;
+    let keeps_trace = tail.classify_tail()?;
     let oldest = tail.oldest_needed()?;
     let (unneeded, needed) = sequences.split_at(sequences.partition_point(|s| *s < oldest));
     check_none_missing(dir, oldest, needed)?;
@@ -266,7 +267,8 @@ impl Loaded {
         let mut bytes = vec![0; segment.length as usize];
         let unreadable = match header.is_mirrored() {
             true => read_around_errors(&*segment.file, &mut bytes, 0)?,
-            // Without mirrors, nothing would show that an unreadable sector held the last batches.
+            // Without mirrors, an unreadable sector must be an error. If it were read as zeros,
+            // nothing would show that it had held the last batches.
             false => read_twice(&*segment.file, &mut bytes, 0).map(|()| Vec::new())?,
         };
         let (mut image, mut batches) = (Image::new(&header, bytes), Vec::<Found>::new());
@@ -292,9 +294,10 @@ impl Loaded {
         damage(&self.segment.path, offset as u64, expected, found)
     }
 
-    /// Decides what the end of the newest segment means. Returns true if the last batch has damaged
-    /// entries, and is known to have been synced only from the remains of a later batch.
-    fn judge_tail(&mut self) -> Result<bool, StorageError> {
+    /// Decides whether the newest segment ends with a torn write or with damage. Returns true if
+    /// the last batch has damaged entries, and only the remains of a later batch prove that it was
+    /// synced. Recovery must then keep that proof (`Image::erase_tail`).
+    fn classify_tail(&mut self) -> Result<bool, StorageError> {
         let Some(invalid) = self.invalid else {
             let dir = self.segment.path.parent().expect("a segment lies in a directory");
             return Err(missing_segment(dir, self.segment.sequence + 1));
@@ -314,7 +317,7 @@ impl Loaded {
             return Ok(true);
         }
         if !image.is_mirrored {
-            // Format 1 cannot record the doubt, so the batch counts as torn.
+            // Format 1 cannot mark a batch as unconfirmed, so the batch counts as torn.
             image.rewind(last);
             self.batches.pop();
             self.segment.end = image.end as u64;
@@ -406,7 +409,8 @@ struct Replay {
     damaged: Damaged,
     /// The segments in which one copy of some metadata is damaged.
     healed: Vec<PathBuf>,
-    /// The result of `Loaded::judge_tail`.
+    /// Whether recovery must keep a trace of the torn batch at the end of the WAL, as proof that
+    /// the batch before it was synced (`Loaded::classify_tail`).
     keeps_trace: bool,
 }
 
@@ -563,7 +567,8 @@ impl Replay {
                 let log = self.groups.get_mut(&group).ok_or(UNKNOWN)?;
                 for (slot, index) in run.slots(sequence).zip((run.first.0..).map(LogIndex)) {
                     if found.is_damaged(slot) {
-                        // Keep using the original if its segment still exists.
+                        // This copy of the entry is damaged. Keep using the original if its segment
+                        // still exists.
                         if log.is_located(index) {
                             continue;
                         }

@@ -335,8 +335,8 @@ impl Wal {
         while self.live.oldest() < oldest {
             let gone: Segment = self.segments.pop_front().expect("older than the newest");
             self.live.pop();
-            // A file with a wrong length is deleted. That suits a damaged one, whose sectors may be
-            // bad.
+            // A damaged segment may have bad sectors, so it must not be reused. Pass a length of 0,
+            // because a spare file with the wrong length is deleted.
             self.spares.release(gone.path, if gone.is_damaged { 0 } else { gone.length });
         }
         let is_live = |(group, index): &(_, _), (at, _): &mut (_, bool)| {

@@ -188,6 +188,13 @@ impl Wal {
         self.current().is_mirrored()
     }
 
+    /// Returns the number of batches ever synced, which `Scan::batches` will never be below. Returns
+    /// `None` in format 1, where damage can remove the last batch.
+    pub fn synced_batches(&self) -> Option<u64> {
+        let written = self.next_batch - 1;
+        self.has_mirrors().then(|| written - u64::from(self.unsynced.is_some()))
+    }
+
     /// Starts a new segment early if the current one is damaged or has an older format. Returns
     /// whether it did.
     pub(super) fn replace_current(&mut self) -> Result<bool, StorageError> {

@@ -21,8 +21,8 @@ pub struct WalScrub {
 
 #[derive(Debug)]
 struct State {
-    /// The ends of the batches and of their mirrors when the segment's turn came. The bytes outside
-    /// this range never change.
+    /// The start and end of the unused space between the batches and their mirrors, as of when the
+    /// pass reached this segment. The bytes outside this range never change.
     unused: (usize, usize),
     phase: Phase,
 }

@@ -201,3 +201,15 @@ fn a_power_failure_leaves_at_most_unconfirmed_entries() {
     }
     assert!(unconfirmed > 5, "{unconfirmed}");
 }
+
+#[test]
+fn an_unreadable_sector_that_held_only_zeros_does_not_stop_recovery() {
+    let disk = MemDisk::new(1);
+    let mut wal = mirrored(&disk);
+    put(&mut wal, vec![append(1, vec![entry(1, 1, vec![0; 3 * SECTOR_BYTES])])]);
+    put(&mut wal, vec![vote(2, 1)]);
+    let (path, data) = wal.location_of(GroupId(1), LogIndex(1)).unwrap();
+    disk.make_unreadable(path, data.start + SECTOR_BYTES as u64, 1);
+    let (_, logs) = scan(&disk.fork());
+    assert_eq!(logs[&GroupId(1)].last, LogIndex(1));
+}
