@@ -142,7 +142,7 @@ impl Allocator {
     /// Reads the free-space map from the file, unless it has been read already.
     pub fn ensure_read(&mut self, pager: &Pager) -> Result<(), StorageError> {
         let Some((newest, older)) = &self.source else { return Ok(()) };
-        // Without its map, a checkpoint has to count as using every page.
+        // If a checkpoint's free-space map is damaged, assume that the checkpoint uses every page.
         let stored = unless_damaged(StoredMap::read(pager, newest))?;
         self.has_leaks |= stored.is_none();
         let index = newest.space.filter(|_| stored.is_some());

@@ -8,6 +8,7 @@
 //! catalogue          put the new roots and metas, then write and free in the same way
 //! reclaim            only after damage: free the pages that no tree references
 //! free-space map     write the chunks that changed, and their index
+//! copies             write second copies of the new essential pages, and sync them
 //! sync               everything that the new meta references is durable
 //! meta, sync         the new meta is durable: this is the commit point
 //! publish, trim      release pages that are no longer needed; truncate a free tail
@@ -99,6 +100,7 @@ enum Phase {
     Reclaim,
     FreeMap,
     Flush(VecDeque<(u64, Vec<u8>)>, Meta),
+    Copy(Meta),
     Sync(Meta),
     WriteMeta(Meta),
     SyncMeta(Meta),
@@ -366,7 +368,10 @@ impl CheckpointJob {
                     return Ok((Phase::Flush(images, meta), false));
                 }
                 self.writer.flush(store)?;
-                Ok((Phase::Sync(meta), true))
+                Ok((Phase::Copy(meta), true))
+            }
+            Phase::Copy(meta) => {
+                self.copy_essential_pages(store).map(|()| (Phase::Sync(meta), false))
             }
             Phase::Sync(meta) => {
                 store.pager.file.sync_data()?;
@@ -537,6 +542,15 @@ impl CheckpointJob {
             high: encoded_map.high,
         };
         Ok(Phase::Flush(encoded_map.images.into(), meta))
+    }
+
+    fn copy_essential_pages(&self, store: &StoreInner) -> Result<(), StorageError> {
+        let mut copies = store.copies();
+        let Some(copies) = copies.as_mut() else { return Ok(()) };
+        // If this checkpoint skips the group of the essential tree, use that tree's stored root.
+        let stored = || store.state().catalogue.trees.get(&copies.tree).cloned();
+        let tree = self.catalogue.trees.get(&copies.tree).cloned().or_else(stored);
+        copies.update(store, [Some(self.catalogue.root.clone()), tree])
     }
 
     /// Makes this checkpoint the store's newest in memory. Its meta page must already be durable.

@@ -100,7 +100,7 @@
 //! - Reading: `view`, `finder` and `cursor`.
 //! - Writing: `tree`, `writer` and `checkpoint`.
 //! - Then `bulk`, `loose`, `buffered`, `reserve` and `verify`.
-//! - Damage: `damage`, `repair`, `reclaim` and `scrub`.
+//! - Damage: `damage`, `repair`, `copies`, `reclaim` and `scrub`.
 //!
 //! # Rejected alternatives
 //!
@@ -120,6 +120,7 @@ mod bulk;
 mod cache;
 mod catalogue;
 mod checkpoint;
+mod copies;
 mod cursor;
 mod damage;
 mod delete;
@@ -163,7 +164,7 @@ pub use node::Item;
 pub use repair::{DamagedPage, Examination, LostLeaf};
 pub use reserve::Reusable;
 pub use salvage::LostRange;
-pub use scrub::{StoreScrub, StoreScrubStep};
+pub use scrub::{ESSENTIAL_PAGE, StoreScrub, StoreScrubStep};
 pub use store::{Sizes, Store, StoreOptions};
 pub use tree::Tree;
 pub use verify::{Problem, VerifyReport};

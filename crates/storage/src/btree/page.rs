@@ -30,7 +30,7 @@ pub(super) const LEVEL_MAX: u8 = 40;
 /// A reference to a node in the file: its location, the checkpoint that wrote it and the CRC of all
 /// its pages. The node's parent stores the reference, so reading the node detects bit rot and torn,
 /// misdirected or lost writes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PageRef {
     /// Number of the first page. Pages 0 and 1 are the meta pages, so 0 never refers to a node.
     pub page: u64,

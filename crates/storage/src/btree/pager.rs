@@ -1,6 +1,7 @@
 //! Resolves page references to nodes, from the cache or by reading and validating the file.
 
 use super::cache::Cache;
+use super::copies::Images;
 use super::damage::DamageList;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
 use super::page::{LEVEL_MAX, PAGE_BYTES, PageRef, Slotted};
@@ -8,8 +9,8 @@ use crate::io::File;
 use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::StorageError;
 use bytes::Bytes;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 #[derive(Debug)]
 pub(super) struct Pager {
@@ -22,6 +23,9 @@ pub(super) struct Pager {
     /// Length of the file in pages. References beyond it are invalid.
     pub file_pages: AtomicU64,
     pub damage: DamageList,
+    /// The second copies that reads use in place of damaged pages. A store has them only from
+    /// `Store::open_or_older` until `Store::keep_copies` has repaired those pages.
+    pub fallback: Mutex<Option<Images>>,
 }
 
 /// Returns `None` if a read failed because a page is damaged.
@@ -100,8 +104,16 @@ impl Pager {
                 Err(error) if is_medium_error(&error) => "an unreadable sector".to_owned(),
                 Err(error) => return Err(error),
             };
+        let fallback = self.fallback.lock().expect("no holder panics");
+        if let Some((_, image)) = fallback.as_ref().and_then(|copies| copies.find(at)) {
+            return Ok(image);
+        }
         self.damage.add(*at);
         Err(StorageError::damaged_page(self.file.path(), at.offset(), at.crc, found))
+    }
+
+    pub fn read_copies_from(&self, copies: Option<Images>) {
+        *self.fallback.lock().expect("no holder panics") = copies;
     }
 
     pub fn corrupt(&self, offset: u64, expected: String, found: String) -> StorageError {

@@ -2,9 +2,11 @@
 //! unreadable inner node cannot be freed, and a lost free-space map is replaced with a full one.
 
 use super::allocator::Bits;
+use super::meta::{META_PAGES, Meta};
 use super::node::Root;
 use super::page::PageRef;
 use super::pager::{Pager, unless_damaged};
+use super::store::Store;
 use crate::types::StorageError;
 
 /// Returns the pages that the trees with these `roots` use, or `None` if an inner node is damaged.
@@ -24,4 +26,27 @@ pub(super) fn referenced<'a>(
         }
     }
     Ok(Some(pages))
+}
+
+impl Store {
+    /// Returns whether the newest checkpoint, `meta`, has leaked pages, and makes the next one free
+    /// them. Leaks remain if other damage, or a restart, kept an earlier checkpoint from doing so.
+    pub(super) fn find_leaks(
+        &self,
+        meta: &Meta,
+        map_pages: u64,
+        catalogue_pages: u64,
+    ) -> Result<bool, StorageError> {
+        let trees: Vec<Root> = self.0.state().catalogue.trees.values().cloned().collect();
+        let in_trees = meta.used.saturating_sub(META_PAGES + map_pages + catalogue_pages);
+        // No page has leaked if the trees' own page counts add up. Otherwise walk the trees,
+        // because the counts may only be missing: old releases did not store them.
+        if trees.iter().map(|root| root.pages).sum::<i64>() == in_trees as i64 {
+            return Ok(false);
+        }
+        let referenced = referenced(self.pager(), trees.iter())?;
+        let has_leaks = referenced.is_some_and(|pages| pages.count() < in_trees);
+        self.0.space().has_leaks |= has_leaks;
+        Ok(has_leaks)
+    }
 }

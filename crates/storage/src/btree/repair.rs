@@ -1,8 +1,8 @@
 //! Repairs damaged pages in place.
 //!
 //! A parent stores the checksum of each child's page, and a node's entries determine its encoding.
-//! Whoever has the same entries can therefore reproduce a lost leaf byte for byte, although their
-//! own file is laid out differently, and the checksum proves that they did. Writing those bytes
+//! Any store with the same entries can therefore reproduce a lost leaf byte for byte, although its
+//! own file is laid out differently, and the checksum proves that it did. Writing those bytes
 //! back repairs every checkpoint and view that references the page, and a crash in the middle
 //! leaves it no worse than before.
 //!
@@ -67,7 +67,7 @@ pub struct DamagedPage {
 pub struct Examination {
     /// All nodes that are known to be damaged.
     pub damaged: Vec<DamagedPage>,
-    /// The nodes that were just rewritten from their copies in the cache.
+    /// The nodes that were just rewritten from the cache or from their second copies.
     pub repaired: Vec<DamagedPage>,
 }
 
@@ -85,9 +85,9 @@ impl Store {
         self.pager().damage.is_new()
     }
 
-    /// Locates the pages that reads have found damaged, and repairs those that are cached. Pages
-    /// that the newest checkpoint does not use are forgotten. This reads the inner nodes of every
-    /// tree, which are about 1% of the file.
+    /// Locates the pages that reads have found damaged, and repairs those that are cached or have a
+    /// second copy (`copies`). Pages that the newest checkpoint does not use are forgotten. This
+    /// reads the inner nodes of every tree, which are about 1% of the file.
     pub fn examine_damage(&self) -> Result<Examination, StorageError> {
         let (pager, mut found) = (self.pager(), Examination::default());
         let suspects = pager.damage.take();
@@ -109,13 +109,14 @@ impl Store {
                     DamagedPage { group, offset: at.offset(), leaf }
                 };
                 if is_among(&suspects, &at) && unless_damaged(pager.read_extent(&at))?.is_none() {
-                    if !self.rewrite_from_cache(&at)? {
+                    if !self.rewrite_from_cache(&at)? && !self.rewrite_from_copy(&at)? {
                         found.damaged.push(describe());
                         continue;
                     }
                     found.repaired.push(describe());
                 }
-                // A node is never older than its children.
+                // A node is never older than its children, so skip a subtree whose root is older
+                // than every damaged page.
                 if level == 0 || at.checkpoint < oldest {
                     continue;
                 }
@@ -143,14 +144,15 @@ impl Store {
 
     fn rewrite_from_cache(&self, at: &PageRef) -> Result<bool, StorageError> {
         let Some(node) = self.pager().cache.get(at) else { return Ok(false) };
-        // A node that was read from the file still has the bytes of its page. Earlier releases
-        // encoded the same entries in any order.
+        // The rewritten page must have its original checksum. Try the node's buffer first, which is
+        // the original page if the node was read from the file. Encoding the node again may give
+        // another checksum, because earlier releases stored entries in any order.
         Ok(self.rewrite(at, node.body.buffer())?
             || self.rewrite(at, &encode(&node.body, node.level, at))?)
     }
 
     /// Writes `image` to the extent at `at` if it has the right checksum.
-    fn rewrite(&self, at: &PageRef, image: &[u8]) -> Result<bool, StorageError> {
+    pub(super) fn rewrite(&self, at: &PageRef, image: &[u8]) -> Result<bool, StorageError> {
         if !is_image_of(at, image) {
             return Ok(false);
         }

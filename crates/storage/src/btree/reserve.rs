@@ -202,7 +202,7 @@ fn directory(file: &Path) -> &Path {
 
 /// Extends `file` to at least `bytes`, with its blocks allocated. Returns the number of bytes that
 /// could not be allocated.
-fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
+pub(super) fn extend(disk: &dyn Disk, file: &dyn File, bytes: u64) -> Result<u64, StorageError> {
     let len = file.len()?;
     let Some(more) = bytes.checked_sub(len).filter(|more| *more > 0) else { return Ok(0) };
     // Check the free space first. A fallocate that fails keeps the blocks that it got, so the disk

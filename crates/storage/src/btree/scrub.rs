@@ -14,6 +14,9 @@ use crate::io::reread::{is_medium_error, read_twice};
 use crate::types::{GroupId, StorageError};
 use std::sync::atomic::Ordering;
 
+/// The name in `StoreScrubStep::rebuilt` for a page that has a second copy (`Store::keep_copies`).
+pub const ESSENTIAL_PAGE: &str = "catalogue or membership, or its second copy,";
+
 /// The progress of one pass over the store.
 #[derive(Debug, Default)]
 pub struct StoreScrub {
@@ -110,7 +113,10 @@ impl Store {
     fn scrub_shared_pages(&self, walk: Walk<'_>) -> Result<StoreScrubStep, StorageError> {
         let (pager, meta, mut rebuilt) = (self.pager(), self.0.state().meta.clone(), Vec::new());
         let mut walk = Walk { budget: u64::MAX, has_damage: false, ..walk };
-        let root = catalogue::root_of(&meta);
+        if self.compare_copies()? {
+            rebuilt.push(ESSENTIAL_PAGE);
+        }
+        let (root, bytes_before) = (catalogue::root_of(&meta), walk.bytes);
         root.page().map(|at| walk.node(&at, root.level, None)).transpose()?;
         if walk.has_damage {
             self.0.state().is_catalogue_damaged = true;
@@ -125,8 +131,10 @@ impl Store {
             space.rewrite_map();
             rebuilt.push("free-space map");
         }
+        let map_pages: u64 = space.map_pages().map(|at| u64::from(at.pages)).sum();
         drop(space);
-        // A running checkpoint is about to replace one meta page, and the next one the other.
+        // Skip the meta pages while a checkpoint is running. It is about to replace one of them,
+        // and the following checkpoint replaces the other.
         if !self.0.busy.load(Ordering::Acquire) {
             if self.read_meta(meta.page())?.as_ref() != Some(&meta) {
                 // The next checkpoint overwrites the other meta page, so repair this one first.
@@ -140,15 +148,22 @@ impl Store {
             {
                 rebuilt.push("older meta page");
             }
+            let catalogue_pages = (walk.bytes - bytes_before) / PAGE_BYTES as u64;
+            if rebuilt.is_empty() && self.find_leaks(&meta, map_pages, catalogue_pages)? {
+                rebuilt.push("free-space map");
+            }
         }
         Ok(StoreScrubStep { bytes: walk.bytes, rebuilt, is_done: true })
     }
 
     /// Returns the tree and the file offset of each readable node of a group in the newest
-    /// checkpoint, so that a test can damage them.
+    /// checkpoint, so that a test can damage them. Group 0 stands for the catalogue.
     #[cfg(any(test, feature = "inside"))]
     pub fn nodes_of(&self, group: GroupId) -> Vec<(TreeKind, u64)> {
-        let trees = self.0.state().catalogue.part(Some(&[group].into())).trees;
+        let mut trees = self.0.state().catalogue.part(Some(&[group].into())).trees;
+        if group == GroupId(0) {
+            trees.insert((group, TreeKind(0)), catalogue::root_of(&self.0.state().meta));
+        }
         let roots =
             trees.iter().filter_map(|((_, kind), root)| Some((*kind, root.page()?, root.level)));
         let (mut stack, mut nodes) = (roots.collect::<Vec<_>>(), Vec::new());

@@ -6,6 +6,7 @@
 use super::allocator::Allocator;
 use super::cache::Cache;
 use super::catalogue::{self, Catalogue, OlderMetas, TreeKind};
+use super::copies::{Copies, Images};
 use super::epoch::{Epochs, PageHold, Pin};
 use super::meta::{BASE_FORMAT, FORMAT, META_PAGES, Meta, StoreIdentity};
 use super::node::{Counters, Shape};
@@ -62,6 +63,7 @@ pub(super) struct StoreInner {
     pub space: Mutex<Allocator>,
     pub epochs: Epochs,
     pub state: Mutex<State>,
+    copies: Mutex<Option<Copies>>,
     /// Number of pages that the newest checkpoint uses, plus the trees' growth since then.
     /// Bulk-loading or deleting a tree changes this count only at the next checkpoint.
     pub in_use: AtomicI64,
@@ -111,6 +113,11 @@ impl StoreInner {
     }
     pub fn space(&self) -> MutexGuard<'_, Allocator> {
         self.space.lock().expect("no holder panics")
+    }
+    /// Locks the file that holds second copies of the pages needed at startup (`copies`). This lock
+    /// must be taken before `state`.
+    pub fn copies(&self) -> MutexGuard<'_, Option<Copies>> {
+        self.copies.lock().expect("no holder panics")
     }
     /// Creates an empty marker file which records that syncing the newest meta page has failed.
     ///
@@ -186,28 +193,34 @@ impl Store {
         options: StoreOptions,
     ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::Read)?;
-        Store::open_file(disk, file, options, Shape::DEFAULT)
+        Store::open_file(disk, file, options, Shape::DEFAULT, None)
     }
 
     /// Like `open` or `open_to_read`, depending on `mode`, for a caller that can replay its WAL
-    /// from the older checkpoint. If the newest checkpoint's catalogue is damaged, this gives that
-    /// checkpoint up and opens the older one.
+    /// from the older checkpoint. Reads use the second copies of damaged pages (`keep_copies`). If
+    /// the newest checkpoint's catalogue is unreadable even so, this gives that checkpoint up and
+    /// opens the older one.
     pub fn open_or_older(
         disk: Arc<dyn Disk>,
         path: &Path,
         options: StoreOptions,
         mode: OpenMode,
     ) -> Result<Store, StorageError> {
-        let open = if mode == OpenMode::Read { Store::open_to_read } else { Store::open };
-        let error = match open(disk.clone(), path, options) {
+        let (shape, copies) = (Shape::DEFAULT, || Some(Images::of_store(&*disk, path)));
+        let opened = if mode == OpenMode::Read {
+            Store::open_file(disk.clone(), disk.open(path, mode)?, options, shape, copies())
+        } else {
+            Store::open_to_write(disk.clone(), path, options, shape, copies())
+        };
+        let error = match opened {
             Err(error) if error.is_damaged_page() => error,
             opened => return opened,
         };
         let file = disk.open(path, mode)?;
         let pages = file.len()? / PAGE_BYTES as u64;
         let (newest, Some(older)) = read_metas(&*file, pages)? else { return Err(error) };
-        let metas = (older, None);
-        let store = Store::open_at(disk, file.clone(), metas, options, Shape::DEFAULT)?;
+        let (metas, copies) = ((older, None), copies());
+        let store = Store::open_at(disk, file.clone(), metas, options, shape, copies)?;
         if mode != OpenMode::Read {
             // The newest checkpoint's pages are about to be reused, so it must never open again.
             file.write_at(&[&[0; PAGE_BYTES]], newest.page() * PAGE_BYTES as u64)?;
@@ -224,7 +237,9 @@ impl Store {
     ) -> Result<Option<Store>, StorageError> {
         let file = disk.open(path, OpenMode::Read)?;
         let (_, older) = read_metas(&*file, file.len()? / PAGE_BYTES as u64)?;
-        older.map(|it| Store::open_at(disk, file, (it, None), options, Shape::DEFAULT)).transpose()
+        older
+            .map(|it| Store::open_at(disk, file, (it, None), options, Shape::DEFAULT, None))
+            .transpose()
     }
 
     pub(super) fn open_shaped(
@@ -233,13 +248,23 @@ impl Store {
         options: StoreOptions,
         shape: Shape,
     ) -> Result<Store, StorageError> {
+        Store::open_to_write(disk, path, options, shape, None)
+    }
+
+    fn open_to_write(
+        disk: Arc<dyn Disk>,
+        path: &Path,
+        options: StoreOptions,
+        shape: Shape,
+        copies: Option<Images>,
+    ) -> Result<Store, StorageError> {
         let file = disk.open(path, OpenMode::ReadWrite)?;
         // A killed process may have left its last checkpoint only in the OS page cache, so sync the
         // file. The caller relies on that checkpoint being durable, for example when it creates a
         // WAL that continues from it.
         let has_marker = disk.exists(&unsynced_marker_path(path))?;
         file.sync_data().inspect_err(|_| mark_unsynced(&disk, path))?;
-        let store = Store::open_file(disk, file, options, shape)?;
+        let store = Store::open_file(disk, file, options, shape, copies)?;
         if has_marker {
             store.rewrite_unsynced_meta()?;
         }
@@ -267,9 +292,10 @@ impl Store {
         file: Arc<dyn File>,
         options: StoreOptions,
         shape: Shape,
+        copies: Option<Images>,
     ) -> Result<Store, StorageError> {
         let metas = read_metas(&*file, file.len()? / PAGE_BYTES as u64)?;
-        Store::open_at(disk, file, metas, options, shape)
+        Store::open_at(disk, file, metas, options, shape, copies)
     }
 
     fn open_at(
@@ -278,6 +304,7 @@ impl Store {
         (newest, older): (Meta, Option<Meta>),
         options: StoreOptions,
         shape: Shape,
+        copies: Option<Images>,
     ) -> Result<Store, StorageError> {
         let pages = file.len()? / PAGE_BYTES as u64;
         let pager = Pager {
@@ -288,6 +315,7 @@ impl Store {
             cache_bytes: options.cache_bytes,
             file_pages: AtomicU64::new(pages),
             damage: Default::default(),
+            fallback: Mutex::new(copies),
         };
         let catalogue = catalogue::read(&pager, &newest)?;
         let older_format = older.as_ref().map_or(BASE_FORMAT, |older| older.format);
@@ -317,6 +345,7 @@ impl Store {
             reserved: Mutex::default(),
             space: Mutex::new(Allocator::unread(newest, older, pages)),
             state: Mutex::new(state),
+            copies: Mutex::default(),
             busy: AtomicBool::new(false),
             poisoned: AtomicBool::new(false),
         })))

@@ -238,7 +238,7 @@ impl File for OsFile {
     }
 
     fn drop_cache(&self, offset: u64, len: u64) {
-        // The advice that starts writing dirty pages also evicts the clean ones.
+        // `write_out` uses `POSIX_FADV_DONTNEED`, which also evicts the range's clean pages.
         self.write_out(offset, len);
     }
 

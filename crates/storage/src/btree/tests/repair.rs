@@ -144,3 +144,64 @@ fn a_store_opens_without_its_free_space_map_or_its_newest_catalogue() {
         assert_clean(&open(&copy, Shape::TINY));
     }
 }
+
+#[test]
+fn essential_pages_survive_damage_to_either_copy() {
+    let disk = MemDisk::new(1);
+    let (store, mut tree) = filled(&disk, 7);
+    assert!(!store.keep_copies(GROUP, KIND).unwrap());
+    let copies = format!("{PATH}.copies");
+    let first_bytes = disk.contents(&copies).unwrap().len();
+    for n in 0..50u32 {
+        tree.put(&(n * 5).to_be_bytes(), vec![1].into(), true).unwrap();
+        checkpoint(&store, &mut [&mut tree]);
+    }
+    assert!(disk.contents(&copies).unwrap().len() < 2 * first_bytes, "old copies are overwritten");
+    // Both checkpoints now use the same pages, so falling back to the older one cannot help.
+    store.begin_empty_checkpoint().run().unwrap();
+    let expected = contents(&tree.view());
+    let nodes = [store.nodes_of(GROUP), store.nodes_of(GroupId(0))].concat();
+    let reopen = |disk: &MemDisk, mode| {
+        let (disk, options) = (Arc::new(disk.clone()), StoreOptions::default());
+        Store::open_or_older(disk, Path::new(PATH), options, mode).unwrap()
+    };
+
+    let damaged = disk.fork();
+    nodes.iter().for_each(|(_, offset)| damaged.flip_bit(PATH, (offset + 100) * 8));
+    let read_only = reopen(&damaged, OpenMode::Read);
+    assert_eq!(contents(&read_only.tree(GROUP, KIND).view()), expected);
+    assert!(reopen(&damaged, OpenMode::ReadWrite).keep_copies(GROUP, KIND).unwrap());
+    assert_eq!(damaged.fork().contents(PATH), disk.contents(PATH));
+
+    let length = disk.contents(&copies).unwrap().len();
+    disk.overwrite(&copies, 0, &vec![0; length]);
+    assert_eq!(scrub(&store), (Vec::new(), vec![crate::btree::ESSENTIAL_PAGE]));
+    nodes.iter().for_each(|(_, offset)| disk.flip_bit(PATH, (offset + 100) * 8));
+    assert_eq!(scrub(&store).0, []);
+    assert_eq!(contents(&open(&disk.fork(), Shape::TINY).tree(GROUP, KIND).view()), expected);
+}
+
+#[test]
+fn the_scrubber_frees_pages_that_leaked_while_another_tree_was_damaged() {
+    let (disk, other_kind) = (MemDisk::new(1), TreeKind(KIND.0 + 1));
+    let (store, mut tree) = filled(&disk, 7);
+    let mut other = store.tree(GROUP, other_kind);
+    (0..KEYS).for_each(|n| _ = other.put(&n.to_be_bytes(), "value".into(), true).unwrap());
+    checkpoint(&store, &mut [&mut tree, &mut other]);
+    assert_eq!(scrub(&store), (Vec::new(), Vec::new()));
+    let flip_root = |kind, nodes: &[(TreeKind, u64)]| {
+        let (_, root) = nodes.iter().find(|node| node.0 == kind).unwrap();
+        disk.flip_bit(PATH, (root + 100) * 8);
+    };
+    let nodes = store.nodes_of(GROUP);
+    drop((store, tree, other));
+    [KIND, other_kind].into_iter().for_each(|kind| flip_root(kind, &nodes));
+    let store = open(&disk, Shape::TINY);
+    let mut other = store.tree(GROUP, other_kind);
+    checkpoint(&store, &mut [&mut other]);
+    flip_root(other_kind, &nodes);
+    assert!(!store.verify().unwrap().is_clean());
+    assert_eq!(scrub(&store), (Vec::new(), vec!["free-space map"]));
+    checkpoint(&store, &mut [&mut other]);
+    assert_clean(&store);
+}

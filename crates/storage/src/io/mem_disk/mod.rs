@@ -579,6 +579,12 @@ impl MemDisk {
             || state.inodes.values().any(|inode| !inode.pending.is_empty())
     }
 
+    /// Returns whether a crash may undo the renaming of a file in `dir`.
+    pub fn has_unsynced_rename(&self, dir: impl AsRef<Path>) -> bool {
+        let is_rename = |op: &&DirOp| matches!(op.change, DirChange::Rename { .. });
+        self.state().dir_ops.iter().filter(is_rename).any(|op| op.is_in(dir.as_ref()))
+    }
+
     /// Returns the sorted paths of all files.
     pub fn files(&self) -> Vec<PathBuf> {
         self.state().names.keys().cloned().collect()

@@ -1,0 +1,218 @@
+//! Second copies of the *essential* pages: those of the catalogue, and of one tree that the caller
+//! names. Without them a member cannot start or find its peers, so no peer can repair them.
+//!
+//! The copies are in the file `<store>.copies`, which is nothing but page images in any order. A
+//! node's header has its page and checkpoint numbers, and its parent has its checksum, so the file
+//! needs no index or checksum of its own. A copy that is stale, torn or from another store matches
+//! no reference, and is ignored. The store is valid without the file.
+//!
+//! Each checkpoint copies its new essential pages before it writes its meta page. It overwrites only
+//! copies that the newest durable checkpoint does not need.
+
+use super::catalogue::{self, TreeKind};
+use super::node::Root;
+use super::page::{PAGE_BYTES, PageRef, u64_at};
+use super::pager::{Pager, unless_damaged};
+use super::reserve::extend;
+use super::store::{Store, StoreInner};
+use crate::io::reread::read_around_errors;
+use crate::io::{Disk, File, OpenMode};
+use crate::types::{GroupId, StorageError};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// Maximum bytes of the file that are used. The essential pages of 10,000 groups take about 10 MB.
+const FILE_BYTES_MAX: u64 = 256 << 20;
+const PAGE: u64 = PAGE_BYTES as u64;
+
+/// The file of copies, open for writing.
+#[derive(Debug)]
+pub(super) struct Copies {
+    pub tree: (GroupId, TreeKind),
+    /// `None` as long as the disk is too full to create the file.
+    file: Option<Arc<dyn File>>,
+    /// The offset of each copy that must not be overwritten.
+    offsets: BTreeMap<PageRef, u64>,
+}
+
+/// The contents of the file of copies, in memory.
+#[derive(Debug, Default)]
+pub(super) struct Images {
+    bytes: Bytes,
+    /// The offsets of the pages whose headers have these page and checkpoint numbers.
+    offsets: BTreeMap<(u64, u64), Vec<usize>>,
+}
+
+fn path_for(store: &Path) -> PathBuf {
+    let mut path = store.as_os_str().to_owned();
+    path.push(".copies");
+    PathBuf::from(path)
+}
+
+impl Images {
+    /// Reads the copies of the store at `store`. There are none if the file cannot be read.
+    pub fn of_store(disk: &dyn Disk, store: &Path) -> Images {
+        let file = disk.open(&path_for(store), OpenMode::Read);
+        file.and_then(|file| Images::read(&*file)).unwrap_or_default()
+    }
+
+    fn read(file: &dyn File) -> Result<Images, StorageError> {
+        let length = file.len()?.min(FILE_BYTES_MAX) / PAGE * PAGE;
+        let mut bytes = vec![0; length as usize];
+        file.drop_cache(0, length);
+        read_around_errors(file, &mut bytes, 0)?;
+        let mut offsets: BTreeMap<_, Vec<usize>> = BTreeMap::new();
+        for (n, page) in bytes.chunks(PAGE_BYTES).enumerate() {
+            offsets.entry((u64_at(page, 8), u64_at(page, 16))).or_default().push(n * PAGE_BYTES);
+        }
+        Ok(Images { bytes: bytes.into(), offsets })
+    }
+
+    /// Returns the offset and the bytes of an intact copy of the extent at `at`.
+    pub fn find(&self, at: &PageRef) -> Option<(u64, Bytes)> {
+        self.offsets.get(&(at.page, at.checkpoint))?.iter().find_map(|&offset| {
+            let image = self.bytes.get(offset..offset + at.pages as usize * PAGE_BYTES)?;
+            (crc32fast::hash(image) == at.crc).then(|| (offset as u64, self.bytes.slice_ref(image)))
+        })
+    }
+}
+
+/// Calls `visit` for each node of the trees with these `roots`, before reading its children.
+fn for_each_node(
+    pager: &Pager,
+    roots: [Option<Root>; 2],
+    mut visit: impl FnMut(PageRef) -> Result<(), StorageError>,
+) -> Result<(), StorageError> {
+    let mut stack: Vec<(PageRef, u8)> =
+        roots.iter().flatten().filter_map(|root| Some((root.page()?, root.level))).collect();
+    while let Some((at, level)) = stack.pop() {
+        visit(at)?;
+        if level > 0
+            && let Some(node) = unless_damaged(pager.load_once(&at, level))?
+        {
+            stack.extend((0..node.body.len()).map(|i| (node.body.record(i).page, level - 1)));
+        }
+    }
+    Ok(())
+}
+
+impl Copies {
+    /// Copies the pages of a new checkpoint, whose essential trees have these `roots`.
+    pub fn update(
+        &mut self,
+        store: &StoreInner,
+        roots: [Option<Root>; 2],
+    ) -> Result<(), StorageError> {
+        let mut needed = Vec::new();
+        for_each_node(&store.pager, roots, |at| {
+            needed.push(at);
+            Ok(())
+        })?;
+        self.add(store, &needed)?;
+        self.offsets = needed.iter().filter_map(|at| Some((*at, *self.offsets.get(at)?))).collect();
+        Ok(())
+    }
+
+    fn open(&mut self, store: &StoreInner) -> Result<Option<Arc<dyn File>>, StorageError> {
+        if self.file.is_none() {
+            let path = path_for(store.pager.file.path());
+            let exists = store.disk.exists(&path)?;
+            let mode = if exists { OpenMode::ReadWrite } else { OpenMode::CreateNew };
+            let file = match store.disk.open(&path, mode) {
+                Err(error) if error.is_no_space() => return Ok(None),
+                file => file?,
+            };
+            // A killed process may have left the file or its last writes only in the page cache.
+            file.sync_data()?;
+            store.disk.sync_dir(path.parent().unwrap_or(Path::new(".")))?;
+            self.file = Some(file);
+        }
+        Ok(self.file.clone())
+    }
+
+    /// Durably copies those of `pages` that have no copy. If the disk is too full, they stay without
+    /// one until a later checkpoint.
+    fn add(&mut self, store: &StoreInner, pages: &[PageRef]) -> Result<(), StorageError> {
+        let mut taken: Vec<(u64, u64)> =
+            self.offsets.iter().map(|(at, offset)| (*offset, u64::from(at.pages) * PAGE)).collect();
+        taken.sort_unstable();
+        let (mut taken, mut end, mut writes) = (taken.into_iter().peekable(), 0, Vec::new());
+        for at in pages.iter().filter(|at| !self.offsets.contains_key(at)) {
+            let Some(image) = unless_damaged(store.pager.read_extent(at))? else { continue };
+            let length = image.len() as u64;
+            while let Some((start, bytes)) = taken.next_if(|(start, _)| *start < end + length) {
+                end = end.max(start + bytes);
+            }
+            writes.push((*at, end, image));
+            end += length;
+        }
+        if writes.is_empty() || end > FILE_BYTES_MAX {
+            return Ok(());
+        }
+        let Some(file) = self.open(store)? else { return Ok(()) };
+        if extend(&*store.disk, &*file, end)? > 0 {
+            return Ok(());
+        }
+        for (at, offset, image) in writes {
+            file.write_at(&[&image], offset)?;
+            self.offsets.insert(at, offset);
+        }
+        file.sync_data()
+    }
+}
+
+impl Store {
+    /// Keeps second copies of the catalogue and of this tree from now on, and rewrites their damaged
+    /// pages from the existing copies. Returns whether there were any such pages.
+    pub fn keep_copies(&self, group: GroupId, kind: TreeKind) -> Result<bool, StorageError> {
+        self.pager().read_copies_from(None);
+        *self.0.copies() =
+            Some(Copies { tree: (group, kind), file: None, offsets: BTreeMap::new() });
+        self.compare_copies()
+    }
+
+    /// Reads each essential page and its copy from the disk, and replaces whichever is damaged.
+    /// Returns whether any was.
+    pub(super) fn compare_copies(&self) -> Result<bool, StorageError> {
+        let mut copies = self.0.copies();
+        let Some(copies) = copies.as_mut() else { return Ok(false) };
+        if !self.0.disk.exists(&path_for(self.path()))? {
+            copies.file = None;
+        }
+        let Some(file) = copies.open(&self.0)? else { return Ok(false) };
+        let (pager, images) = (self.pager(), Images::read(&*file)?);
+        let state = self.0.state();
+        let roots = [
+            Some(catalogue::root_of(&state.meta)),
+            state.catalogue.trees.get(&copies.tree).cloned(),
+        ];
+        drop(state);
+        let (mut needed, mut was_damaged) = (Vec::new(), false);
+        for_each_node(pager, roots, |at| {
+            needed.push(at);
+            let Some((offset, image)) = images.find(&at) else {
+                was_damaged |= copies.offsets.remove(&at).is_some();
+                return Ok(());
+            };
+            copies.offsets.insert(at, offset);
+            pager.file.drop_cache(at.offset(), image.len() as u64);
+            if unless_damaged(pager.read_extent(&at))?.is_none() {
+                was_damaged |= self.rewrite(&at, &image)?;
+            }
+            Ok(())
+        })?;
+        copies.add(&self.0, &needed).map(|()| was_damaged)
+    }
+
+    /// Rewrites a damaged page from its copy. Returns false if it has no intact copy.
+    pub(super) fn rewrite_from_copy(&self, at: &PageRef) -> Result<bool, StorageError> {
+        let copies = self.0.copies();
+        let place = copies.as_ref().and_then(|it| it.file.as_ref().zip(it.offsets.get(at)));
+        let Some((file, &offset)) = place else { return Ok(false) };
+        let mut image = vec![0; at.pages as usize * PAGE_BYTES];
+        read_around_errors(&**file, &mut image, offset)?;
+        self.rewrite(at, &image)
+    }
+}
