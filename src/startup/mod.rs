@@ -64,10 +64,22 @@ pub enum StartError {
     #[error("cannot take over the etcd data directory {data_dir}: {error}")]
     Takeover { error: RestoreError, data_dir: PathBuf },
     /// The store or the WAL is damaged, they do not match, or the disk has failed.
-    #[error("{error} (data directory {data_dir})")]
+    #[error("{error} (data directory {data_dir}){}", remedy_for_damage(error))]
     Boot { error: BootError, data_dir: PathBuf },
     #[error("{0}; choose another --listen-peer-urls")]
     Peers(quorate_engine::transport::StartError),
+}
+
+/// Returns the advice to append to `error` if it is about a damaged store page.
+fn remedy_for_damage(error: &BootError) -> &'static str {
+    match error {
+        BootError::Storage(error) if error.is_damaged_page() => {
+            ". The member cannot start without this page, and has no good copy of it. Replace the \
+             member with `quorate ctl member replace`; if it is the only one, restore a backup or \
+             run `quorate utl salvage` (see docs/recovery/damage.md)"
+        }
+        _ => "",
+    }
 }
 
 impl StartError {

@@ -364,7 +364,7 @@ fn a_member_restored_from_an_older_copy_is_told_so() {
     assert!(!status.success() && log.contains("its data directory is an older copy"), "{log}");
     let logs: Vec<String> = cluster.members[..2].iter().map(Member::log_text).collect();
     let logged = logs.iter().filter(|log| log.contains("data directory is an older copy")).count();
-    assert_eq!(logged, 1, "the leader says so, too: {logs:?}");
+    assert!(logged > 0, "a peer reports it too: {logs:?}");
     put(&cluster.members[0], "without it");
 }
 

@@ -17,8 +17,9 @@ use tonic::Code;
 
 /// How long to retry a change that is refused with one of `TEMPORARY`.
 const PATIENCE: Duration = Duration::from_secs(15);
-/// The cluster counts as unhealthy for five seconds after a member has connected. A new member's ID
-/// depends on the time in seconds, so it can be that of a member that was just removed.
+/// Errors that go away on a retry. The first occurs for five seconds after a member has connected.
+/// The second occurs if the new member's ID, which depends on the time in seconds, equals that of a
+/// member that was just removed.
 const TEMPORARY: [&str; 2] = ["etcdserver: unhealthy cluster", "etcdserver: member not found"];
 const RETRY_DELAY: Duration = Duration::from_millis(250);
 

@@ -90,7 +90,8 @@ impl Salvage {
                 .iter()
                 .map(|it| format!("keyspace {}: everything; {}", it.name, it.reason)),
         );
-        // An unreadable end of the WAL may have been acknowledged, so it is not a mere warning here.
+        // An unreadable end of the WAL may have held acknowledged writes, so report these warnings
+        // as missing data.
         missing.extend(
             source.warnings()?.iter().map(|why| format!("possibly the last writes: {why}")),
         );

@@ -16,8 +16,9 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::sync::Arc;
 
-const REMEDY: &str = "A running member repairs damage from its peers. Without peers, restore a \
-                      backup or run `quorate utl salvage`. See docs/recovery/damage.md\n";
+const REMEDY: &str = "Start the member: it repairs damage from its peers and from its own second \
+                      copies. If it cannot, replace it, restore a backup or run \
+                      `quorate utl salvage`. See docs/recovery/damage.md\n";
 
 pub fn verify(
     disk: Arc<dyn Disk>,

@@ -131,7 +131,8 @@
 //! acknowledgements that its predecessor received, and sees a follower that is merely behind. (This
 //! is also what lets a cluster continue when all its disks were restored from copies taken at
 //! different times: the most up-to-date log wins the election.) And a replica that forwards a read
-//! before the loss is detected confirms its leader's leadership like any other follower.
+//! before the loss is detected confirms its leader's leadership like any other follower. A host can
+//! detect more, as `quorate-engine` does by reporting the position of its WAL to all peers.
 //!
 //! # Damaged storage
 //!

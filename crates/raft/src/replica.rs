@@ -103,8 +103,8 @@ impl Replica {
                 follower::on_snapshot_refused(&mut self.common, index, fx);
             }
             Input::EntriesRead { purpose: ReadFor::Apply, from, entries } => {
-                // Discard the entries if the state is about to be replaced. They are read again if
-                // that fails.
+                // Do not apply the entries if a snapshot is about to replace the state. They are
+                // read from the log again if no snapshot is installed after all.
                 let is_paused = self.common.is_suspended || self.common.installing.is_some();
                 let entries = if is_paused { Vec::new() } else { entries };
                 let commit = self.common.commit();

@@ -32,7 +32,7 @@ pub enum Loss {
     UncertainKeys(Bytes, Option<Bytes>),
     /// The history up to this revision, which becomes the compact revision.
     History(i64),
-    /// This many leases. Those without keys are gone.
+    /// The records of this many leases. Those with keys are recreated, and the others are gone.
     Leases(u64),
     /// The TTL of this lease, which is recreated with the given number of seconds.
     LeaseTtl(LeaseId, i64),
@@ -140,8 +140,8 @@ fn read_meta(group: GroupId, from: &Store, losses: &mut Vec<Loss>) -> Result<Met
         }
         Ok(())
     })?;
-    // Users and roles are the last rows. A part of them could grant access that nobody intended, or
-    // lock the root user out.
+    // Users and roles are the last rows of the META tree. Keep all of them or none: an incomplete
+    // set could grant access that nobody intended, or lock the root user out.
     let is_whole = gaps.iter().all(|it| it.to.as_ref().is_some_and(|to| to[..] <= [META_AUTH][..]));
     match AuthState::load(auth).ok().filter(|_| is_whole) {
         Some(auth) => meta.state.auth = auth,

@@ -112,7 +112,8 @@ pub fn salvage(
         )));
     }
     let wal = open_wal(disk, wal_dir, store.identity());
-    // The WAL reaches back to the older checkpoint, which does not use the newest pages.
+    // If the newest checkpoint is damaged, the older one may not use the damaged pages. Start from
+    // the older one if it is intact and the WAL has every entry since.
     if wal.as_ref().is_ok_and(|it| it.damaged.is_empty())
         && !store.verify()?.is_clean()
         && let Ok(Some(older)) = Store::open_older_to_read(disk.clone(), path, options)
@@ -131,7 +132,8 @@ pub fn salvage(
         Err(why) => missing.push(Missing::Wal(why)),
     }
     for (group, loss) in losses {
-        // The WAL may have deleted the keyspace, or written a new value for the key.
+        // A loss no longer matters if the replayed entries have deleted the keyspace, or have
+        // written a new version of the lost key.
         let Some(view) = source.view(group) else { continue };
         if !matches!(&loss, Loss::Key(key, _) if view.has_version_of(key)?) {
             missing.push(Missing::Data(name_of(&source, group), loss));
@@ -182,7 +184,7 @@ fn open_wal(disk: &Arc<dyn Disk>, dir: &Path, store: StoreIdentity) -> Result<Op
     if !Wal::exists(&**disk, dir).unwrap_or(true) {
         return Err(format!("there is no WAL in {}", dir.display()));
     }
-    // The error ends with advice for a member that has peers.
+    // Cut off the error's advice to replace the member, which does not apply to salvaging.
     let without_advice = |error: StorageError| {
         error.to_string().split("; the WAL cannot be trusted").next().unwrap_or_default().to_owned()
     };

@@ -6,6 +6,7 @@ use super::upgrade::introduce;
 use crate::kv::BootConfig;
 use crate::kv::types::{GroupId, LogIndex, NodeId};
 use quorate_engine::boot::damage::discard_damaged_entries;
+use quorate_engine::core::action::StopReason;
 use quorate_engine::io::{Disk, MemDisk};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -148,4 +149,35 @@ fn the_operator_can_give_up_a_tail_whose_only_good_copy_is_lost() {
     write(&mut cluster, "b");
     cluster.converge(1);
     assert!(has(&cluster, behind, "b") && !has(&cluster, behind, "a"));
+}
+
+#[test]
+fn an_old_copy_of_a_directory_is_detected_after_every_other_member_has_restarted() {
+    let mut cluster = started();
+    let [reverted, others @ ..] = &cluster.ids()[..] else { panic!("three members") };
+    let (reverted, copy) = (*reverted, cluster.nodes[reverted].disk.fork());
+    write(&mut cluster, "after the copy");
+    cluster.run(2 * quorate_engine::core::SCAN_MS);
+    cluster.crash(reverted);
+    let current = cluster.nodes[&reverted].disk.clone();
+    for &id in others {
+        cluster.crash(id);
+        cluster.start(id).expect("an intact directory");
+        cluster.run(LONG_MS);
+    }
+    cluster.nodes.get_mut(&reverted).expect("a member").disk = Arc::new(copy);
+    // A supervisor that restarts the member must not make the copy acceptable.
+    for _ in 0..5 {
+        cluster.start(reverted).expect("nothing in the directory shows its age");
+        cluster.run_until("the stop", 2_000, |it| it.nodes[&reverted].stopped.is_some());
+        let stopped = cluster.nodes[&reverted].stopped;
+        assert!(matches!(stopped, Some(StopReason::OlderCopy { .. })), "{stopped:?}");
+        cluster.crash(reverted);
+    }
+    cluster.nodes.get_mut(&reverted).expect("a member").disk = current;
+    cluster.start(reverted).expect("the current directory");
+    cluster.run(2 * LONG_MS);
+    write(&mut cluster, "afterwards");
+    cluster.converge(1);
+    assert!(has(&cluster, reverted, "afterwards"));
 }

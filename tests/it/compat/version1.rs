@@ -86,6 +86,8 @@ pub fn read(data_dir: &Path) -> Result<Directory, String> {
             // These files are allowed: release 9d62c21 ignores them, and works correctly without
             // them.
             "clean-shutdown" | "initial-state" | "wal-dir" | "snap/reserve" => Ok(()),
+            // A stale copy of a page matches no checksum in the store, so it is never used.
+            "snap/db.copies" => Ok(()),
             _ => Err("a file that 9d62c21 neither reads nor keeps up to date".to_string()),
         };
         result.map_err(|what| format!("{name}: {what}"))?;

@@ -105,7 +105,8 @@ fn members_with_different_damaged_pages_repair_each_other() {
     let first = &cluster.members[0];
     assert_eq!(ok(first, &["scrub", "--cluster"]).matches("all damage repaired").count(), 3);
     assert_eq!(ok(first, &["scrub", "--cluster"]).matches("no damage found").count(), 3);
-    assert!(ok(first, &["diagnose"]).contains("has repaired damaged data"));
+    // Ignore the exit code, which is 1 if the test machine's disk is slow.
+    assert!(ctl(first, &["diagnose"]).stdout.contains("has repaired damaged data"));
     for member in &cluster.members {
         assert_eq!(absent(member), [0; 0]);
         let (_, metrics) = http_get(&member.client(), "/metrics").expect("a page");
@@ -176,7 +177,8 @@ fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
     let settings = ok(first, &replace);
     assert!(settings.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{settings}");
     assert_eq!(ok(first, &replace), settings);
-    // An interruption between the two steps leaves the cluster without the member.
+    // Remove the new member (`re` abbreviates `remove`), to imitate a run of `replace` that was
+    // interrupted between removing and adding.
     ok(first, &["member", "re", settings.split_whitespace().nth(1).expect("an ID")]);
     ctl(first, &replace).fails("no member is named m3");
     assert_ne!(ok(first, &[&replace[..], &["--resume"]].concat()), settings);
@@ -186,4 +188,33 @@ fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
     new.wait_until_serving();
     assert_eq!(absent(new), [0; 0]);
     assert_eq!(ok(new, &["member", "list"]).lines().count(), 3);
+}
+
+#[test]
+fn a_member_starts_with_a_damaged_membership_page_as_long_as_one_copy_is_intact() {
+    let mut cluster = filled("damage-membership", 1);
+    let member = &mut cluster.members[0];
+    let (url, copies) = (member.peer_url(), member.data_dir.join("member/snap/db.copies"));
+    let damage_and_start = |member: &mut Member| {
+        assert!(flip_in(&store(member), &url) > 0, "the membership is in the store");
+        member.start();
+        member.wait_until_serving();
+        assert_eq!(absent(member), [0; 0]);
+    };
+    std::fs::remove_file(&copies).expect("a file of copies");
+    ok(member, &["scrub"]);
+    member.kill();
+    damage_and_start(member);
+
+    member.terminate();
+    let data_dir = member.data_dir.to_str().expect("a path").to_owned();
+    let defrag = tool("quorateutl", &["defrag", "--data-dir", &data_dir]);
+    assert_eq!(defrag.code, 0, "{defrag:?}");
+    damage_and_start(member);
+
+    member.terminate();
+    assert!(flip_in(&store(member), &url) > 0 && flip_in(&copies, &url) > 0);
+    member.start();
+    assert!(!member.wait_for_exit(Duration::from_secs(30)).success());
+    assert!(member.log_text().contains("quorate utl salvage"), "{}", member.log_text());
 }

@@ -45,7 +45,7 @@ fn blocks(member: &Member, in_wal: bool) -> Blocks {
     blocks
 }
 
-/// Damages one block in part `part` of `parts` of the member's blocks.
+/// Splits the member's blocks into `parts` equal ranges, and damages one block in range `part`.
 fn damage(
     now: &Blocks,
     earlier: &Blocks,

@@ -277,12 +277,21 @@ fn alarms(survey: &Survey) -> Vec<Finding> {
         };
         let member = statuses(survey).find(|(report, _)| report.id() == id);
         found.push(match member.map(|(report, _)| full_disk(report).is_some()) {
+            _ if alarm != "NOSPACE" && id == 0 => Finding::new(
+                "alarm-corrupt",
+                format!(
+                    "the members hold different data, and no majority of them agrees ({alarm} alarm)"
+                ),
+                "stop the members and copy their data directories, then restore the cluster from a \
+                 backup or from the member whose data you trust (see docs/recovery/README.md)",
+            ),
             _ if alarm != "NOSPACE" => Finding::new(
                 "alarm-corrupt",
                 format!(
                     "member {id:x} holds different data than the other members ({alarm} alarm)"
                 ),
-                "replace the member: run `member remove`, empty the member's data directory, run \
+                "keep a copy of the member's data directory, which may hold writes that the others \
+                 lack. Then replace the member: run `member remove`, empty the directory, run \
                  `member add`, and start the member with the settings that `member add` prints",
             ),
             Some(true) => Finding::new("alarm-nospace", nospace(" because its disk is full"), DISK),

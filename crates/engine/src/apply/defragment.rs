@@ -114,6 +114,12 @@ impl<M: StateMachine> Applier<M> {
         wasted > self.policy.slack_bytes && grown
     }
 
+    /// Returns whether a defragmentation has begun and not yet ended.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn is_defragmenting(&self) -> bool {
+        self.defragmentation.is_some()
+    }
+
     /// Returns whether `defragment_step` has work to do now. It has none while the defragmentation
     /// is waiting for a checkpoint or a compaction, which the apply worker runs as separate steps.
     pub fn has_defragment_step(&self) -> bool {
@@ -214,7 +220,8 @@ impl<M: StateMachine> Applier<M> {
                 // `found` is a later group, so start at the beginning of its first tree.
                 let from = if found == group { from } else { (0, Vec::new()) };
                 let from = relocate(&mut state.machine, offset, from, step_pages);
-                // A damaged page leaves the tree intact. Skip the rest of its group.
+                // If relocation meets a damaged page, the tree stays usable, so the group needs no
+                // quarantine. Skip the rest of the group.
                 let from = self.unless_damaged(from)?.flatten();
                 from.map_or((GroupId(found.0 + 1), (0, Vec::new())), |from| (found, from))
             }

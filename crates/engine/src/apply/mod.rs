@@ -4,8 +4,9 @@
 //! The same entries produce the same state and results on every node. An entry at or below the
 //! applied index is skipped, since entries are replayed after a crash. A gap in the entries'
 //! indexes is a bug, and panics. A damaged page quarantines its group (`quarantine`). Any other
-//! `StorageError` stops the member, and no request of that batch is answered. An entry that cannot be decoded is such an error too. It must not be skipped, because
-//! a member on another release may be able to apply it.
+//! `StorageError` stops the member, and no request of that batch is answered. An entry that cannot
+//! be decoded is such an error too. It must not be skipped, because a member on another release may
+//! be able to apply it.
 //!
 //! The applier knows nothing of leaders, clocks or waiting clients. It returns an entry's result
 //! only if this process proposed the entry (`RequestId::origin`), because no local client waits for
@@ -569,8 +570,8 @@ impl<M: StateMachine> Applier<M> {
         self.boot_batch(group)
     }
 
-    /// Like `unless_damaged`, but a member without peers that cannot open its root group could
-    /// never serve anything, so that stays an error.
+    /// Like `unless_damaged`, except that damage to the root group stays an error in a
+    /// single-member cluster. No peer could repair it, so the member could never serve anything.
     fn unless_unrepairable<T>(
         &self,
         group: GroupId,

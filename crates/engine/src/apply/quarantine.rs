@@ -24,7 +24,7 @@ use quorate_storage::btree::{Tree, TreeKind};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// A change of a group's quarantine, for the core.
+/// An event in a group's quarantine that the apply worker reports to the core.
 #[derive(Debug)]
 pub enum QuarantineChange {
     /// The group was quarantined, or an attempt to reopen it has failed.
@@ -57,11 +57,12 @@ pub(super) struct Quarantines<M: StateMachine> {
 struct Quarantined<M: StateMachine> {
     /// The applied index of the state that readers have.
     published: LogIndex,
-    /// An empty state, if the group's own could not be opened at startup. It stands in like that of
-    /// a new replica, which is never served.
+    /// An empty state that stands in for the group's own if that could not be opened at startup.
+    /// Like the empty state of a new replica, it is never served to clients.
     placeholder: Option<Box<GroupState<M>>>,
     can_reopen: bool,
-    /// The value of `Applier::checkpoints` from which on no running checkpoint includes the group.
+    /// The group may be reopened once `Applier::checkpoints` has reached this value. By then, any
+    /// checkpoint that was running when the quarantine began has finished.
     reopen_after: u64,
     deferred: Vec<AppliedEntry<M>>,
     replay: Option<Replay<M>>,
@@ -174,7 +175,8 @@ impl<M: StateMachine> Applier<M> {
             self.groups.remove(&group).map(|state| state.deferred).unwrap_or_default();
         deferred.retain(|entry| entry.index <= published);
         self.compacting.remove(&group);
-        // The log does not lead from the last checkpoint to a snapshot that is in no checkpoint.
+        // If an installed snapshot has not been checkpointed yet, replaying the log from the last
+        // checkpoint cannot restore the state. The group then needs another snapshot.
         let lost = self.take_unsaved_snapshot(group);
         let can_reopen = lost.is_none();
         let reopen_after = self.checkpoints + u64::from(self.running.is_some());
@@ -194,8 +196,9 @@ impl<M: StateMachine> Applier<M> {
         changes.push(QuarantineChange::Began { group, can_reopen });
     }
 
-    /// Opens a quarantined group from its last checkpoint, unless that has been done, and replays
-    /// those of `entries` that it lacks. Returns a batch if readers do not have the resulting state.
+    /// Opens a quarantined group from its last checkpoint, unless an earlier call has, and replays
+    /// those of `entries` that it lacks. Returns a batch only if the quarantine ends and readers
+    /// have had a placeholder so far. That batch replaces the placeholder.
     pub fn reopen(
         &mut self,
         group: GroupId,
@@ -209,7 +212,8 @@ impl<M: StateMachine> Applier<M> {
         let (replay, published) = (quarantined.replay.take(), quarantined.published);
         let has_placeholder = quarantined.placeholder.is_some();
         let result = self.replay(group, replay, entries, published).and_then(|replay| {
-            // Startup must be able to describe the state, so check that before releasing it.
+            // Readers that have only a placeholder need a description of the real state. Building
+            // it may meet a damaged page too, so do that before ending the quarantine.
             let describe =
                 || M::Extension::describe(&replay.state.machine, published, &self.path, true);
             let changes = has_placeholder.then(describe).transpose()?;

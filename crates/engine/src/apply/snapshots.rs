@@ -115,7 +115,8 @@ impl SnapshotServer {
         offered.used_ms = now;
         let (items, last) = match read_chunk(&offered.pin, fetch.cursor.as_ref(), self.chunk_bytes)
         {
-            // The peer asks for another snapshot, by when the page may have been repaired.
+            // Report the snapshot as gone. The peer then asks for another one, and the page may
+            // have been repaired by then.
             Err(error) if error.is_damaged_page() => {
                 return Ok(NodeMessage::SnapshotGone { group, id, meta_index });
             }

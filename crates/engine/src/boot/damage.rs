@@ -75,7 +75,8 @@ pub fn discard_damaged_entries<M: StateMachine>(
     if is_dry_run || discarded.is_empty() {
         return Ok(discarded);
     }
-    // Lower the commit indexes first. A crash in between then leaves logs that are merely damaged.
+    // Lower the commit indexes before truncating, so that a crash between the two steps cannot
+    // leave a log that ends before its commit index.
     let lowered = |it: &Discarded| {
         let (group, (_, hard, _)) = (it.first.group, recovery.log(it.first.group)?);
         let commit = hard.commit.min(it.first.index.prev());

@@ -2,8 +2,10 @@
 //! A running member defragments incrementally instead (`apply::defragment`).
 
 use super::BootError;
+use crate::cluster::state::ROOT_TREE;
 use crate::io::{Disk, OpenMode};
-use quorate_storage::btree::{Store, StoreOptions};
+use crate::types::GroupId;
+use quorate_storage::btree::{Store, StoreOptions, TreeKind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -38,5 +40,7 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     drop((trees, new, old));
     disk.rename(&aside, &path)?;
     disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+    // Every page has moved, so the existing second copies match none of them.
+    Store::open(disk.clone(), &path, options)?.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
     Ok((before, length(&path)?))
 }

@@ -318,12 +318,12 @@ pub enum StopReason {
     Removed,
     /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// This member's data directory is an outdated copy: its Raft log ends at index `last`,
-    /// although the member had acknowledged entries up to `acked`.
+    /// This member's data directory is an outdated copy. The positions are indexes of a Raft log,
+    /// or numbers of WAL batches if a peer's report has revealed the loss.
     OlderCopy {
-        /// The index that this member had acknowledged.
+        /// The position that this member had reported to a peer.
         acked: LogIndex,
-        /// The last index of this member's Raft log.
+        /// The position at which the data directory ends.
         last: LogIndex,
     },
 }

@@ -119,7 +119,8 @@ impl<M: StateMachine> Effect<M> {
             // sees its change.
             Effect::Root(_) => 3,
             Effect::Answer { .. } => 4,
-            // A batch of the same iteration may append where the discarded entries were.
+            // Discard before writing, because a WAL batch of the same iteration may append new
+            // entries at the discarded indexes.
             Effect::Log(WalJob::Repair(WalRepairJob::Discard(..))) => 5,
             Effect::Log(WalJob::Write(_)) => 6,
             Effect::Log(_) => 7,

@@ -169,11 +169,12 @@ impl<M: StateMachine> Core<M> {
                 self.on_wal_worker(WalRepairJob::Replace(group, cached));
             }
             if is_applied {
-                // Once both checkpoints cover the entry, it is trimmed whether or not a copy exists.
+                // The entry is already applied. Once both of the store's checkpoints include it, it
+                // is trimmed from the log, and no good copy is needed.
                 self.on_apply_worker(ApplyRepairJob::Checkpoint(group));
             }
         }
-        self.judge(group, damage);
+        self.discard_or_wait(group, damage);
     }
 
     fn ask_for_entries(&mut self, request: EntryRequest) {
@@ -183,7 +184,7 @@ impl<M: StateMachine> Core<M> {
     }
 
     /// Discards the damaged entry if the module's rules allow it, and otherwise reports the wait.
-    fn judge(&mut self, group: GroupId, damage: Damage) {
+    fn discard_or_wait(&mut self, group: GroupId, damage: Damage) {
         let (me, now, round) = (self.config.node, self.now_ms, self.repair.log.next_round());
         let status = self.status(group).expect("a group with damage is hosted");
         let is_busy = self.groups[&group].fetch.is_some() || self.host.has_unsealed_writes(group);
@@ -256,7 +257,8 @@ impl<M: StateMachine> Core<M> {
         request: EntryRequest,
         entries: Vec<Entry>,
     ) {
-        // If the read found nothing, the peer's next request gets the reason.
+        // An empty read means that the entry is damaged or gone here too. Send no reply: the peer
+        // asks again, and that reply says which.
         if !entries.is_empty() {
             self.reply_with(peer, request, Holding::Intact(entries));
         }

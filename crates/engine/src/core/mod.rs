@@ -29,6 +29,7 @@ mod leadership;
 mod lifecycle;
 mod log_repair;
 mod membership;
+mod outdated;
 mod peers;
 pub mod quiescence;
 pub mod quota;
@@ -72,6 +73,7 @@ use full_disk::DiskState;
 use leader_balance::Leaders;
 use lifecycle::Lifecycle;
 use membership::Membership;
+use outdated::WalPositions;
 use peers::Peers;
 use quiescence::Quiescence;
 use quorate_raft::Input;
@@ -145,6 +147,7 @@ pub struct Core<M: StateMachine> {
     leaders: Leaders,
     upgrade: Upgrade,
     repair: Repair,
+    positions: WalPositions,
     shutdown: Shutdown,
 }
 
@@ -209,6 +212,7 @@ impl<M: StateMachine> Core<M> {
             leaders: Leaders::default(),
             upgrade: Upgrade::new(),
             repair: Repair::new(config.origin, damaged),
+            positions: WalPositions::default(),
             shutdown: Shutdown::new(root.removed.contains(&config.node)),
             config,
             root,
@@ -220,7 +224,8 @@ impl<M: StateMachine> Core<M> {
     fn start_group(&mut self, GroupStart { group, boot, state }: GroupStart<M>) {
         let alone = boot.conf.voters == [self.config.node] && !boot.conf.is_joint();
         let mut entry = Group::new(group, &boot);
-        // This is below Raft's applied index if the state could not be opened. Reads then wait.
+        // If the group's state could not be opened, `state` is an empty placeholder. Its index is
+        // below Raft's applied index, which makes reads wait.
         entry.applied = state.index;
         entry.state_hash = (state.index, state.state_hash);
         entry.follow_hash(state.sampled_hashes);
@@ -236,10 +241,16 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Records two results of recovery. `prepared` is the cluster version that a binary must
+    /// Records the results of recovery. `prepared` is the cluster version that a binary must
     /// support to open the data directory. `log_starts_amended` is the number of Raft logs whose
-    /// start index had to be repaired.
-    pub(crate) fn recovered(&mut self, prepared: ClusterVersion, log_starts_amended: u64) {
+    /// start index had to be repaired, and `batches` the number of batches in the WAL.
+    pub(crate) fn recovered(
+        &mut self,
+        prepared: ClusterVersion,
+        log_starts_amended: u64,
+        batches: u64,
+    ) {
+        self.positions.set_recovered(batches);
         self.upgrade.prepared = prepared;
         self.counters.log_starts_amended = log_starts_amended;
     }

@@ -64,6 +64,9 @@ impl<M: StateMachine> Core<M> {
             self.out.push(Effect::Refuse(from, refusal));
             return;
         }
+        if self.positions.is_outdated() {
+            return;
+        }
         self.heard_from(from);
         match message {
             NodeMessage::NodeHeartbeat(heartbeat) => self.on_node_heartbeat(from, heartbeat),
@@ -126,6 +129,7 @@ impl<M: StateMachine> Core<M> {
         if entry.up != up {
             *entry = Peer { up, since_ms: now };
             if up {
+                self.send_wal_positions(peer);
                 self.hurry_elections();
                 self.publish_again(peer);
             }

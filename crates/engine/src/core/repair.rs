@@ -31,7 +31,7 @@ pub(super) struct Repair {
     pub store: StoreRepair,
     pub resyncs: Resyncs,
     pub scrubber: Scrubber,
-    /// The totals. `repair_status` fills in the other fields.
+    /// The counts of repairs since the member started. `repair_status` fills in the other fields.
     pub totals: RepairStatus,
     reported: RepairStatus,
     has_raised_format: bool,
@@ -70,6 +70,7 @@ impl<M: StateMachine> Core<M> {
                 self.on_apply_worker(ApplyRepairJob::Replay(group, entries));
             }
             RepairAction::EntriesReplaced(group, entries) => self.entries_replaced(group, &entries),
+            RepairAction::BatchesCounted(batches) => self.wal_position_measured(batches),
             RepairAction::PageDamaged => self.on_store_worker(StoreRepairJob::Examine),
             RepairAction::Examined(found) => self.pages_examined(found),
             RepairAction::LeafReplaced(leaf, is_written) => self.leaf_replaced(&leaf, is_written),
@@ -81,17 +82,20 @@ impl<M: StateMachine> Core<M> {
             RepairAction::ConfigureScrub(config) => self.configure_scrub(config),
             RepairAction::StartScrub(request) => self.start_scrub(request),
             RepairAction::Scrubbed { bytes, is_done, rebuilt, retired } => {
-                self.repair.totals.structures_rebuilt += rebuilt.len() as u64;
                 if !rebuilt.is_empty() {
                     self.on_apply_worker(ApplyRepairJob::Checkpoint(GroupId::ROOT));
                 }
-                rebuilt
-                    .into_iter()
-                    .for_each(|it| self.report_repair(RepairEvent::StructureRebuilt(it)));
+                rebuilt.into_iter().for_each(|name| self.structure_rebuilt(name));
                 retired.into_iter().for_each(|path| self.segment_retired(path));
                 self.scrubbed(bytes, is_done);
             }
         }
+    }
+
+    /// Reports a shared structure of the store that is being rebuilt because it is damaged.
+    pub(crate) fn structure_rebuilt(&mut self, name: &'static str) {
+        self.repair.totals.structures_rebuilt += 1;
+        self.report_repair(RepairEvent::StructureRebuilt(name));
     }
 
     /// Reports a WAL segment that is being replaced because it is damaged.
@@ -115,6 +119,9 @@ impl<M: StateMachine> Core<M> {
             }
             RepairMessage::SnapshotOffer { group, meta } => {
                 self.snapshot_offered(from, group, meta)
+            }
+            RepairMessage::WalPositions { positions, is_outdated } => {
+                self.wal_positions_arrived(from, positions, is_outdated);
             }
         }
     }

@@ -132,6 +132,11 @@ impl<M: StateMachine> Requests<M> {
         change.take()
     }
 
+    /// Returns whether the oldest request is still queued although its deadline has passed.
+    pub fn is_late(&self, now_ms: u64) -> bool {
+        self.deadlines.front().is_some_and(|(deadline_ms, _)| *deadline_ms < now_ms)
+    }
+
     /// Asserts that `parked_bytes`, `pending_bytes` and `replaced` agree with the pending requests,
     /// and that each request's group is hosted here.
     pub fn check(&self, is_hosted: impl Fn(GroupId) -> bool) {
@@ -281,7 +286,8 @@ impl<M: StateMachine> Core<M> {
             return Err(Error::Stopped);
         }
         self.check_served(group)?;
-        // Most quarantines are over before a waiting request would time out.
+        // Most quarantines end before a waiting request would time out, so refuse requests only
+        // once the quarantine has lasted for an election timeout.
         let quarantined_ms = self.repair.store.quarantined_since_ms(group);
         if quarantined_ms.is_some_and(|since| self.now_ms >= since + self.config.election_ms()) {
             return Err(Error::Damaged);

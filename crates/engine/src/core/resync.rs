@@ -10,6 +10,7 @@
 use super::Core;
 use super::effect::Effect;
 use crate::StateMachine;
+use crate::multiraft::wire::NodeMessage;
 use crate::repair::{RepairEvent, RepairMessage, StoreRepairJob};
 use crate::types::{GroupId, LogIndex, NodeId};
 use crate::workers::jobs::ApplyWorkerJob;
@@ -19,13 +20,13 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Default)]
 pub(super) struct Resyncs {
     own: BTreeMap<GroupId, Resync>,
-    /// The peers' requests for which the apply worker is pinning a snapshot.
+    /// The group and the requesting peer of each snapshot that the apply worker is pinning.
     pinning: BTreeSet<(GroupId, NodeId)>,
 }
 
 #[derive(Debug, Default)]
 struct Resync {
-    /// Whether Raft has been told to suspend the replica.
+    /// Whether the Raft replica is suspended.
     is_suspended: bool,
     /// The peer that has offered a snapshot, and until when to stay suspended for a newer offer.
     source: Option<(NodeId, u64)>,
@@ -56,7 +57,12 @@ impl<M: StateMachine> Core<M> {
     /// Returns the peers to ask for a snapshot, which are none if the group does not need one.
     fn resync_sources(&self, group: GroupId) -> Vec<NodeId> {
         let mut peers = self.other_replicas(group);
-        peers.retain(|id| self.peers.connected_since(*id).is_some());
+        let request = RepairMessage::SnapshotRequest { group, at_least: LogIndex::ZERO };
+        let request = NodeMessage::Repair(Box::new(request));
+        // Leave out peers that are disconnected or run an older release. They answer no repair
+        // request, so `needs_snapshot` must not wait for them to refuse to rebuild a leaf.
+        peers
+            .retain(|id| self.peers.connected_since(*id).is_some() && self.may_send(*id, &request));
         let is_quarantined = self.repair.store.quarantined_since_ms(group).is_some();
         let trimmed = self.repair.log.trimmed_by_peer(group);
         let lacks_entry =
@@ -84,11 +90,13 @@ impl<M: StateMachine> Core<M> {
         let (leads, has_fetch) = (self.groups[&group].leads(), self.groups[&group].fetch.is_some());
         let resync = self.repair.resyncs.own.entry(group).or_default();
         if resync.source.take_if(|(_, until)| now >= *until || sources.is_empty()).is_some() {
-            // Serve for a while before the next attempt.
+            // No usable offer came in time, or none is needed any more. Let the replica apply
+            // entries for a while before it asks again.
             resync.ask_at_ms = now + 2 * election_ms;
         }
-        // A leader cannot install a snapshot, so it hands over first. Limit the attempts, because
-        // writes wait during each one, and the other replicas may be damaged too.
+        // A leader cannot install a snapshot, so it transfers leadership first. Rate-limit the
+        // transfers, because writes wait during each one, and the other replicas may be damaged
+        // too.
         let should_suspend = resync.source.is_some() && !leads;
         let should_transfer = leads
             && (resync.source.is_some() || quarantined_ms.is_some())
@@ -111,7 +119,8 @@ impl<M: StateMachine> Core<M> {
         }
         if should_transfer {
             self.transfer_to_best(group, |id| source.is_none_or(|source| id == source));
-            // No follower counts as active just after a quorum check, so try again until one does.
+            // A transfer needs an active follower, and none counts as active just after a quorum
+            // check. Delay the next attempt only if this transfer has really begun.
             let has_begun = self.status(group).is_some_and(|it| !it.transferee.is_none());
             if let Some(resync) = self.repair.resyncs.own.get_mut(&group).filter(|_| has_begun) {
                 resync.transfer_at_ms = now + 3 * election_ms;

@@ -86,8 +86,8 @@ impl<M: StateMachine> Core<M> {
             Some((*group, entry.fetch.as_ref()?.state == State::Queued))
         });
         let (queued, busy): (Vec<_>, Vec<_>) = fetches.partition(|(_, is_queued)| *is_queued);
-        // The other groups' fetches may be waiting for the root group's repair, so that one never
-        // waits for them. It is the first in `queued`.
+        // The other groups' fetches may be waiting for the root group's repair, so a damaged root
+        // group may fetch even beyond `FETCHES_MAX`. The root group is the first in `queued`.
         let is_urgent =
             self.repair.store.is_damaged(GroupId::ROOT) && queued.contains(&(GroupId::ROOT, true));
         let free = FETCHES_MAX.saturating_sub(busy.len()).max(usize::from(is_urgent));
@@ -236,7 +236,7 @@ impl<M: StateMachine> Core<M> {
         }
     }
 
-    /// Records that the snapshot `meta` is pinned for `to`, and notifies whoever asked for it.
+    /// Records that the snapshot `meta` is pinned for `to`, and notifies Raft or the peer.
     pub(super) fn snapshot_ready(&mut self, group: GroupId, to: NodeId, meta: SnapshotMeta) {
         if self.offer_for_repair(group, to, Some(&meta)) {
             return;

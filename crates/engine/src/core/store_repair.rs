@@ -167,7 +167,7 @@ impl<M: StateMachine> Core<M> {
         if now >= *remind_at_ms && !is_fetching {
             *remind_at_ms = now + REMINDER_MS;
             self.report_repair(RepairEvent::StillDamaged(group));
-            // The pages may have been replaced by ordinary writes.
+            // Check again which pages are damaged, because ordinary writes may have replaced them.
             self.on_store_worker(StoreRepairJob::Examine);
         }
         if reopens.is_some() {

@@ -55,6 +55,7 @@ impl<M: StateMachine> Core<M> {
         if now >= self.ticker.scanned_ms + SCAN_MS {
             self.ticker.scanned_ms = now;
             self.scan_disk();
+            self.measure_wal_position();
             self.run_timers(groups);
             self.destroy_deleted();
             self.plan_moves();
@@ -84,7 +85,7 @@ impl<M: StateMachine> Core<M> {
         self.lead_membership(group);
     }
 
-    /// Asserts that, after a tick, no read or membership change is past its deadline.
+    /// Asserts that, after a tick, no read, request or membership change is past its deadline.
     fn check_deadlines(&self) {
         if !cfg!(debug_assertions) || self.requests.len() > REQUESTS_COUNTED_MAX {
             return;
@@ -94,5 +95,6 @@ impl<M: StateMachine> Core<M> {
             assert!(!entry.reads.is_late(now), "group {group}: a read waits beyond its time");
         }
         self.membership.check_deadlines(now);
+        assert!(!self.requests.is_late(now), "a request waits beyond its time");
     }
 }

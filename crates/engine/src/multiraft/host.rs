@@ -459,7 +459,8 @@ impl Host {
         let applied = slot.replica.applied();
         let by_entries = LogIndex(applied.0.saturating_sub(policy.keep_entries));
         let by_bytes = slot.sizes.index_with_at_most(policy.keep_bytes);
-        // A damaged entry is of no use to a follower, so it goes as soon as the store allows.
+        // A damaged entry cannot be sent to a follower, so trim it as soon as the store's
+        // checkpoints allow, even if the trim policy would keep it.
         let damaged = slot.replica.damaged_from(LogIndex::ZERO).map(|damage| damage.index);
         let damaged = damaged.take_while(|index| *index <= held.min(applied)).last();
         let index =

@@ -175,7 +175,9 @@ impl Config {
             let url = Url::parse(text)?;
             match (url.scheme().is_secure(), self.tls.is_some()) {
                 _ if url.scheme().is_unix() => Err(format!("{url} must be an http or https URL")),
-                (true, false) => Err(format!("{url} uses TLS, but tls is not set")),
+                (true, false) => {
+                    Err(format!("{url} uses TLS, but tls is not set in the node's configuration"))
+                }
                 (false, true) => Err(format!("tls is set, so {url} must be an https URL")),
                 _ => Ok(url),
             }

@@ -232,13 +232,15 @@ pub enum ExitError {
     DataLost,
     /// The data directory is an outdated copy, such as a restored backup.
     #[error(
-        "the data directory is an outdated copy: its log ends at index {last}, but this member had \
-         acknowledged index {acked}. To recover, {REPLACE}"
+        "the data directory is an outdated copy: its log ends at position {last}, but this member \
+         had already reached position {acked} (a Raft index or a count of WAL writes). To \
+         recover, {REPLACE}"
     )]
     OutdatedCopy {
-        /// The last log index that this member had acknowledged.
+        /// The position that this member had reported to a peer: an index of a Raft log, or a
+        /// number of WAL batches.
         acked: LogIndex,
-        /// The last index of the Raft log in the outdated data directory.
+        /// The position at which the outdated data directory ends, in the same unit as `acked`.
         last: LogIndex,
     },
     /// The disk failed, a file is damaged, or the state machine returned an error.

@@ -80,7 +80,8 @@ pub enum RepairEvent {
     },
     /// The group's log has no damaged entries any more.
     LogRepaired(GroupId),
-    /// The end of the group's log, from this index on, was removed because it was never committed.
+    /// The group's log was removed from the damaged entry at this index on, because no voter has a
+    /// good copy or knows the entry to be committed.
     TailDiscarded(GroupId, LogIndex),
     /// The group's page at this offset of the store file is damaged.
     PageDamaged(GroupId, u64),
@@ -100,6 +101,8 @@ pub enum RepairEvent {
     SegmentRetired(PathBuf),
     /// The scrubber has completed a pass, in which it read this many bytes.
     Scrubbed(u64),
+    /// This peer has found that its data directory is an old copy, and is stopping.
+    PeerOutdated(NodeId),
 }
 
 impl RepairEvent {
@@ -114,6 +117,7 @@ impl RepairEvent {
             TailDiscarded(group, _) | Resyncing(group, _) => Some(group),
             PageDamaged(group, _) | PageRepaired(group, _) => Some(group),
             Status(_) | StructureRebuilt(_) | SegmentRetired(_) | Scrubbed(_) => None,
+            PeerOutdated(_) => None,
         }
     }
 
@@ -121,7 +125,7 @@ impl RepairEvent {
     pub fn level(&self) -> tracing::Level {
         use RepairEvent::*;
         match self {
-            EntryMissing { .. } | StillDamaged(_) => tracing::Level::ERROR,
+            EntryMissing { .. } | StillDamaged(_) | PeerOutdated(_) => tracing::Level::ERROR,
             LogRepaired(_) | PageRepaired(..) | Released(_) | Scrubbed(_) | Status(_) => {
                 tracing::Level::INFO
             }
@@ -149,6 +153,7 @@ impl RepairEvent {
             StructureRebuilt(_) => "structure-rebuilt",
             SegmentRetired(_) => "segment-retired",
             Scrubbed(_) => "scrubbed",
+            PeerOutdated(_) => "peer-outdated",
         }
     }
 }
@@ -189,7 +194,8 @@ impl fmt::Display for RepairEvent {
             LogRepaired(_) => write!(f, "the log has no damaged entries any more"),
             TailDiscarded(_, from) => write!(
                 f,
-                "discarded the log from the damaged entry {from} on, which was never committed"
+                "discarded the log from the damaged entry {from} on, because no other voter has a \
+                 good copy or knows that it was committed"
             ),
             PageDamaged(_, offset) => write!(
                 f,
@@ -224,6 +230,11 @@ impl fmt::Display for RepairEvent {
                 path.display()
             ),
             Scrubbed(bytes) => write!(f, "scrubbed the store and the WAL ({bytes} bytes)"),
+            PeerOutdated(peer) => write!(
+                f,
+                "member {peer} is stopping, because its data directory is an older copy (such as a \
+                 restored disk image). Replace that member"
+            ),
         }
     }
 }

@@ -12,6 +12,8 @@ use std::path::PathBuf;
 pub enum WalRepairJob {
     /// Switches the WAL to the format that stores its metadata twice.
     RaiseFormat,
+    /// Reports the number of synced batches, with `RepairAction::BatchesCounted`.
+    CountBatches,
     /// Reports the WAL's damaged entries to the core. The worker queues this itself.
     Report(Vec<DamagedEntry>),
     /// Reads entries that a peer has asked for.
@@ -78,6 +80,8 @@ pub enum RepairAction {
     ReadForReplay(GroupId, Vec<Entry>),
     /// The result of `WalRepairJob::Replace`: the entries that were replaced.
     EntriesReplaced(GroupId, Vec<(LogIndex, Term)>),
+    /// The result of `WalRepairJob::CountBatches`, or `None` while the WAL has format 1.
+    BatchesCounted(Option<u64>),
     /// A reader has met a damaged page.
     PageDamaged,
     /// The store worker has located the damaged pages.

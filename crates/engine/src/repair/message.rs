@@ -3,7 +3,7 @@
 use crate::codec::raft::{decode_entry, decode_snapshot_meta, encode_entry, encode_snapshot_meta};
 use crate::codec::varint::{put_bool, put_bytes, put_varint};
 use crate::codec::{DecodeError, Reader};
-use crate::types::{Entry, GroupId, LogIndex, Term};
+use crate::types::{Entry, GroupId, LogIndex, NodeId, Term};
 use bytes::{BufMut, Bytes, BytesMut};
 use quorate_raft::types::message::SnapshotMeta;
 use quorate_storage::btree::{LostLeaf, TreeKind};
@@ -36,6 +36,17 @@ pub enum Holding {
     Trimmed,
     /// It has the entry. These are the entry and some of those after it.
     Intact(Vec<Entry>),
+}
+
+/// How far a member's WAL is known to have reached (`core/outdated.rs`).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WalPosition {
+    /// The member that owns the WAL.
+    pub member: NodeId,
+    /// The random ID of the member's process that reported the position.
+    pub origin: u64,
+    /// Number of batches that the WAL had synced.
+    pub batches: u64,
 }
 
 /// A message about damaged data. Any replica of a group answers requests, whatever its role.
@@ -75,6 +86,13 @@ pub enum RepairMessage {
         group: GroupId,
         /// The snapshot's log position and configuration.
         meta: SnapshotMeta,
+    },
+    /// The highest positions of the members' WALs that the sender knows of.
+    WalPositions {
+        /// At most one position for each member.
+        positions: Vec<WalPosition>,
+        /// Whether the sender has found that its data directory is an old copy, and is stopping.
+        is_outdated: bool,
     },
 }
 
@@ -123,6 +141,14 @@ impl RepairMessage {
                 put_varint(out, group.0);
                 encode_snapshot_meta(meta, out);
             }
+            RepairMessage::WalPositions { positions, is_outdated } => {
+                out.put_u8(7);
+                put_varint(out, positions.len() as u64);
+                for &WalPosition { member, origin, batches } in positions {
+                    [member.0, origin, batches].into_iter().for_each(|n| put_varint(out, n));
+                }
+                put_bool(out, *is_outdated);
+            }
         }
     }
 
@@ -155,6 +181,10 @@ impl RepairMessage {
                 group: GroupId(r.varint("group")?),
                 meta: decode_snapshot_meta(r)?,
             },
+            7 => RepairMessage::WalPositions {
+                positions: r.list(3, "WAL positions", read_position)?,
+                is_outdated: r.bool("outdated flag")?,
+            },
             _ => return Err(r.error("kind of repair message")),
         })
     }
@@ -172,6 +202,14 @@ fn read_request(r: &mut Reader<'_>) -> Result<EntryRequest, DecodeError> {
         from: LogIndex(r.varint("first index")?),
         to: LogIndex(r.varint("last index")?),
         term: Term(r.varint("term")?),
+    })
+}
+
+fn read_position(r: &mut Reader<'_>) -> Result<WalPosition, DecodeError> {
+    Ok(WalPosition {
+        member: NodeId(r.varint("member")?),
+        origin: r.varint("process ID")?,
+        batches: r.varint("number of batches")?,
     })
 }
 

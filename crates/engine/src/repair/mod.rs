@@ -7,7 +7,8 @@
 //! | a log entry | the same entry from any peer | `core/log_repair.rs` |
 //! | a leaf of the store | the cache, or a peer that has the same entries | `core/store_repair.rs` |
 //! | any other page of a tree | a snapshot of the group from any peer | `core/resync.rs` |
-//! | the store's catalogue, free-space map or a meta page | rebuilt from memory | `quorate_storage::btree` |
+//! | a page of the membership or the catalogue | its second copy on the same disk | `quorate_storage::btree` |
+//! | the store's free-space map or a meta page | rebuilt from memory | `quorate_storage::btree` |
 //!
 //! None of this needs a leader, so members that are all damaged can repair each other. Damage is
 //! found by ordinary reads, at startup, and by the scrubber (`core/scrub.rs`).
@@ -18,7 +19,7 @@ mod message;
 
 pub use event::{RepairEvent, RepairStatus, ScrubStatus};
 pub use jobs::{ApplyRepairJob, RepairAction, StoreRepairJob, WalRepairJob};
-pub use message::{EntryRequest, Holding, RepairMessage};
+pub use message::{EntryRequest, Holding, RepairMessage, WalPosition};
 
 /// How often and how fast the scrubber reads the store and the WAL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -105,12 +105,11 @@ pub enum ExitReason {
     Removed,
     /// The cluster has a different data directory registered for this member's ID.
     IncarnationRefused,
-    /// The data directory is an outdated copy: its Raft log ends at `last`, but this member had
-    /// acknowledged `acked`.
+    /// The data directory is an outdated copy (see `StopReason::OlderCopy`).
     OlderCopy {
-        /// The highest log index that this member had acknowledged to a leader.
+        /// The position that this member had reported to a peer.
         acked: LogIndex,
-        /// The last index of this member's Raft log.
+        /// The position at which the data directory ends.
         last: LogIndex,
     },
     /// A disk operation failed, or a file is damaged beyond repair. Failed writes are never retried.

@@ -103,8 +103,8 @@ impl FileAge {
     pub fn end_pacing_at_ms(&self, base_ms: u64) -> Option<u64> {
         let running = self.running.filter(|running| running.unpaced_ms.is_none())?;
         let own = running.backlog.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
-        // The entries applied since the running checkpoint began have a deadline too. They need the
-        // next checkpoint, so the running one must end early enough to leave time for it.
+        // Entries applied after the running checkpoint began (`waiting`) must also reach the store
+        // file in time. They need the next checkpoint, so the running one must leave time for it.
         let next = self.waiting.map(|backlog| self.unpaced_at_ms(backlog, base_ms));
         own.into_iter().chain(next.map(|at| at.saturating_sub(self.work_ms))).min()
     }

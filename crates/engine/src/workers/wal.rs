@@ -121,7 +121,8 @@ impl WalWorker {
         Action::WalMeasured { space: self.wal.space(), is_blocked: true }
     }
 
-    /// Makes reporting newly found damage the next job. No batch may be waiting for its sync.
+    /// If the WAL has found new damage, queues a report of it ahead of all other jobs. Must not be
+    /// called while a batch is waiting for its sync.
     fn queue_damage_report(&mut self) {
         let damaged = self.wal.take_new_damage();
         if !damaged.is_empty() {
@@ -139,6 +140,7 @@ impl WalWorker {
                 self.needs_upkeep = true;
                 return self.wal.raise_format().map(|()| None);
             }
+            WalRepairJob::CountBatches => RepairAction::BatchesCounted(self.wal.synced_batches()),
             WalRepairJob::Report(entries) => RepairAction::EntriesDamaged(entries),
             WalRepairJob::ReadForPeer(peer, it) => RepairAction::ReadForPeer(
                 peer,

@@ -1,5 +1,5 @@
-//! Queries: requests of an extension that do not go through the log. The core keeps them, times
-//! them out and fails them at shutdown, and the extension finds their answers.
+//! Queries: client requests that the state machine's extension answers without a Raft log entry.
+//! The core tracks each pending query, and fails it on a timeout or at shutdown.
 
 use super::{Request, RequestKind};
 use crate::StateMachine;

@@ -1,0 +1,316 @@
+//! Recovers a member from its store and its WAL.
+//!
+//! The store and the WAL each record their owner, and must agree with each other and with the
+//! configuration. Then each group's Raft log is compared with the group's applied index in the
+//! store:
+//!
+//! | the store's applied index is | result |
+//! |---|---|
+//! | before the log's start | refused: entries are missing |
+//! | in the log, with the same term | the entries after it are replayed |
+//! | that of a just-created group or just-installed snapshot, and the WAL has no log for the group | the log starts at that index |
+//! | that of an installed snapshot, and is after the log's end or has another term there | the member stopped before writing the log's new start, so that is written now |
+//! | after the log's end or with another term there, and not that of a snapshot | refused: the WAL has lost durable entries |
+//!
+//! Damaged log entries and store pages do not stop a start if peers can repair them
+//! (`super::damage`).
+
+use super::engine::Engine;
+use super::{BootConfig, BootError, WAL_DIR_FILE, side_file};
+use crate::StateMachine;
+use crate::apply::Applier;
+use crate::apply::meta::GroupMeta;
+use crate::apply::snapshots::{Installer, SnapshotServer};
+use crate::cluster::state::{ClusterState, ROOT_TREE};
+use crate::core::effect::Effect;
+use crate::core::{Core, GroupStart};
+use crate::io::{Disk, DiskLock, OpenMode};
+use crate::multiraft::output::BOOT_INDEX;
+use crate::types::{ClusterId, GroupId, HardState, LogIndex, NodeId, StorageError, Term};
+use crate::workers::apply::ApplyWorker;
+use crate::workers::store::StoreWorker;
+use crate::workers::wal::WalWorker;
+use quorate_storage::btree::{ESSENTIAL_PAGE, Store, TreeKind};
+use quorate_storage::wal::{Batch, GroupLog, Record, Scan, Wal};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+/// How a member will be recovered from a store and a WAL that have passed all checks.
+pub(super) struct Recovery {
+    pub wal: Scan,
+    /// The replicas of the groups in the store.
+    pub replicas: Vec<(GroupId, quorate_raft::Boot)>,
+    /// The Raft logs in the WAL whose groups are not in the store's checkpoint. Such a group was
+    /// created after the checkpoint, was destroyed, or has moved to other members.
+    pub orphans: BTreeMap<GroupId, GroupLog>,
+    /// WAL records that a crash kept from being written. Recovery appends them.
+    repair_records: Vec<Record>,
+    /// The cluster's state in the store's checkpoint.
+    pub root: ClusterState,
+}
+
+impl Recovery {
+    /// Validates the store and the WAL and plans the recovery, without writing anything.
+    pub fn plan<M: StateMachine>(
+        disk: &Arc<dyn Disk>,
+        config: &BootConfig<M>,
+    ) -> Result<Recovery, BootError> {
+        let (path, wal_path) = (config.store_path(), config.wal_path());
+        let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::Read)?;
+        let ours = store.identity();
+        check_owner(config, &path, ours.cluster, ours.node)?;
+        if !Wal::exists(&**disk, &wal_path)? {
+            return Err(BootError::LogMissing { path: wal_path });
+        }
+        let (wal, mut logs) = Wal::scan_with_damage(disk.clone(), &wal_path, config.wal)?;
+        let theirs = *wal.identity();
+        check_owner(config, &wal_path, theirs.cluster, theirs.node)?;
+        if ours.incarnation != theirs.incarnation {
+            return Err(BootError::Mixed { store: ours.incarnation, wal: theirs.incarnation });
+        }
+        // The store exists under its final name, `db`. Bootstrap gives it that name only after
+        // syncing the WAL's first batch, so an empty WAL means that data was lost.
+        if logs.is_empty() {
+            return Err(BootError::LogMissing { path: wal_path });
+        }
+        let metas = store.group_metas();
+        if !metas.contains_key(&GroupId::ROOT) {
+            return Err(BootError::StoreEmpty { path });
+        }
+        let mut repair_records = Vec::new();
+        let mut replicas = Vec::new();
+        for (group, bytes) in metas {
+            let meta = GroupMeta::decode(&bytes, &path)?;
+            let mut log = match logs.remove(&group) {
+                Some(log) => log,
+                // The group is in the store but has no log in the WAL. The checkpoint was taken
+                // just after the group was created or installed a snapshot, before any of its log
+                // was synced. Starting a new log is safe, because a replica that has synced nothing
+                // has neither voted nor acknowledged entries.
+                None if meta.is_as_installed() => {
+                    let (hard, (index, term)) = (HardState::default(), meta.installed);
+                    repair_records.push(Record::HardState { group, hard });
+                    repair_records.push(Record::LogStart { group, index, term });
+                    GroupLog { start: meta.installed, last: index, ..GroupLog::default() }
+                }
+                None => return Err(BootError::GroupMissing { group }),
+            };
+            reconcile(group, &meta, &mut log, &mut repair_records)?;
+            let boot = quorate_raft::Boot { conf: meta.conf, applied: meta.applied, ..logged(log) };
+            replicas.push((group, boot));
+        }
+        // The remaining logs belong to groups that are not in the store's checkpoint. A log is
+        // trimmed only after its group was checkpointed, so these logs should be untrimmed. A
+        // trimmed one is valid only if its group was destroyed or has moved off this member.
+        // Otherwise the store does not match the WAL.
+        let root = ClusterState::load(&store.tree(GroupId::ROOT, TreeKind(ROOT_TREE)))?;
+        for (&group, log) in &logs {
+            let has_moved = root.catalogue.placement(group).is_some_and(|it| {
+                // This member's old replica had left the group by the log position `cleared`. A log
+                // that starts after `cleared` is not the old replica's: it belongs to a new one,
+                // created when the group moved back to this member.
+                it.left.contains_key(&config.core.node) && log.start.0 <= it.cleared.0
+            });
+            if log.start.0 > BOOT_INDEX && !root.catalogue.is_destroyed(group) && !has_moved {
+                let applied = LogIndex::ZERO;
+                return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+            }
+        }
+        Ok(Recovery { wal, replicas, orphans: logs, repair_records, root })
+    }
+
+    pub fn run<M: StateMachine>(
+        self,
+        disk: Arc<dyn Disk>,
+        mut config: BootConfig<M>,
+        lock: Box<dyn DiskLock>,
+        has_peers: bool,
+    ) -> Result<Engine<M>, BootError> {
+        let Recovery { wal, replicas, orphans, repair_records, .. } = self;
+        let path = config.store_path();
+        // Make the rename of the store to `db` durable: a bootstrap or restore may have been killed
+        // right after it. If a power failure undid the rename later, a member that has run would
+        // look like an unfinished bootstrap or restore.
+        disk.sync_dir(path.parent().expect("the store is in a directory"))?;
+        if !wal.has_space() {
+            Store::release_unused_space(&*disk, &path)?;
+        }
+        let store = Store::open_or_older(disk.clone(), &path, config.store, OpenMode::ReadWrite)?;
+        config.core.incarnation = store.identity().incarnation;
+        if store.had_one_checkpoint() {
+            tracing::warn!(
+                file = %path.display(),
+                "the store file has only one valid checkpoint, from which the WAL is replayed. \
+                 This is normal after a power failure; otherwise check the disk"
+            );
+        }
+        let had_damage = store.keep_copies(GroupId::ROOT, TreeKind(ROOT_TREE))?;
+        // Opening the applier reads store pages, and may fail if they are damaged. Do that before
+        // modifying the WAL, so that such a failure leaves the WAL unchanged.
+        let mut applier = Applier::open_with(
+            store.clone(),
+            path,
+            config.core.origin,
+            config.checkpoint,
+            config.store.cache_bytes as u64,
+            has_peers,
+        )?;
+        if is_of_new_cluster(&applier.root(), &replicas) && !config.core.upgrade.hold {
+            applier.prepare_version(config.core.upgrade.supported);
+        }
+        let mut starts = Vec::new();
+        for (group, boot) in replicas {
+            starts.push(GroupStart {
+                group,
+                boot,
+                state: applier.boot_batch_or_placeholder(group)?,
+            });
+        }
+        if let Some(tail) = wal.torn_tail() {
+            tracing::warn!(
+                file = %tail.path.display(),
+                offset = tail.offset,
+                bytes = tail.bytes,
+                "discarding an invalid tail of the WAL. This is normal after a power failure, and \
+                 then no acknowledged write is lost. If the power did not fail, check the disk: \
+                 acknowledged writes may be damaged"
+            );
+        }
+        let (damaged, retired) =
+            (wal.damaged_entries(), wal.segments_with_damaged_metadata().to_vec());
+        let batches = wal.batches();
+        let mut wal = wal.open()?;
+        let log_starts_amended = repair_records
+            .iter()
+            .filter(|record| matches!(record, Record::LogStart { .. }))
+            .count() as u64;
+        if !repair_records.is_empty() {
+            wal.write(&Batch { records: repair_records })?;
+            wal.sync()?;
+        }
+        record_wal_dir(&*disk, &config)?;
+        let orphans = orphans.into_iter().map(|(group, log)| (group, logged(log))).collect();
+        let root = applier.root();
+        let mut core =
+            Core::with_damage(config.core, config.extension, starts, root, orphans, damaged);
+        core.recovered(applier.prepared_version(), log_starts_amended, batches);
+        if had_damage {
+            core.structure_rebuilt(ESSENTIAL_PAGE);
+        }
+        let snapshots = SnapshotServer::new(config.chunk_bytes);
+        let installer = Installer::new::<M>(store.clone());
+        let (mut state, mut effects) = (ApplyWorker::new(applier), Vec::new());
+        state.follow_quarantines(&mut effects);
+        for effect in effects {
+            let Effect::Core(action) = effect else {
+                unreachable!("quarantines concern only the core")
+            };
+            core.handle(action);
+        }
+        retired.into_iter().for_each(|path| core.segment_retired(path));
+        Ok(Engine {
+            core,
+            log: WalWorker::new(wal),
+            state,
+            store: StoreWorker::new(snapshots, installer),
+            lock,
+        })
+    }
+}
+
+/// Returns whether this is an initial member of a new or restored cluster, and has no log entries
+/// yet. Such a member has no earlier release to roll back to, so it can switch to the newest store
+/// format at once.
+fn is_of_new_cluster(root: &ClusterState, replicas: &[(GroupId, quorate_raft::Boot)]) -> bool {
+    !root.members.is_empty()
+        && root.members.values().all(|member| member.incarnation.is_none())
+        && replicas.iter().all(|(_, boot)| boot.last == boot.applied)
+}
+
+/// Records the WAL directory, so that a later start with a different `wal_dir` can report where the
+/// WAL really is.
+fn record_wal_dir<M: StateMachine>(
+    disk: &dyn Disk,
+    config: &BootConfig<M>,
+) -> Result<(), StorageError> {
+    let absolute = config.wal_dir.as_ref().and_then(|dir| std::path::absolute(dir).ok());
+    let path = config.data_dir.join(WAL_DIR_FILE);
+    match side_file::set(disk, &path, absolute.as_deref().and_then(Path::to_str)) {
+        // Ignore a full disk. The member must still start, so that data can be deleted to free
+        // space.
+        Err(error) if error.is_no_space() => Ok(()),
+        result => result,
+    }
+}
+
+/// Converts a group's log, as read from the WAL, into a replica's boot state. The fields that come
+/// from the store keep their defaults.
+fn logged(log: GroupLog) -> quorate_raft::Boot {
+    let GroupLog { hard, start, last, terms, tail } = log;
+    quorate_raft::Boot { hard, start, last, terms, tail, ..quorate_raft::Boot::default() }
+}
+
+/// Checks a group's Raft log against its state in the store, following the table in the module
+/// documentation. Repairs `log` where possible, and adds the corresponding WAL records to
+/// `repair_records`.
+fn reconcile(
+    group: GroupId,
+    meta: &GroupMeta,
+    log: &mut GroupLog,
+    repair_records: &mut Vec<Record>,
+) -> Result<(), BootError> {
+    let applied = meta.applied;
+    if applied < log.start.0 {
+        return Err(BootError::Gap { group, applied, log_start: log.start.0 });
+    }
+    if term_at(log, applied) != Some(meta.term) {
+        if meta.installed != (applied, meta.term) {
+            return Err(BootError::LogLost { group, applied, log_last: log.last });
+        }
+        // The store holds an installed snapshot that the log does not match, so discard the whole
+        // log. The snapshot covers the entries up to its index, and any later entries belong to a
+        // history that was never committed.
+        let (hard, start) = (log.hard, (applied, meta.term));
+        *log = GroupLog { hard, start, last: applied, ..GroupLog::default() };
+        repair_records.push(Record::LogStart { group, index: applied, term: meta.term });
+    }
+    let mut hard = log.hard;
+    if hard.term < meta.term {
+        hard = HardState { term: meta.term, vote: NodeId::NONE, commit: hard.commit };
+    }
+    // Applied entries are committed, even if the commit index in the WAL lags behind.
+    hard.commit = hard.commit.max(applied).min(log.last);
+    if hard != log.hard {
+        log.hard = hard;
+        repair_records.push(Record::HardState { group, hard });
+    }
+    Ok(())
+}
+
+fn term_at(log: &GroupLog, index: LogIndex) -> Option<Term> {
+    if index == log.start.0 {
+        return Some(log.start.1);
+    }
+    if index < log.start.0 || index > log.last {
+        return None;
+    }
+    let at = log.terms.partition_point(|&(first, _)| first <= index);
+    log.terms[..at].last().map(|&(_, term)| term)
+}
+
+fn check_owner<M: StateMachine>(
+    config: &BootConfig<M>,
+    path: &Path,
+    cluster: ClusterId,
+    node: NodeId,
+) -> Result<(), BootError> {
+    let (path, core) = (path.to_path_buf(), &config.core);
+    if cluster != core.cluster {
+        return Err(BootError::OtherCluster { path, expected: core.cluster, found: cluster });
+    }
+    if node != core.node {
+        return Err(BootError::OtherMember { path, expected: core.node, found: node });
+    }
+    Ok(())
+}
