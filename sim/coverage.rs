@@ -88,7 +88,7 @@ const MEMBER_EVENTS: &[&str] = &[
 
 /// Names of the events about damage that are tracked for coverage, like `PROBES`.
 const REPAIR_EVENTS: &[&str] = &[
-    "damage-refused-at-start",
+    "damage-undone",
     "entries-damaged",
     "entries-unconfirmed",
     "entry-awaits-peer",
@@ -97,15 +97,22 @@ const REPAIR_EVENTS: &[&str] = &[
     "loss-accepted",
     "page-damaged",
     "page-repaired",
+    "peer-outdated",
     "quarantine-ended",
     "quarantined",
     "read-refused-for-damage",
     "resyncing",
+    "salvaged-all",
+    "salvaged-part",
     "scrubbed",
     "segment-retired",
+    "start-refused-for-lost-data",
+    "start-refused-for-store",
+    "start-refused-for-wal",
     "store-still-damaged",
     "structure-rebuilt",
     "tail-discarded",
+    "watcher-waits-for-repair",
 ];
 
 fn names() -> impl Iterator<Item = &'static str> {

@@ -109,6 +109,7 @@ impl World {
         self.net.set_fault_free(true);
         self.clear_member_faults();
         self.chaos.foreign.clear();
+        self.undo_damage();
         for m in 0..self.slots.len() {
             if self.slots[m].condition == Condition::Down {
                 // Restart now instead of waiting for a restart that is scheduled for later.

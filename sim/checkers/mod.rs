@@ -14,5 +14,6 @@ pub mod quorum_liveness;
 pub mod quota;
 pub mod raft;
 mod repair;
+mod salvage;
 pub mod storage;
 pub mod watch;

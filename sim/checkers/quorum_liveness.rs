@@ -28,6 +28,7 @@ impl World {
         if !self.plan.on(Fault::CoreOnly) {
             return Ok(());
         }
+        self.undo_damage();
         if !self.wait_for_membership_changes()? {
             return Ok(());
         }

@@ -1,5 +1,5 @@
 //! Checks that members repair their damage, and report none that does not exist. The fault injectors
-//! always leave one good copy of everything, so no damage may remain at the end of a run.
+//! either leave one good copy or undo their damage, so none may remain at the end of a run.
 
 use super::call::CallId;
 use super::raft::{Checked, broken, ensure};
@@ -24,7 +24,9 @@ impl World {
         if !error.is_damaged_page() || self.slots[m].damaged.is_none() {
             return self.storage_error(m, "read", error);
         }
-        self.report.coverage.reached("read-refused-for-damage");
+        let probe =
+            if call.is_some() { "read-refused-for-damage" } else { "watcher-waits-for-repair" };
+        self.report.coverage.reached(probe);
         self.deliver(m, Action::Repair(RepairAction::PageDamaged));
         call.map_or(Ok(()), |call| self.refuse(call, ApiError::Damaged, false))
     }
@@ -35,6 +37,11 @@ impl World {
         }
         self.report.coverage.reached(event.name());
         self.note(|| format!("{m} group {:?}: {event}", event.group()));
+        // The real transport stays connected, but the simulator connects only to send a message. A
+        // damaged member may send none until it has learned its peers' versions in a handshake.
+        if matches!(event, RepairEvent::EntryMissing { .. } | RepairEvent::StillDamaged(_)) {
+            self.dial_all(m)?;
+        }
         let is_damage = matches!(
             event,
             RepairEvent::EntriesDamaged { was_synced: true, .. }
@@ -58,7 +65,7 @@ impl World {
     }
 
     /// Acts as the operator when member `m` waits for the members in `silent` to say whether an
-    /// entry was torn. If they are lost for good, it restarts `m` without the entry.
+    /// entry was torn. If they are permanently lost, it restarts `m` without the entry.
     fn accept_loss(&mut self, m: usize, silent: &[NodeId]) -> Checked {
         let is_lost =
             |id: &NodeId| self.slots.iter().any(|it| it.node == *id && (it.wiped || it.is_gone()));
@@ -133,7 +140,11 @@ impl World {
     /// Describes the damage that is left in the member's files, by reading them directly.
     fn remaining_damage(&self, m: usize) -> Option<String> {
         let slot = &self.slots[m];
-        let live = slot.live.as_ref().filter(|_| slot.damaged.is_some() && !self.is_removed(m))?;
+        if slot.damaged.is_none() || slot.is_gone() || self.is_removed(m) {
+            return None;
+        }
+        // A rolling restart may have stopped the member just now.
+        let Some(live) = &slot.live else { return Some("it is not running".into()) };
         let scan = Wal::scan(Arc::new(slot.disk.fork()), Path::new(WAL_DIR), WalOptions::default());
         let in_wal = match scan {
             Ok((scan, _)) => {

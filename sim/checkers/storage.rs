@@ -7,6 +7,7 @@
 //! entry that a restart from either checkpoint would need. So if only the newest meta page is lost,
 //! the member must be able to recover all data from the older checkpoint.
 
+use super::invariants::is_corrupted;
 use super::older_checkpoint::without_newest_meta;
 use super::raft::{Checked, ensure};
 use crate::world::World;
@@ -39,6 +40,11 @@ impl World {
     pub fn check_log_length(&self, m: usize) -> Checked {
         let slot = &self.slots[m];
         let Some(live) = &slot.live else { return Ok(()) };
+        ensure!(
+            !slot.disk.has_unsynced_rename(WAL_DIR) && !is_corrupted("rename-not-durable"),
+            "rename-not-durable",
+            "member {m}: a power failure could undo a rename in the WAL's directory"
+        );
         // A damaged entry cannot be copied forward, so it holds its segment until it is repaired.
         if !live.member.log.wal.damaged_entries().is_empty() {
             return Ok(());
@@ -79,6 +85,35 @@ impl World {
                 && sizes.cache_bytes as usize <= most.max(dirty) + DIRTY_SLACK_BYTES,
             "unbounded",
             "member {m} exceeds its memory limit: {sizes:?}, with a cache limit of {most} bytes"
+        );
+        Ok(())
+    }
+
+    /// Checks a member that has just finished a checkpoint. If its store file is oversized, it must
+    /// shrink the file without waiting to become idle.
+    pub fn check_shrinks(&mut self, m: usize) -> Checked {
+        let applier = self.live(m).applier();
+        ensure!(
+            !applier.is_too_long()
+                || applier.is_defragmenting()
+                || applier.is_checkpoint_postponed(),
+            "restless",
+            "member {m} does not shrink its store file after a checkpoint: {:?}",
+            applier.store().sizes()
+        );
+        Ok(())
+    }
+
+    /// Checks a member that is about to run a step of compaction. Once such steps have dirtied a
+    /// quarter of its cache, it must wait for a checkpoint, however large the store is.
+    pub fn check_compaction_waits(&mut self, m: usize) -> Checked {
+        let (limit, live) = (self.plan.cache_bytes as u64 / 4, self.live(m));
+        ensure!(
+            live.dirtied_by_compaction < limit || live.applier().is_checkpoint_postponed(),
+            "unbounded",
+            "member {m} keeps compacting although that has dirtied {} bytes since the last \
+             checkpoint began",
+            live.dirtied_by_compaction
         );
         Ok(())
     }

@@ -67,7 +67,7 @@ quorate_dst::faults! {
     ZeroedPage "zeroed-page": "a page of synced data is replaced by zeros; the member must react as for bit-rot",
     StalePage "stale-page": "a page of synced data reverts to an older version; the member must react as for bit-rot",
     Misdirected "misdirected-write": "a page is written to the location of another page; the member must react as for bit-rot",
-    ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once, but one good copy of each remains; all members must recover",
+    ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once; they must recover if a good copy remains, and otherwise wait",
     DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
     Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.

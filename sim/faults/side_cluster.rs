@@ -86,6 +86,20 @@ impl SideCluster {
         Ok(())
     }
 
+    /// Reports to every member that its connections are new, and which versions its peers support.
+    pub fn reconnect(&mut self) {
+        for (m, other) in
+            (0..self.len()).flat_map(|m| (0..self.len()).map(move |o| (m, o))).collect::<Vec<_>>()
+        {
+            let (peer, version) = (self.members[other].node, self.live(other).supported());
+            if m != other {
+                self.handle(m, Action::PeerDown { peer });
+                self.handle(m, Action::PeerSupports { peer, version });
+                self.handle(m, Action::PeerUp { peer });
+            }
+        }
+    }
+
     /// Runs until `is_done` returns true, for at most `elections` election timeouts. Returns
     /// whether it did.
     pub fn run(
@@ -98,6 +112,11 @@ impl SideCluster {
             self.round()?;
         }
         Ok(is_done(self))
+    }
+
+    /// Runs for `ms` milliseconds, rounded up to whole election timeouts.
+    pub fn wait(&mut self, ms: u64) -> Result<(), StorageError> {
+        self.run(ms.div_ceil(self.election_ms), |_| false).map(drop)
     }
 
     pub fn live(&self, m: usize) -> &Live {

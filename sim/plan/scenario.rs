@@ -3,8 +3,8 @@
 //! When faults are drawn independently, a bug that needs three related faults and the right limits
 //! appears once in hundreds of seeds. So some seeds pick a scenario: successive membership changes,
 //! leader changes over diverging logs, leases that expire while leadership moves, snapshot
-//! transfers, keyspace moves, or damaged data. A scenario sets only what it needs, and the rest of the plan is
-//! drawn as usual.
+//! transfers, keyspace moves, or damaged data. A scenario sets only what it needs, and the rest of
+//! the plan is drawn as usual.
 
 use crate::faults::Fault;
 use crate::plan::{MS, OpKind, Plan, Seed};
@@ -181,6 +181,8 @@ impl Scenario {
                 }
                 faults.insert(Fault::AskedTwice, rng.chance(1, 2));
                 faults.insert(Fault::LostInChange, rng.chance(1, 2));
+                // This lets a member lead a named keyspace while its membership is out of date.
+                chosen.extend(take(&mut rng, &[Fault::GroupPartition], (1, 2)));
                 chosen
             }
             Scenario::Turns => {
@@ -193,7 +195,9 @@ impl Scenario {
             Scenario::Moves => {
                 faults.extend([(Fault::CoreOnly, false), (Fault::StandAlone, false)]);
                 faults.extend([(Fault::GroupMove, true), (Fault::LateReplay, rng.chance(1, 2))]);
-                take(&mut rng, MOVES, (1, 7))
+                let mut chosen = take(&mut rng, MOVES, (1, 7));
+                chosen.extend(take(&mut rng, &[Fault::ScatteredDamage], (1, 5)));
+                chosen
             }
             Scenario::Damage => {
                 let mut chosen = take(&mut rng, DURING_REPAIRS, (1, 6));
@@ -201,6 +205,8 @@ impl Scenario {
                     true => chosen.push(Fault::ScatteredDamage),
                     false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
                 }
+                // Sometimes replace the members that refuse to start.
+                chosen.extend(take(&mut rng, &[Fault::Remedy], (1, 6)));
                 chosen
             }
             Scenario::Leases => {

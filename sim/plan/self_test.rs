@@ -1,4 +1,5 @@
-//! Self-test of tapes (a run's recorded decisions) with this simulator's plans and fault actions.
+//! Tests that a tape, the record of a run's random decisions, can hold this simulator's plans and
+//! fault actions.
 
 use super::Plan;
 use crate::faults::Act;

@@ -73,7 +73,7 @@ const MEMBERS: Tier = Tier {
     },
     plan: |seed| Plan::of(seed).summary(),
     seeds: 1..1_001,
-    budget: Duration::from_secs(100),
+    budget: Duration::from_secs(60),
 };
 
 const SERVERS: Tier = Tier {

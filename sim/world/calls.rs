@@ -127,7 +127,8 @@ impl World {
         }
         self.report.trace.word(call);
         self.report.trace.call_arrives(self.now_us, call);
-        // Production refuses requests until a replica has caught up, which a placeholder never has.
+        // A real member refuses requests until its replica has caught up. A placeholder, the empty
+        // state of a group that could not be opened, has never caught up.
         if self.live(m).applier().placeholder_view(group).is_some() {
             return self.refuse(call, ApiError::Damaged, false);
         }

@@ -126,6 +126,8 @@ pub struct Live {
     /// Whether the WAL, apply and store workers, in this order, have a step scheduled.
     pub busy: [bool; 3],
     pub is_iteration_end_due: bool,
+    /// Bytes of B-tree nodes that compaction has changed since a checkpoint last began.
+    pub dirtied_by_compaction: u64,
     /// The root group's state at the beginning and at the end of the core's latest iteration.
     pub roots: [Arc<ClusterState>; 2],
     /// Effects of the apply worker's last step that are waiting to be published.
@@ -241,6 +243,7 @@ impl Live {
             pinned: BTreeMap::new(),
             busy: [false; 3],
             is_iteration_end_due: false,
+            dirtied_by_compaction: 0,
             roots: Default::default(),
             publishing: Vec::new(),
             watch_hubs: BTreeMap::new(),
@@ -290,7 +293,8 @@ impl Live {
                 applier.store().metas_of(group).0.expect("an evicted keyspace is in the store");
             let applied = GroupMeta::decode(&meta, Path::new(STORE))?.applied;
             match Keyspace::open(group, applier.store()) {
-                // There is no copy for the readers, so do what a reader would make the member do.
+                // The evicted keyspace cannot be opened for readers. Load it into the applier
+                // below, as a reader's request would.
                 Err(error) if error.is_damaged_page() => unreadable.push(group),
                 opened => _ = self.evicted.insert(group, (applied, opened?)),
             }

@@ -231,6 +231,11 @@ fn files() {
         world.slots[0].damaged = Some(Fault::BitRot);
         world.storage_error(0, if corrupt { "apply" } else { "boot" }, &error(STORE))
     });
+    with_corrupted_observation("rename-not-durable", |world| world.check_log_length(0));
+    with_corrupted_observation("salvage", |world| {
+        let intact = world.slots[0].disk.fork();
+        world.check_salvage(0, &intact)
+    });
     with_corrupted_world("false-damage", |world, corrupt| {
         world.slots[0].damaged = (!corrupt).then_some(Fault::BitRot);
         world.on_repair_event(0, &quorate_engine::repair::RepairEvent::PageDamaged(G, 8192))

@@ -207,7 +207,16 @@ impl World {
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
         let is_damaged = self.slots[m].damaged.is_some();
+        let step = self.live(m).member.state.next(now_ms);
+        let compacts = matches!(step, Some(ApplyWorkerStep::Compact(_)));
+        let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
+        if compacts {
+            self.check_compaction_waits(m)?;
+        }
         let live = self.live(m);
+        let dirty_bytes = |live: &Live| live.applier().store().sizes().dirty_bytes;
+        let (dirty_before, was_running) =
+            (dirty_bytes(live), live.applier().is_checkpoint_running());
         let mut before = LogIndex::ZERO;
         if let Some(ApplyWorkerStep::Job(ApplyWorkerJob::Apply(job))) =
             live.member.state.next(now_ms)
@@ -228,6 +237,14 @@ impl World {
             Ok(effects) => effects,
             Err(error) => return Ok(Err(error)),
         };
+        if !was_running && live.applier().is_checkpoint_running() {
+            live.dirtied_by_compaction = 0;
+        } else if compacts {
+            live.dirtied_by_compaction += dirty_bytes(live).saturating_sub(dirty_before);
+        }
+        if ends_checkpoint {
+            self.check_shrinks(m)?;
+        }
         let mut next = Vec::new();
         for effect in effects {
             match effect {

@@ -9,7 +9,7 @@
 
 use crate::checkers::raft::{Checked, ensure};
 use crate::faults::{Act, Fault};
-use crate::world::live_member::STORE;
+use crate::world::live_member::{STORE, WAL_DIR};
 use crate::world::{Condition, Event, Gone, World};
 use quorate::kv::types::StorageError;
 use quorate_engine::boot::BootError;
@@ -67,14 +67,20 @@ impl World {
         let disk = self.slots[m].disk.clone();
         let now = disk.fork();
         let in_log = rng.chance(1, 2);
+        // Much of a WAL is obsolete, so often aim at what was written last.
+        let hits_new_data = in_log && rng.chance(1, 2);
         let path = if in_log {
             let mut logs: Vec<PathBuf> =
-                now.files().into_iter().filter(|p| p.starts_with("/data/member/wal")).collect();
+                now.files().into_iter().filter(|p| p.starts_with(WAL_DIR)).collect();
             logs.retain(|p| earlier.contents(p).is_some());
             if logs.is_empty() {
                 return;
             }
-            logs.swap_remove(rng.below(logs.len() as u64) as usize)
+            let is_growing = |p: &PathBuf| earlier.contents(p) != now.contents(p);
+            match logs.iter().position(is_growing).filter(|_| hits_new_data) {
+                Some(at) => logs.swap_remove(at),
+                None => logs.swap_remove(rng.below(logs.len() as u64) as usize),
+            }
         } else {
             PathBuf::from(STORE)
         };
@@ -97,6 +103,9 @@ impl World {
         let written = |i: &usize| new[at(*i)].iter().any(|b| *b != 0);
         let mut chosen: Vec<usize> = match fault {
             Fault::StalePage => places.iter().copied().filter(stale).collect(),
+            _ if hits_new_data && is_one_mirrored_sector => {
+                places.iter().copied().filter(stale).collect()
+            }
             _ => places.iter().copied().filter(written).collect(),
         };
         if chosen.is_empty() {
@@ -192,14 +201,12 @@ impl World {
     pub fn damage_found(&mut self, m: usize, doing: &str, error: &StorageError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} stops during {doing}, after {}: {error}", fault.name()));
-        let named = match error {
-            StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => {
-                path.starts_with(Path::new("/data"))
-            }
-            _ => false,
+        let path = match error {
+            StorageError::Corrupt { path, .. } | StorageError::Io { path, .. } => path.as_path(),
+            _ => Path::new(""),
         };
         ensure!(
-            named,
+            path.starts_with("/data"),
             "damage-unnamed",
             "member {m} failed during {doing} with an error that names none of its files: {error}"
         );
@@ -208,6 +215,12 @@ impl World {
             "damage-unrepaired",
             "member {m} stops during {doing} instead of repairing the damage: {error}"
         );
+        let is_wal = path.starts_with(WAL_DIR);
+        self.report.coverage.reached(if is_wal {
+            "start-refused-for-wal"
+        } else {
+            "start-refused-for-store"
+        });
         self.gone_damaged(m, fault)
     }
 
@@ -216,6 +229,7 @@ impl World {
     pub fn refuses_damage(&mut self, m: usize, error: &BootError) -> Checked {
         let fault = self.slots[m].damaged.expect("the caller checked for damage");
         self.note(|| format!("{m} refuses to start, {}: {error}", fault.name()));
+        self.report.coverage.reached("start-refused-for-lost-data");
         self.gone_damaged(m, fault)
     }
 
@@ -225,7 +239,6 @@ impl World {
             "damage-unrepaired",
             "member {m} refuses to start, although its damage can be repaired"
         );
-        self.report.coverage.reached("damage-refused-at-start");
         self.report.faults.mattered(fault);
         self.slots[m].armed_disk_fault = None;
         self.slots[m].disk.clear_faults();

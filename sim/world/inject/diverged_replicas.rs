@@ -1,9 +1,9 @@
 //! Tests two kinds of diverged replicas in a restored side cluster (`SideCluster`).
 //!
-//! If a member's state machine applies an entry differently, an alarm must name that member within
-//! one election timeout. If a member's data directory is replaced by a copy that lacks entries it
-//! had acknowledged, the member must stop with that reason within three election timeouts, and the
-//! others continue without it.
+//! If a member's data directory is replaced by a copy that lacks entries it had acknowledged, the
+//! member must stop with that reason within three election timeouts, and the others continue without
+//! it. If a member's state machine applies an entry differently, an alarm must name that member
+//! within one election timeout.
 
 use crate::checkers::invariants::is_corrupted;
 use crate::checkers::raft::{Checked, broken, ensure};
@@ -12,8 +12,10 @@ use crate::world::World;
 use crate::world::live_member::MemberSetup;
 use quorate::kv::types::command::AlarmKind;
 use quorate::kv::types::{GroupId, Incarnation};
+use quorate_engine::core::SCAN_MS;
 use quorate_engine::core::action::StopReason;
 use quorate_engine::io::MemDisk;
+use std::error::Error;
 
 const ROOT: GroupId = GroupId::ROOT;
 
@@ -30,53 +32,21 @@ impl World {
         if side_cluster.len() < 3 {
             return Ok(());
         }
-        let m = (leader + 1) % side_cluster.len();
-        let (setup, _) = &setups[m];
-        let put = |side_cluster: &mut SideCluster, value| {
-            side_cluster.put(leader, ROOT, b"differ", value).map(drop)
-        };
-        let failed = |error: &dyn std::fmt::Display| broken!("older-copy", error.to_string());
-
-        let copy = disks[m].fork();
-        let older = if is_corrupted("older-copy") { disks[m].clone() } else { copy };
-        if let Err(error) = put(side_cluster, b"since the copy") {
-            return failed(&error);
-        }
-        // `ended` tells whether member `m` has stopped because its data directory is outdated.
-        // Before giving it that directory, run for one election timeout, so that the leader learns
-        // that every member has the new entry.
-        let ended = |side_cluster: &SideCluster| {
-            matches!(side_cluster.stopped.get(&m), Some(StopReason::OlderCopy { .. }))
-        };
-        if let Err(error) = side_cluster.run(1, |_| false) {
-            return failed(&error);
-        }
-        if side_cluster.leader(ROOT) != Some(leader) {
+        // A restored NOSPACE alarm makes the cluster refuse the puts that both tests need.
+        let (_, _, alarms) = side_cluster.live(leader).revisions_and_alarms(ROOT);
+        if alarms.iter().any(|(_, kind)| *kind == AlarmKind::NoSpace) {
             return Ok(());
         }
-        let process = self.processes + 1;
-        let disk = older.fork();
-        if let Err(error) = side_cluster.restart(m, &self.plan, setup, &disk, process) {
-            return failed(&error);
+        let m = (leader + 1) % side_cluster.len();
+        if let Err(error) = self.start_on_older_copy(side_cluster, m, setups, disks) {
+            return broken!("older-copy", format!("member {m}: {error}"));
         }
-        let has_stopped = side_cluster.run(3, ended);
-        ensure!(
-            matches!(has_stopped, Ok(true)),
-            "older-copy",
-            "member {m} keeps running on an older copy of its disk: {has_stopped:?}, {:?}",
-            side_cluster.stopped
-        );
-        // Next, test a replica that applies an entry differently. First put the member back on its
-        // up-to-date data directory.
-        if let Err(error) = side_cluster.restart(m, &self.plan, setup, &disks[m].fork(), process) {
-            return failed(&error);
-        }
-        side_cluster.stopped.clear();
+        let Some(leader) = side_cluster.leader(ROOT).filter(|it| *it != m) else { return Ok(()) };
         side_cluster.diverging_member = (!is_corrupted("differs-unnoticed")).then_some(m);
-        if let Err(error) = put(side_cluster, AGREED_VALUE) {
+        if let Err(error) = side_cluster.put(leader, ROOT, b"differ", AGREED_VALUE) {
             return broken!("differs-unnoticed", error);
         }
-        let node = setup.node;
+        let node = setups[m].0.node;
         let named = |side_cluster: &SideCluster| {
             let (_, _, alarms) = side_cluster.live(leader).revisions_and_alarms(ROOT);
             alarms.contains(&(node, AlarmKind::Corrupt))
@@ -87,6 +57,68 @@ impl World {
             "differs-unnoticed",
             "member {m} has diverged, but no member reports it: {is_named:?}"
         );
+        Ok(())
+    }
+
+    /// Checks that member `m` stops on an old copy of its disk, and then puts it back on its current
+    /// disk.
+    ///
+    /// In half of the seeds the cluster version stays at 1, so only the leader can notice. In the
+    /// others, all other members restart in turn, so only the WAL positions that they pass on can
+    /// reveal the copy.
+    fn start_on_older_copy(
+        &mut self,
+        cluster: &mut SideCluster,
+        m: usize,
+        setups: &[(MemberSetup, Incarnation)],
+        disks: &[MemDisk],
+    ) -> Result<(), Box<dyn Error>> {
+        let others_restart = self.plan.seed.is_multiple_of(2);
+        let mut process = self.processes + 1;
+        let mut restart = |cluster: &mut SideCluster, m: usize, disk: &MemDisk| {
+            process += 1;
+            cluster.restart(m, &self.plan, &setups[m].0, &disk.fork(), process)?;
+            if others_restart {
+                cluster.reconnect();
+            }
+            Ok::<(), Box<dyn Error>>(())
+        };
+        if others_restart {
+            cluster.reconnect();
+            if !cluster.run(10, |it| it.live(m).member.log.wal.has_mirrors())? {
+                return Ok(());
+            }
+        }
+        let Some(leader) = cluster.leader(ROOT).filter(|it| *it != m) else { return Ok(()) };
+        let older = if is_corrupted("older-copy") { disks[m].clone() } else { disks[m].fork() };
+        cluster.put(leader, ROOT, b"differ", b"since the copy")?;
+        // Give the members time to learn that `m` has the new entry.
+        cluster.wait(if others_restart { 3 * SCAN_MS } else { 1 })?;
+        if others_restart {
+            for other in (0..cluster.len()).filter(|it| *it != m) {
+                restart(cluster, other, &disks[other])?;
+                cluster.wait(1)?;
+            }
+        } else if cluster.leader(ROOT) != Some(leader) {
+            return Ok(());
+        }
+        restart(cluster, m, &older)?;
+        cluster.run(3, |it| !it.stopped.is_empty())?;
+        let stopped: Vec<_> = std::mem::take(&mut cluster.stopped).into_iter().collect();
+        if !matches!(stopped[..], [(it, StopReason::OlderCopy { .. })] if it == m) {
+            return Err(format!("it keeps running on an older copy; stopped: {stopped:?}").into());
+        }
+        restart(cluster, m, &disks[m])?;
+        if others_restart {
+            self.report.coverage.reached("peer-outdated");
+            cluster.run(10, |it| it.leader(ROOT).is_some())?;
+            cluster.wait(1)?;
+            if !cluster.stopped.is_empty() {
+                return Err(
+                    format!("on its current disk, these stop: {:?}", cluster.stopped).into()
+                );
+            }
+        }
         Ok(())
     }
 }

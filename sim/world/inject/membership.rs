@@ -143,7 +143,9 @@ impl World {
             self.chaos.roster.root.members.get(&id).is_none_or(|_| {
                 self.index_of(CLUSTER, id).is_none_or(|m| {
                     let slot = &self.slots[m];
-                    !slot.wiped && !slot.is_gone() && slot.damaged.is_none()
+                    // Scattered damage is always repaired or undone.
+                    let will_serve = slot.damaged.is_none_or(|it| it == Fault::ScatteredDamage);
+                    !slot.wiped && !slot.is_gone() && will_serve
                 })
             })
         };
@@ -442,8 +444,8 @@ impl World {
     }
 
     /// Resumes all suspended keyspaces once the faults are healed, and waits until each keyspace is
-    /// serving or destroyed. Earlier requests to suspend, resume or destroy one may have been lost,
-    /// or may commit only now.
+    /// serving. A keyspace may end up destroyed instead, because an earlier request to destroy it
+    /// can still commit.
     pub fn resume_keyspaces(&mut self, bound_us: u64) -> Checked {
         let fired = &self.report.faults.0;
         if ![Fault::GroupSuspend, Fault::GroupDestroy].iter().any(|fault| fired.contains_key(fault))

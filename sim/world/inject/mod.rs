@@ -66,6 +66,8 @@ pub struct Chaos {
     pub foreign: BTreeMap<usize, Foreign>,
     /// The last copy of each member's disk, for the `older-store` fault.
     pub older: BTreeMap<usize, MemDisk>,
+    /// How to undo the damage that members are not expected to repair, by member.
+    undos: Vec<(usize, scattered_damage::Undo)>,
     /// The group and target member of the latest leadership transfer request.
     pub transfer: Option<(GroupId, usize)>,
     /// Duplicated messages, by receiver. They are held back until that receiver becomes leader.
@@ -91,6 +93,7 @@ impl Chaos {
             ends_us: u64::MAX,
             foreign: BTreeMap::new(),
             older: BTreeMap::new(),
+            undos: Vec::new(),
             transfer: None,
             kept: BTreeMap::new(),
             frozen_us: 0,
@@ -201,7 +204,9 @@ impl World {
             Act::LookAtDisk { member, fault, draw, wait_us } => {
                 self.schedule_damage(member, fault, draw, wait_us);
             }
-            Act::Damage { fault: Fault::ScatteredDamage, draw, .. } => self.scatter_damage(draw),
+            Act::Damage { fault: Fault::ScatteredDamage, draw, .. } => {
+                return self.scatter_damage(draw);
+            }
             Act::Damage { member, fault, draw } => self.damage(member, fault, draw),
             Act::LeaderStall { for_us } => self.leader_stall(for_us),
             Act::Crash { member, down_us } => {

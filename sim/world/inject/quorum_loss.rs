@@ -118,6 +118,7 @@ impl World {
         self.net.set_fault_free(true);
         self.service.phase = Some(phase);
         self.clear_member_faults();
+        self.undo_damage();
         let for_us = self.phase_us(phase, down_us);
         for m in 0..self.slots.len() {
             if self.slots[m].wiped || self.slots[m].is_gone() {

@@ -1,47 +1,103 @@
-//! Damage on several members at once, in places chosen so that one good copy of everything remains.
-//! Every member must then start, keep running and repair itself (`checkers::repair`).
+//! Damage on several members at once. Every member must then start and keep running.
 //!
-//! Each group is damaged either in its logs or in its trees. A damaged entry stays intact on at
-//! least one member, and one member keeps all of the group's pages.
+//! Each group is damaged either in its logs or in its trees. Usually one member, the *keeper*, keeps
+//! a good copy of each damaged entry or of all the group's pages, and the others must repair
+//! themselves from it (`checkers::repair`).
+//!
+//! Otherwise no copy is left, or replicas move so that the keeper might lose its own. The members
+//! must then wait without discarding or serving anything that is damaged. The damage is undone
+//! before the next liveness check, so that the final checks can prove that nothing else was lost.
 
+use crate::checkers::raft::Checked;
 use crate::faults::Fault;
+use crate::plan::releases::NEW;
 use crate::world::World;
-use crate::world::live_member::{Live, STORE};
-use quorate::kv::types::{GroupId, LogIndex};
+use crate::world::live_member::{STORE, WAL_DIR};
+use quorate::kv::types::{GroupId, LogIndex, Term};
 use quorate_engine::cluster::state::ROOT_TREE;
-use quorate_engine::types::version::ClusterVersion;
+use quorate_engine::io::MemDisk;
 use quorate_raft::types::prng::Prng;
+use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
+use std::path::Path;
+use std::sync::Arc;
 
 /// Maximum number of entries or pages of one group that are damaged on one member.
 const PLACES_MAX: u64 = 4;
+const PAGE: usize = 4096;
+/// Stands for the store's catalogue in `Store::nodes_of`.
+const CATALOGUE: GroupId = GroupId(0);
+
+/// What is needed to undo one piece of damage on a member.
+pub enum Undo {
+    /// A log entry, and its original data.
+    Entry(GroupId, LogIndex, Term, Vec<u8>),
+    /// The offset of a page in the store file, its damaged bytes and its original bytes.
+    Page(usize, Vec<u8>, Vec<u8>),
+}
+
+/// Returns the damaged entries that a start on `disk` would find.
+fn damaged_entries(disk: MemDisk) -> Vec<DamagedEntry> {
+    let scan = Wal::scan_with_damage(Arc::new(disk), Path::new(WAL_DIR), WalOptions::default());
+    scan.map(|(scan, _)| scan.damaged_entries()).unwrap_or_default()
+}
 
 impl World {
-    pub(super) fn scatter_damage(&mut self, draw: u64) {
+    pub(super) fn scatter_damage(&mut self, draw: u64) -> Checked {
         let is_sound = self.slots.iter().all(|slot| {
             let is_intact =
                 slot.damaged.is_none() && !slot.wiped && slot.armed_disk_fault.is_none();
-            // Older segments cannot record that their last batch is in doubt.
-            let has_mirrors = |live: &Live| live.member.log.wal.has_mirrors();
-            is_intact && slot.settled && slot.live.as_ref().is_some_and(has_mirrors)
+            is_intact && slot.settled && slot.live.is_some()
         });
-        // The member with the good copy must keep its replica and its disk.
-        let moves_replicas = |fault: &Fault| fault.changes_members() || *fault == Fault::GroupMove;
-        if !is_sound
-            || self.slots.len() < 2
-            || self.chaos.roster.root.version < ClusterVersion::V2
-            || Fault::ALL.iter().any(|fault| moves_replicas(fault) && self.plan.on(*fault))
-        {
-            return;
+        // The previous release cannot repair anything.
+        let can_repair =
+            |m: &usize| self.runs(*m) == Some(NEW) && self.slots[*m].setup.binary.supported == NEW;
+        let members: Vec<usize> = (0..self.slots.len()).filter(can_repair).collect();
+        if !is_sound || members.len() < 2 {
+            return Ok(());
         }
+        // Older segments cannot record that their last batch is in doubt.
+        let has_mirrors = (0..self.slots.len()).all(|m| self.live(m).member.log.wal.has_mirrors());
+        let changes_members = Fault::ALL.iter().any(|it| it.changes_members() && self.plan.on(*it));
         let mut rng = Prng::new(draw);
         self.report.faults.fired(Fault::ScatteredDamage);
+        let sampled = members[rng.below(members.len() as u64) as usize];
+        let intact = self.slots[sampled].disk.fork();
         for group in self.groups() {
-            match rng.chance(1, 2) {
-                true => self.damage_entries(group, &mut rng),
-                false => self.damage_pages(group, &mut rng),
+            let may_move =
+                changes_members || self.plan.on(Fault::GroupMove) && group != GroupId::ROOT;
+            let (has_keeper, is_undone) = match rng.chance(1, 5) {
+                true => (false, true),
+                false => (true, may_move),
+            };
+            let undos = match has_mirrors && rng.chance(1, 2) {
+                true => self.damage_entries(group, has_keeper, is_undone, &mut rng),
+                false => {
+                    // The keeper must be up to date, or it could need a snapshot itself.
+                    let applied =
+                        |m: &usize| self.slots[*m].live.as_ref().map(|it| it.applied(group));
+                    let keeper = (0..self.slots.len()).max_by_key(applied).filter(|_| has_keeper);
+                    let mut undos = Vec::new();
+                    for &m in members.iter().filter(|m| Some(**m) != keeper) {
+                        let pages = self.damage_pages(m, group, false, &mut rng);
+                        undos.extend(pages.into_iter().map(|undo| (m, undo)));
+                    }
+                    let can_supply = keeper.is_some_and(|m| members.contains(&m));
+                    undos.retain(|_| is_undone || !can_supply);
+                    undos
+                }
+            };
+            self.chaos.undos.extend(undos);
+        }
+        for &m in &members {
+            // These pages have second copies on the same disk, so no keeper is needed.
+            for group in [CATALOGUE, GroupId::ROOT] {
+                if rng.chance(1, 3) {
+                    self.damage_pages(m, group, true, &mut rng);
+                }
             }
         }
-        for m in 0..self.slots.len() {
+        self.check_salvage(sampled, &intact)?;
+        for m in members {
             (self.slots[m].damaged, self.slots[m].must_restart) =
                 (Some(Fault::ScatteredDamage), true);
             if rng.chance(2, 3) {
@@ -49,9 +105,17 @@ impl World {
                 self.schedule_restart(m, self.now_us + rng.between(1, 20) * self.plan.tick_us);
             }
         }
+        Ok(())
     }
 
-    fn damage_entries(&mut self, group: GroupId, rng: &mut Prng) {
+    /// Damages some of the group's last entries. Returns how to undo that, if `is_undone`.
+    fn damage_entries(
+        &mut self,
+        group: GroupId,
+        has_keeper: bool,
+        is_undone: bool,
+        rng: &mut Prng,
+    ) -> Vec<(usize, Undo)> {
         let synced = |world: &World, m: usize| {
             world.checkers.safety.synced_log(world.slots[m].node, group).cloned()
         };
@@ -63,52 +127,106 @@ impl World {
             (0..PLACES_MAX).map(|i| last.saturating_sub(rng.below(1 << (2 * i)))).collect();
         indexes.sort_unstable();
         indexes.dedup();
+        let mut undos = Vec::new();
         for index in indexes.into_iter().map(LogIndex) {
             let term =
                 |m: usize| logs[m].terms.get(&index).filter(|_| !logs[m].torn.contains(&index));
-            let keeper = rng.below(self.slots.len() as u64) as usize;
-            for m in (0..self.slots.len()).filter(|m| *m != keeper) {
-                let (slot, has_copy) =
-                    (&self.slots[m], term(m).is_some() && term(m) == term(keeper));
-                let place = slot
-                    .live
-                    .as_ref()
-                    .and_then(|live| live.member.log.wal.location_of(group, index));
-                let Some((path, data)) = place.filter(|(_, data)| has_copy && !data.is_empty())
+            let keeper = Some(rng.below(self.slots.len() as u64) as usize).filter(|_| has_keeper);
+            for m in (0..self.slots.len()).filter(|m| Some(*m) != keeper) {
+                let Some(&own) = term(m).filter(|_| keeper.is_none_or(|it| term(it) == term(m)))
                 else {
                     continue;
                 };
-                // Skip a file with unsynced writes, one of which may have moved or replaced the entry.
-                if slot.disk.contents(&path) != slot.disk.fork().contents(&path) {
-                    continue;
+                if let Some(data) = self.damage_entry(m, group, index, is_undone, rng) {
+                    undos.extend(is_undone.then_some((m, Undo::Entry(group, index, own, data))));
                 }
-                match rng.chance(1, 2) {
-                    true => {
-                        slot.disk.flip_bit(&path, rng.between(data.start * 8, data.end * 8 - 1))
-                    }
-                    false => slot.disk.overwrite(
-                        &path,
-                        data.start,
-                        &vec![0; (data.end - data.start) as usize],
-                    ),
-                }
-                self.note(|| format!("{m}: entry {index} of group {group} is damaged"));
             }
         }
+        undos
     }
 
-    fn damage_pages(&mut self, group: GroupId, rng: &mut Prng) {
-        // Choose a member that is up to date, or it could need a snapshot from the damaged ones.
-        let applied = |m: &usize| self.slots[*m].live.as_ref().map(|live| live.applied(group));
-        let Some(keeper) = (0..self.slots.len()).max_by_key(applied) else { return };
-        for m in (0..self.slots.len()).filter(|m| *m != keeper) {
-            let mut nodes = self.live(m).applier().store().nodes_of(group);
-            // A member cannot find its peers without the membership.
-            nodes.retain(|(kind, _)| kind.0 != ROOT_TREE);
-            for _ in 0..rng.between(1, PLACES_MAX).min(nodes.len() as u64) {
-                let (_, offset) = nodes.swap_remove(rng.below(nodes.len() as u64) as usize);
-                self.slots[m].disk.flip_bit(STORE, offset * 8 + rng.below(4096 * 8));
-                self.note(|| format!("{m}: the page of group {group} at {offset} is damaged"));
+    /// Damages one entry, and returns its original data. With `must_show`, it does so only in a way
+    /// that cannot be taken for a torn write, which the members would rightly discard.
+    fn damage_entry(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        index: LogIndex,
+        must_show: bool,
+        rng: &mut Prng,
+    ) -> Option<Vec<u8>> {
+        let disk = self.slots[m].disk.clone();
+        let place = self.live(m).member.log.wal.location_of(group, index);
+        let (path, data) = place.filter(|(_, data)| !data.is_empty())?;
+        // Skip a file with unsynced writes, one of which may have moved or replaced the entry.
+        let file =
+            disk.contents(&path).filter(|it| disk.fork().contents(&path).as_ref() == Some(it))?;
+        let original = file[data.start as usize..data.end as usize].to_vec();
+        match rng.chance(1, 2) {
+            true => disk.flip_bit(&path, rng.between(data.start * 8, data.end * 8 - 1)),
+            false => disk.overwrite(&path, data.start, &vec![0; original.len()]),
+        }
+        if must_show && damaged_entries(disk.fork()).iter().any(|it| !it.was_synced) {
+            disk.overwrite(&path, data.start, &original);
+            return None;
+        }
+        self.note(|| format!("{m}: entry {index} of group {group} is damaged"));
+        Some(original)
+    }
+
+    /// Damages some of the group's pages: those that have second copies, or those that do not.
+    fn damage_pages(
+        &mut self,
+        m: usize,
+        group: GroupId,
+        with_copies: bool,
+        rng: &mut Prng,
+    ) -> Vec<Undo> {
+        let disk = self.slots[m].disk.clone();
+        let mut nodes = self.live(m).applier().store().nodes_of(group);
+        nodes.retain(|(kind, _)| (group == CATALOGUE || kind.0 == ROOT_TREE) == with_copies);
+        let (file, mut undos) = (disk.contents(STORE).unwrap_or_default(), Vec::new());
+        for _ in 0..rng.between(1, PLACES_MAX).min(nodes.len() as u64) {
+            let at = nodes.swap_remove(rng.below(nodes.len() as u64) as usize).1 as usize;
+            let (original, bit) = (file[at..at + PAGE].to_vec(), rng.below(8 * PAGE as u64));
+            let mut damaged = original.clone();
+            damaged[bit as usize / 8] ^= 1 << (bit % 8);
+            disk.overwrite(STORE, at as u64, &damaged);
+            self.note(|| format!("{m}: the page of group {group} at {at} is damaged"));
+            undos.push(Undo::Page(at, damaged, original));
+        }
+        undos
+    }
+
+    /// Undoes the damage that the members were not expected to repair, where it still exists.
+    pub fn undo_damage(&mut self) {
+        for (m, undo) in std::mem::take(&mut self.chaos.undos) {
+            if self.slots[m].is_gone() || self.slots[m].wiped {
+                continue;
+            }
+            // The restart makes the member forget the damage.
+            self.power_off(m);
+            self.schedule_restart(m, self.now_us + self.plan.tick_us);
+            let disk = self.slots[m].disk.clone();
+            let found = match undo {
+                Undo::Entry(group, index, term, data) => {
+                    let mut damaged = damaged_entries(disk.fork()).into_iter();
+                    let entry =
+                        damaged.find(|it| (it.group, it.index, it.term) == (group, index, term));
+                    entry.map(|it| (it.path, it.offset, data))
+                }
+                Undo::Page(at, damaged, original) => {
+                    let file = disk.contents(STORE).unwrap_or_default();
+                    (file.get(at..at + PAGE) == Some(&damaged[..]))
+                        .then(|| (STORE.into(), at as u64, original))
+                }
+            };
+            if let Some((path, offset, bytes)) = found {
+                disk.overwrite(&path, offset, &bytes);
+                self.report.coverage.reached("damage-undone");
+                self.note(|| {
+                    format!("{m}: the damage in {} at {offset} is undone", path.display())
+                });
             }
         }
     }

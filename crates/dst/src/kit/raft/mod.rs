@@ -448,7 +448,8 @@ impl Safety {
         node: NodeId,
         mut found: BTreeMap<GroupId, LogShape>,
     ) -> Checked {
-        // An entry that was synced and damaged afterwards did count toward its quorum.
+        // `found` lists every damaged entry as torn. Unmark those that this member had synced
+        // before the damage, because they did count toward a quorum.
         for (group, LogShape { terms, torn, .. }) in &mut found {
             let had = self.durable.get(&node).and_then(|logs| logs.get(group));
             torn.retain(|index| !had.is_some_and(|had| had.holds(*index, terms[index])));
@@ -486,9 +487,9 @@ impl Safety {
             // Such writes may legitimately have replaced synced entries.
             let intended = intended.get(group);
             // The member may restart from a Raft snapshot that it fetched but had not yet recorded
-            // in its WAL. If its synced log has a different term at the snapshot's index, that log
-            // had diverged from the committed log. Its entries after that index were then never
-            // committed, so they may be gone.
+            // in its WAL. If the log before the restart (`had`) has another term at the snapshot's
+            // index, it had diverged from the committed log. The entries after that index were
+            // then never committed, so they may be gone.
             let has_diverged = had.term_at(has.start.0).is_some_and(|term| term != has.start.1);
             for (index, term) in &had.terms {
                 let replaced = intended.is_some_and(|w| w.term_at(*index) != Some(*term));
