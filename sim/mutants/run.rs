@@ -104,7 +104,14 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
             continue;
         }
         let from = match found.get(name) {
-            Some(MutantResult::Detected { .. }) if args.detected => 1,
+            Some(&MutantResult::Detected { seed, .. }) if args.detected => {
+                // Try the recorded seed first, because it may be beyond the limit.
+                let again = run_seeds(&simulator, Some(name), seed, seed + 1)?;
+                if matches!(again, MutantResult::Detected { .. }) {
+                    continue;
+                }
+                1
+            }
             _ if args.detected => continue,
             Some(MutantResult::Detected { .. }) if !args.again => continue,
             Some(MutantResult::Undetected { seeds }) if !args.again && !args.unseen => seeds + 1,
