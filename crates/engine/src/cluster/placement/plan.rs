@@ -2,9 +2,10 @@
 //! members. The inputs are the root group's state and the set of unreachable members.
 //!
 //! A replica goes to a voter that is reachable, is not low on space, and has not been drained by
-//! the operator. The planner prefers the zone with the fewest replicas of that group, and then the
-//! member with the lowest load. A balancing move must even out either the zones or the loads, so
-//! the moves eventually stop.
+//! the operator. As a last resort, a drained member takes a group's only replica from a member that
+//! is being removed. The planner prefers the zone with the fewest replicas of that group, and then
+//! the member with the lowest load. A balancing move must even out either the zones or the loads,
+//! so the moves eventually stop.
 
 use crate::cluster::state::ClusterState;
 use crate::types::placement::{Members, PlaceCommand, Placement, Reason};
