@@ -32,9 +32,16 @@ pub(super) struct Membership {
     /// The sequence number of the pending request that publishes this member's name, URLs and data
     /// directory ID.
     publishing: Option<u64>,
+    /// Whether this process has seen a proposal to create a group.
+    has_seen_creation: bool,
 }
 
 impl Membership {
+    /// Records a cluster command that may be appended to the root group's log.
+    pub fn note_proposal(&mut self, command: &ClusterCommand) {
+        self.has_seen_creation |= command.creates_group();
+    }
+
     /// If `seq` is the pending `PublishMember` request, forgets it so that another can be proposed.
     pub fn publication_ended(&mut self, seq: u64) {
         self.publishing.take_if(|publishing| *publishing == seq);
@@ -95,7 +102,7 @@ impl<M: StateMachine> Core<M> {
         let health = self.health();
         let change = check_change(&self.root, change, &health)?;
         let removed = change.removes();
-        let must_depart = !self.root.catalogue.groups.is_empty() && !removed.is_empty();
+        let must_depart = self.must_depart(&change);
         if must_depart && health.strict {
             // In non-root groups, the removed members leave before any replacement joins. So a
             // majority of the voters that stay must be healthy, or those groups would lose their
@@ -122,7 +129,21 @@ impl<M: StateMachine> Core<M> {
         Ok(())
     }
 
+    /// Returns whether `change` removes members that must first leave the non-root groups.
+    ///
+    /// A group's creation may be in the log without being applied, and the group would then count
+    /// on a member that is removed right afterwards. This member has seen every such proposal of
+    /// its own term as leader. Raft accepts no change until those of earlier terms are applied.
+    fn must_depart(&self, change: &RootChange) -> bool {
+        let may_have_groups =
+            !self.root.catalogue.groups.is_empty() || self.membership.has_seen_creation;
+        may_have_groups && !matches!(change, RootChange::Depart(_)) && !change.removes().is_empty()
+    }
+
     fn propose_conf(&mut self, id: RequestId, change: RootChange) {
+        // The first group may have been created while the change was waiting.
+        let change =
+            if self.must_depart(&change) { RootChange::Depart(Box::new(change)) } else { change };
         let joint = self.groups.get(&GroupId::ROOT).is_some_and(|entry| entry.conf.is_joint());
         if joint != (change == RootChange::LeaveJoint) {
             if joint {

@@ -22,7 +22,6 @@ use crate::cluster::membership::MembershipChange;
 use crate::codec::Reader as ByteReader;
 use crate::codec::proposal::{decode_header, encode_cluster_proposal};
 use crate::extension::{ApplyHooks, CoreHooks, ErrorOf, QueryAnswerOf, QueryOf};
-use crate::types::placement::PlaceCommand;
 use crate::types::{
     AlarmKind, ClusterCommand, Error, GroupId, Message, MessageBody, NodeId, Payload, RequestId,
 };
@@ -186,12 +185,8 @@ impl<M: StateMachine> Core<M> {
         if let Err(error) = checked.and_then(|()| self.check_version(command.min_version())) {
             return self.reply(token, Err(error));
         }
-        let adds_metadata = matches!(
-            command,
-            ClusterCommand::CreateGroup { .. }
-                | ClusterCommand::CreateToLoad { .. }
-                | ClusterCommand::Place(PlaceCommand::Create { .. })
-        );
+        self.membership.note_proposal(command);
+        let adds_metadata = command.creates_group();
         let data = encode_cluster_proposal(self.request_id(token.0), command);
         self.submit(
             GroupId::ROOT,
@@ -255,7 +250,10 @@ impl<M: StateMachine> Core<M> {
             M::Extension::decode(data).is_ok_and(|proposal| {
                 version_max
                     >= match &proposal.payload {
-                        Payload::Cluster(command) => command.min_version(),
+                        Payload::Cluster(command) => {
+                            self.membership.note_proposal(command);
+                            command.min_version()
+                        }
                         Payload::Machine(command) => M::Extension::min_version(command),
                     }
             })

@@ -113,6 +113,16 @@ pub enum ClusterCommand {
 }
 
 impl ClusterCommand {
+    /// Returns whether the command creates a group.
+    pub(crate) fn creates_group(&self) -> bool {
+        matches!(
+            self,
+            ClusterCommand::CreateGroup { .. }
+                | ClusterCommand::CreateToLoad { .. }
+                | ClusterCommand::Place(PlaceCommand::Create { .. })
+        )
+    }
+
     /// Returns the oldest cluster version at which every member can apply this command.
     pub fn min_version(&self) -> ClusterVersion {
         match self {
