@@ -32,7 +32,12 @@ impl World {
             let found = world.slots.iter().filter(|slot| slot.damaged.is_some() && slot.is_gone());
             (world.report.restarts, found.count())
         };
-        let (terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
+        let (mut terms, stops_before, began_us) = (self.terms(), stops(self), self.now_us);
+        let placements = |world: &World| -> BTreeMap<GroupId, _> {
+            let placements = world.chaos.roster.root().catalogue.placements();
+            placements.map(|(group, placement)| (group, placement.moves)).collect()
+        };
+        let moves_before = placements(self);
         let idle_ms = |world: &World, m: usize| {
             let live = world.slots[m].live.as_ref();
             // A member that has found or suspects damage does no more background work.
@@ -72,7 +77,11 @@ impl World {
             }
         }
         self.check_groups_quiesce()?;
-        let now = self.terms();
+        let (mut now, moves) = (self.terms(), placements(self));
+        // The loads of idle groups decay, so the balancer may move one and transfer its leadership.
+        for terms in [&mut terms, &mut now] {
+            terms.retain(|group, _| moves.get(group) == moves_before.get(group));
+        }
         // Leaders may change when a member that has just joined receives its share of the
         // keyspaces.
         let is_new = self.slots.iter().any(|it| it.started_us + self.plan.election_us() > began_us);

@@ -114,8 +114,13 @@ impl World {
         let had = left(self);
         let ttl_us = LEASE_EXPIRY_TTL_MAX as u64 * SECOND;
         let drift_us = ttl_us / 1_000_000 * self.plan.drift_ppm();
-        let end = self.now_us + ttl_us + drift_us + self.bound_us();
+        let wait_us = ttl_us + drift_us + self.bound_us();
+        let (mut end, mut restarts) = (self.now_us + wait_us, self.report.restarts);
         while left(self) > 0 {
+            // A member may still stop at a requested crash point, and a new leader restarts the TTLs.
+            if std::mem::replace(&mut restarts, self.report.restarts) != restarts {
+                end = self.now_us + wait_us;
+            }
             if self.now_us >= end {
                 let leases: Vec<_> = groups
                     .iter()

@@ -70,7 +70,7 @@ impl World {
                 false => (true, may_move),
             };
             let undos = match has_mirrors && rng.chance(1, 2) {
-                true => self.damage_entries(group, has_keeper, is_undone, &mut rng),
+                true => self.damage_entries(group, &members, has_keeper, is_undone, &mut rng),
                 false => {
                     // The keeper must be up to date, or it could need a snapshot itself.
                     let applied =
@@ -108,10 +108,12 @@ impl World {
         Ok(())
     }
 
-    /// Damages some of the group's last entries. Returns how to undo that, if `is_undone`.
+    /// Damages some of the group's last entries on `members`. Returns how to undo that, if
+    /// `is_undone`.
     fn damage_entries(
         &mut self,
         group: GroupId,
+        members: &[usize],
         has_keeper: bool,
         is_undone: bool,
         rng: &mut Prng,
@@ -132,7 +134,7 @@ impl World {
             let term =
                 |m: usize| logs[m].terms.get(&index).filter(|_| !logs[m].torn.contains(&index));
             let keeper = Some(rng.below(self.slots.len() as u64) as usize).filter(|_| has_keeper);
-            for m in (0..self.slots.len()).filter(|m| Some(*m) != keeper) {
+            for &m in members.iter().filter(|m| Some(**m) != keeper) {
                 let Some(&own) = term(m).filter(|_| keeper.is_none_or(|it| term(it) == term(m)))
                 else {
                     continue;
