@@ -2,15 +2,14 @@
 
 use super::catalogue::TreeKind;
 use super::insert::separator;
-use super::loose::BulkLoadedPages;
+use super::loose::LoosePages;
 use super::node::{Root, stored_root};
 use super::page::{ChildRecord, HEADER_BYTES, PageRef, Slotted};
 use super::store::Store;
 use super::tree::Tree;
 use super::writer::RunWriter;
 use crate::types::{GroupId, StorageError};
-use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::Arc;
 
 /// The node that is being filled at one level of the tree.
 #[derive(Debug)]
@@ -38,7 +37,7 @@ pub struct BulkLoader {
     live: u64,
     pages: i64,
     writer: RunWriter,
-    loose: Arc<BulkLoadedPages>,
+    loose: Arc<LoosePages>,
 }
 
 impl Store {
@@ -63,12 +62,7 @@ impl Store {
 impl BulkLoader {
     fn new(store: Store, group: GroupId, kind: TreeKind) -> BulkLoader {
         let checkpoint = store.checkpoint() + 1;
-        let loose = Arc::new(BulkLoadedPages {
-            store: Arc::downgrade(&store.0),
-            extents: Mutex::default(),
-            root: OnceLock::new(),
-            owned: AtomicBool::new(false),
-        });
+        let loose = LoosePages::new(&store);
         BulkLoader {
             store,
             group,
@@ -149,11 +143,7 @@ impl BulkLoader {
     fn write(&mut self, level: usize, full: &Level) -> Result<ChildRecord, StorageError> {
         let page = self.writer.node(&self.store.0, level as u8, &full.body, |_| None)?;
         self.pages += i64::from(page.pages);
-        let mut extents = self.loose.extents.lock().expect("no holder panics");
-        match extents.last_mut() {
-            Some((start, pages)) if *start + u64::from(*pages) == page.page => *pages += page.pages,
-            _ => extents.push((page.page, page.pages)),
-        }
+        self.loose.add(page);
         Ok(ChildRecord { page, entries: full.entries, live: full.live })
     }
 
@@ -181,12 +171,9 @@ impl BulkLoader {
             level += 1;
         }
         self.writer.flush(&self.store.0)?;
-        if let Some(page) = root.page() {
-            let first = self.loose.root.set((page, root.level)).is_ok();
-            assert!(first, "a loader finishes once");
-        }
+        self.loose.finish(root.page().map(|page| (page, root.level)).into_iter().collect());
         let BulkLoader { store, group, kind, loose, .. } = self;
-        Ok(Tree::new(store, group, kind, root, Some(loose)))
+        Ok(Tree::new(store, group, kind, root, vec![loose]))
     }
 
     fn root(&self, page: PageRef, level: usize) -> Root {

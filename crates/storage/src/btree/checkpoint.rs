@@ -25,7 +25,7 @@
 use super::catalogue::{self, Catalogue, TreeKind};
 use super::delete;
 use super::insert;
-use super::loose::BulkLoadedPages;
+use super::loose::LoosePages;
 use super::meta::Meta;
 use super::node::{Node, Root, stored_root};
 use super::page::{PAGE_BYTES, PageRef};
@@ -70,8 +70,8 @@ pub struct CheckpointJob {
     before: Catalogue,
     catalogue: Catalogue,
     metas: BTreeMap<GroupId, Bytes>,
-    /// Bulk-loaded pages that this checkpoint takes ownership of.
-    loose: Vec<Arc<BulkLoadedPages>>,
+    /// Bulk-loaded and spilled pages that this checkpoint takes ownership of.
+    loose: Vec<Arc<LoosePages>>,
     writer: RunWriter,
     unsynced: u64,
     bytes_per_sync: u64,
@@ -234,22 +234,22 @@ impl CheckpointJob {
             let key = (*group, *kind);
             let stored = unlisted.remove(&key);
             let root = view.root().clone();
-            let loaded = view.loose().filter(|from| !from.is_owned());
+            let loose = || view.loose().iter().filter(|pages| !pages.is_owned());
+            let loose_subtrees = loose().flat_map(|pages| pages.subtrees()).copied();
             if root.child.is_none() {
                 // Empty trees are not stored, so delete any stored version of this one.
                 unlisted.extend(stored.map(|stored| (key, stored)));
-                let loaded = loaded.and_then(|from| from.root.get());
-                self.dropped
-                    .extend(loaded.map(|(at, level)| (key, stored_root(*at, *level, (0, 0), 0))));
+                let as_tree = |(at, level)| (key, stored_root(at, level, (0, 0), 0));
+                self.dropped.extend(loose_subtrees.map(as_tree));
             } else if root.page().is_none() || stored.as_ref().and_then(Root::page) != root.page() {
                 let fresh = view.epoch() + 1 >= self.checkpoint;
                 assert!(fresh, "a view from before the last checkpoint is to be the next one");
                 let mut old: Vec<(PageRef, u8)> = Vec::new();
                 old.extend(stored.and_then(|stored| Some((stored.page()?, stored.level))));
-                old.extend(loaded.and_then(|from| from.root.get().copied()));
+                old.extend(loose_subtrees);
                 self.waiting.push_back(Changed { key, root, old });
             }
-            self.loose.extend(loaded.cloned());
+            self.loose.extend(loose().cloned());
         }
         self.dropped.extend(unlisted);
         Phase::NextTree
@@ -519,8 +519,8 @@ impl CheckpointJob {
         space.ensure_read(&store.pager)?;
         for loose in &self.loose {
             for (page, pages) in loose.extents.lock().expect("no holder panics").iter() {
-                // Take over the bulk-loaded pages. Some may already be freed because the tree
-                // changed after the load, and `Allocator::own` skips those.
+                // Take over the loose pages. Some may already be freed because the tree changed
+                // after they were written, and `Allocator::own` skips those.
                 space.own(*page, *pages);
             }
             loose.owned.store(true, Ordering::Release);
@@ -667,8 +667,7 @@ fn write_node(
 }
 
 /// Compares a tree's new version with its old one, and frees the pages that only the old one uses.
-/// The old version comes from the previous checkpoint or from a bulk load, and a tree may have
-/// both.
+/// The old version consists of the tree in the previous checkpoint and of any loose pages.
 #[derive(Debug)]
 struct Diff {
     /// The root and level of each subtree of the old tree that remains to be compared with the new

@@ -1,10 +1,12 @@
 //! Iterating over a view (an immutable snapshot of a tree) in key order, in both directions.
 
+use super::cold::{READ_AHEAD_LEAVES, cold_reads};
 use super::finder::Finder;
 use super::node::Node;
 use super::view::View;
 use crate::types::StorageError;
 use bytes::Bytes;
+use std::ops::Range;
 use std::sync::Arc;
 
 /// Iterates over a view in key order, in both directions.
@@ -127,13 +129,28 @@ impl Cursor {
         }
     }
 
+    /// Returns child `at` of the inner node at `depth`. If that is a leaf that had to come from the
+    /// disk, also prefetches the children in `ahead`.
+    fn sibling(
+        &mut self,
+        depth: usize,
+        at: usize,
+        ahead: Range<usize>,
+    ) -> Result<Arc<Node>, StorageError> {
+        let (pager, parent, before) = (self.view.pager(), &self.path[depth].0, cold_reads());
+        let child = pager.child_on_walk(parent, at, &mut self.bytes_left)?;
+        if child.is_leaf() && cold_reads() != before {
+            pager.prefetch_children(parent, ahead);
+        }
+        Ok(child)
+    }
+
     fn next_leaf(&mut self) -> Result<bool, StorageError> {
         let Some(depth) = self.path.iter().rposition(|(node, at)| at + 1 < node.body.len()) else {
             return Ok(false);
         };
         let at = self.path[depth].1 + 1;
-        let child =
-            self.view.pager().child_on_walk(&self.path[depth].0, at, &mut self.bytes_left)?;
+        let child = self.sibling(depth, at, at + 1..at + 1 + READ_AHEAD_LEAVES)?;
         self.path.truncate(depth + 1);
         self.path[depth].1 = at;
         self.leaf = None;
@@ -146,8 +163,7 @@ impl Cursor {
             return Ok(false);
         };
         let at = self.path[depth].1 - 1;
-        let child =
-            self.view.pager().child_on_walk(&self.path[depth].0, at, &mut self.bytes_left)?;
+        let child = self.sibling(depth, at, at.saturating_sub(READ_AHEAD_LEAVES)..at)?;
         self.path.truncate(depth + 1);
         self.path[depth].1 = at;
         self.leaf = None;

@@ -1,28 +1,54 @@
-//! Ownership of the pages that a bulk loader has written, until a checkpoint takes them over.
+//! Ownership of the pages that were written outside a checkpoint, until one takes them over. A bulk
+//! loader and `Tree::spill` write such pages.
 
 use super::page::PageRef;
-use super::store::StoreInner;
+use super::store::{Store, StoreInner};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 
-/// The pages of a bulk-loaded tree that are not yet part of a checkpoint. If the tree and all its
-/// views are dropped before a checkpoint includes it, the pages are freed.
+/// Pages of a tree that are not yet part of a checkpoint. If the tree and all its views are dropped
+/// before a checkpoint includes it, the pages are freed.
 #[derive(Debug)]
-pub(super) struct BulkLoadedPages {
-    pub store: Weak<StoreInner>,
+pub(super) struct LoosePages {
+    store: Weak<StoreInner>,
     pub extents: Mutex<Vec<(u64, u32)>>,
-    /// The root reference and level of the loaded tree, once loading has finished.
-    pub root: std::sync::OnceLock<(PageRef, u8)>,
+    /// The root reference and level of each subtree on these pages, once all are written.
+    subtrees: OnceLock<Vec<(PageRef, u8)>>,
     pub owned: AtomicBool,
 }
 
-impl BulkLoadedPages {
+impl LoosePages {
+    pub fn new(store: &Store) -> Arc<LoosePages> {
+        Arc::new(LoosePages {
+            store: Arc::downgrade(&store.0),
+            extents: Mutex::default(),
+            subtrees: OnceLock::new(),
+            owned: AtomicBool::new(false),
+        })
+    }
+
+    pub fn add(&self, at: PageRef) {
+        let mut extents = self.extents.lock().expect("no holder panics");
+        match extents.last_mut() {
+            Some((start, pages)) if *start + u64::from(*pages) == at.page => *pages += at.pages,
+            _ => extents.push((at.page, at.pages)),
+        }
+    }
+
+    pub fn finish(&self, subtrees: Vec<(PageRef, u8)>) {
+        assert!(self.subtrees.set(subtrees).is_ok(), "loose pages are finished once");
+    }
+
+    pub fn subtrees(&self) -> &[(PageRef, u8)] {
+        self.subtrees.get().map_or(&[], Vec::as_slice)
+    }
+
     pub fn is_owned(&self) -> bool {
         self.owned.load(Ordering::Acquire)
     }
 }
 
-impl Drop for BulkLoadedPages {
+impl Drop for LoosePages {
     fn drop(&mut self) {
         let Some(store) = self.store.upgrade().filter(|_| !self.is_owned()) else { return };
         let mut space = store.space.lock().expect("no holder panics");

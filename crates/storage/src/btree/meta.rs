@@ -25,7 +25,7 @@ const MAGIC: &[u8; 8] = b"quorate\x01";
 /// - Format 2 allows an MVCC record to omit its key.
 /// - Format 3 allows a tree to have an overwrite buffer.
 /// - Format 4 allows a group to have a history limit and the ID of the restore that loaded it.
-/// - Format 5 allows the root group to have a cluster version.
+/// - Format 5 allows the root group to have a cluster version, and an MVCC record to be compressed.
 pub const FORMAT: u32 = 5;
 /// The file format version that a store writes until `Store::raise_format` is called.
 pub(super) const BASE_FORMAT: u32 = 4;

@@ -94,12 +94,12 @@
 //! # Reading order
 //!
 //! - Nodes: `page` (their bytes) and `node` (their form in memory).
-//! - Loading nodes: `cache` and `pager`.
+//! - Loading nodes: `cache`, `pager` and `cold`.
 //! - The algorithms on one tree: `lookup`, `insert`, `delete`, `pack` and `relocate`.
 //! - The file: `meta`, `catalogue`, `allocator`, `epoch` and `store` (the entry point).
 //! - Reading: `view`, `finder` and `cursor`.
 //! - Writing: `tree`, `writer` and `checkpoint`.
-//! - Then `bulk`, `loose`, `buffered`, `reserve` and `verify`.
+//! - Then `bulk`, `spill`, `loose`, `buffered`, `reserve` and `verify`.
 //! - Damage: `damage`, `repair`, `copies`, `reclaim` and `scrub`.
 //!
 //! # Rejected alternatives
@@ -120,6 +120,7 @@ mod bulk;
 mod cache;
 mod catalogue;
 mod checkpoint;
+mod cold;
 mod copies;
 mod cursor;
 mod damage;
@@ -142,6 +143,7 @@ mod repair;
 mod reserve;
 mod salvage;
 mod scrub;
+mod spill;
 mod store;
 #[cfg(test)]
 mod tests;
@@ -154,6 +156,7 @@ pub use buffered::Buffered;
 pub use bulk::BulkLoader;
 pub use catalogue::TreeKind;
 pub use checkpoint::{CheckpointDone, CheckpointJob, Step};
+pub use cold::{cold_reads, without_disk_waits};
 pub use cursor::Cursor;
 pub use epoch::PageHold;
 pub use finder::Finder;

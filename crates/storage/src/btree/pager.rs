@@ -1,6 +1,7 @@
 //! Resolves page references to nodes, from the cache or by reading and validating the file.
 
 use super::cache::Cache;
+use super::cold;
 use super::copies::Images;
 use super::damage::DamageList;
 use super::node::{Child, Counters, Node, Root, Shape, make_mut};
@@ -97,13 +98,16 @@ impl Pager {
             return Err(self.corrupt(at.offset(), format!("an extent below page {pages}"), found));
         }
         let mut buf = vec![0; at.pages as usize * PAGE_BYTES];
-        let found =
-            match read_twice(&*self.file, &mut buf, at.offset()).map(|()| crc32fast::hash(&buf)) {
-                Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),
-                Ok(crc) => format!("checksum {crc:08x}"),
-                Err(error) if is_medium_error(&error) => "an unreadable sector".to_owned(),
-                Err(error) => return Err(error),
-            };
+        let read = match cold::read_cached(&*self.file, &mut buf, at.offset())? {
+            true => Ok(()),
+            false => read_twice(&*self.file, &mut buf, at.offset()),
+        };
+        let found = match read.map(|()| crc32fast::hash(&buf)) {
+            Ok(crc) if crc == at.crc => return Ok(Bytes::from(buf)),
+            Ok(crc) => format!("checksum {crc:08x}"),
+            Err(error) if is_medium_error(&error) => "an unreadable sector".to_owned(),
+            Err(error) => return Err(error),
+        };
         let fallback = self.fallback.lock().expect("no holder panics");
         if let Some((_, image)) = fallback.as_ref().and_then(|copies| copies.find(at)) {
             return Ok(image);

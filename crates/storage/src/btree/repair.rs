@@ -168,8 +168,8 @@ impl Store {
     pub fn rebuild_leaf(&self, leaf: &LostLeaf) -> Result<Option<Bytes>, StorageError> {
         let state = self.0.state();
         let root = state.catalogue.trees.get(&(leaf.group, leaf.kind)).cloned();
-        let view =
-            View::new(self.clone(), root.unwrap_or_default(), self.0.epochs.durable(), None, None);
+        let pin = self.0.epochs.durable();
+        let view = View::new(self.clone(), root.unwrap_or_default(), pin, Vec::new(), None);
         drop(state);
         let capacity = leaf.pages.min(LEAF_PAGES_MAX) as usize * PAGE_BYTES;
         let collect = || {

@@ -73,10 +73,15 @@ impl Store {
         let chunks = pages / CHUNK_PAGES + 2;
         extents.extend((0..chunks).map(|_| 1));
         extents.push(1 + (chunks / 128) as u32);
+        self.0.space().set_tight(is_short);
+        self.reserve_extents(extents)
+    }
 
+    /// Reserves disk space for the extents that a checkpoint or a spill will write, given by their
+    /// lengths in pages. Returns the number of bytes that could not be reserved.
+    pub(super) fn reserve_extents(&self, extents: Vec<u32>) -> Result<u64, StorageError> {
         let mut reserved = self.0.reserved();
         reserved.checkpoint = extents;
-        self.0.space().set_tight(is_short);
         let missing = self.extend_for(&reserved)?;
         if missing > 0 {
             reserved.checkpoint = Vec::new();

@@ -396,6 +396,10 @@ impl Store {
         let mut state = self.0.state();
         state.format = state.format.max(format);
     }
+    /// Returns the file format version that the next checkpoint writes.
+    pub fn format(&self) -> u32 {
+        self.0.state().format
+    }
     /// Returns the oldest file format version that a binary must know to open the store. A binary
     /// needs only one readable meta page, so this is the lower of the two pages' versions.
     pub fn durable_format(&self) -> u32 {

@@ -3,12 +3,12 @@
 use super::catalogue::TreeKind;
 use super::checkpoint::CheckpointDone;
 use super::lookup::{self, ValueMode};
-use super::loose::BulkLoadedPages;
+use super::loose::LoosePages;
 use super::node::{Child, Item, Node, Root, make_mut};
 use super::page::PAGE_BYTES;
 use super::store::Store;
 use super::view::View;
-use super::{delete, insert, pack, relocate};
+use super::{delete, insert, pack, relocate, spill};
 use crate::types::{GroupId, StorageError};
 use bytes::Bytes;
 use std::sync::Arc;
@@ -26,8 +26,8 @@ pub struct Tree {
     group: GroupId,
     kind: TreeKind,
     root: Root,
-    /// Pages that a bulk loader wrote for this tree and that are not yet part of a checkpoint.
-    loose: Option<Arc<BulkLoadedPages>>,
+    /// Pages that a bulk loader or `spill` wrote, and that are not yet part of a checkpoint.
+    loose: Vec<Arc<LoosePages>>,
 }
 
 impl Store {
@@ -48,7 +48,7 @@ impl Store {
             root.is_none() || is_excluded || !self.0.busy.load(Ordering::Acquire),
             "a stored tree is opened while a checkpoint runs"
         );
-        Tree::new(self.clone(), group, kind, root.unwrap_or_default(), None)
+        Tree::new(self.clone(), group, kind, root.unwrap_or_default(), Vec::new())
     }
 }
 
@@ -56,7 +56,7 @@ impl Store {
     /// Returns an empty tree, whatever the store holds. It must not be checkpointed, unless it is to
     /// replace the stored one.
     pub fn empty_tree(&self, group: GroupId, kind: TreeKind) -> Tree {
-        Tree::new(self.clone(), group, kind, Root::default(), None)
+        Tree::new(self.clone(), group, kind, Root::default(), Vec::new())
     }
 }
 
@@ -66,7 +66,7 @@ impl Tree {
         group: GroupId,
         kind: TreeKind,
         root: Root,
-        loose: Option<Arc<BulkLoadedPages>>,
+        loose: Vec<Arc<LoosePages>>,
     ) -> Tree {
         Tree { store, group, kind, root, loose }
     }
@@ -142,6 +142,16 @@ impl Tree {
         self.record_growth(before);
     }
 
+    /// Frees memory by writing the changed leaves that no view shares to the file. They become
+    /// durable only with the next checkpoint that includes this state of the tree. Does nothing
+    /// while a checkpoint is running, or if the disk lacks the space.
+    ///
+    /// After an error, the caller must stop using the handle.
+    pub fn spill(&mut self) -> Result<(), StorageError> {
+        self.loose.extend(spill::spill(&self.store, &mut self.root)?);
+        Ok(())
+    }
+
     fn record_growth(&self, before: i64) {
         let grown = self.root.pages - before;
         if grown != 0 {
@@ -183,7 +193,7 @@ impl Tree {
     pub fn is_stored(&self) -> bool {
         let state = self.store.0.state();
         let stored = state.catalogue.trees.get(&(self.group, self.kind)).and_then(Root::page);
-        self.loose.is_none()
+        self.loose.is_empty()
             && stored == self.root.page()
             && stored.is_some() == self.root.child.is_some()
     }
@@ -201,9 +211,7 @@ impl Tree {
     /// Visits only the nodes that changed since that checkpoint began.
     pub fn adopt(&mut self, done: &CheckpointDone) {
         let upto = done.checkpoint();
-        if self.loose.as_ref().is_some_and(|loose| loose.is_owned()) {
-            self.loose = None;
-        }
+        self.loose.retain(|pages| !pages.is_owned());
         let Some(Child::Mem(node)) = &mut self.root.child else { return };
         match node.written() {
             Some(page) if page.checkpoint <= upto => self.root.child = Some(Child::Page(page)),

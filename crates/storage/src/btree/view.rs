@@ -4,7 +4,7 @@
 
 use super::epoch::Pin;
 use super::lookup::{self, ValueMode};
-use super::loose::BulkLoadedPages;
+use super::loose::LoosePages;
 use super::node::{Child, Item, Node, Root};
 use super::pager::Pager;
 use super::store::Store;
@@ -20,7 +20,7 @@ struct ViewInner {
     node: OnceLock<Arc<Node>>,
     /// Keeps the pages that this view can reach from being reused.
     pin: Arc<Pin>,
-    loose: Option<Arc<BulkLoadedPages>>,
+    loose: Vec<Arc<LoosePages>>,
     /// A snapshot of the tree's overwrite buffer (see the `buffered` module), whose values take
     /// precedence over the tree's own. Checkpoints ignore this field, because the caller passes
     /// them the buffer as a separate tree.
@@ -36,7 +36,7 @@ impl View {
         store: Store,
         root: Root,
         pin: Arc<Pin>,
-        loose: Option<Arc<BulkLoadedPages>>,
+        loose: Vec<Arc<LoosePages>>,
         buffer: Option<View>,
     ) -> View {
         View(Arc::new(ViewInner { store, root, node: OnceLock::new(), pin, loose, buffer }))
@@ -56,8 +56,8 @@ impl View {
     pub(super) fn epoch(&self) -> u64 {
         self.0.pin.epoch
     }
-    pub(super) fn loose(&self) -> Option<&Arc<BulkLoadedPages>> {
-        self.0.loose.as_ref()
+    pub(super) fn loose(&self) -> &[Arc<LoosePages>] {
+        &self.0.loose
     }
 
     pub(super) fn buffer(&self) -> Option<&View> {
@@ -75,9 +75,16 @@ impl View {
             self.0.store.clone(),
             Root::default(),
             Arc::new(Pin { epoch: u64::MAX }),
-            None,
+            Vec::new(),
             None,
         )
+    }
+
+    /// Returns the same snapshot as if it had been created now, so that a checkpoint accepts it.
+    /// No checkpoint since this view was created may have included a newer state of the tree.
+    pub fn renewed(&self) -> View {
+        let ViewInner { store, root, loose, buffer, .. } = &*self.0;
+        View::new(store.clone(), root.clone(), store.pin(), loose.clone(), buffer.clone())
     }
 
     fn node(&self) -> Result<Option<&Arc<Node>>, StorageError> {

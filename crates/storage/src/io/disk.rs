@@ -74,6 +74,17 @@ pub trait Disk: Send + Sync + Debug {
 /// A file lock, released on drop.
 pub trait DiskLock: Send + Sync + Debug {}
 
+/// The result of `File::read_cached`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CachedRead {
+    /// The buffer is filled.
+    Hit,
+    /// Reading the range would wait for the device.
+    Miss,
+    /// The file system cannot tell.
+    Unknown,
+}
+
 /// An open file with positional reads and writes.
 pub trait File: Send + Sync + Debug {
     /// Returns the path that the file was opened with.
@@ -104,9 +115,23 @@ pub trait File: Send + Sync + Debug {
             "the end of the file",
         ))
     }
+    /// Fills `buf` if the operating system has the whole range in memory, without waiting for the
+    /// device. Errors are left to the ordinary read that follows.
+    fn read_cached(&self, _buf: &mut [u8], _offset: u64) -> CachedRead {
+        CachedRead::Unknown
+    }
+    /// Hints that this range will be read soon, so the operating system may start reading it.
+    fn prefetch(&self, _offset: u64, _len: u64) {}
     /// Writes all buffers consecutively, starting at `offset`. An error makes the handle
     /// permanently unusable (poisons it), because part of the data may have been written.
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError>;
+    /// Writes `len` zeros at `offset`, in a range that small writes will overwrite later.
+    fn write_zeros(&self, offset: u64, len: usize) -> Result<(), StorageError> {
+        static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
+        let mut slices: Vec<&[u8]> = vec![&ZEROS; len / ZEROS.len()];
+        slices.push(&ZEROS[..len % ZEROS.len()]);
+        self.write_at(&slices, offset)
+    }
     /// Hints that this range will be synced and will not be read soon, so the operating system may
     /// start writing it back. It guarantees nothing.
     fn write_out(&self, _offset: u64, _len: u64) {}

@@ -11,7 +11,7 @@ pub mod overlay;
 pub(crate) mod reread;
 pub mod unsynced;
 
-pub use disk::{Disk, DiskLock, File, OpenMode, SECTOR_BYTES};
+pub use disk::{CachedRead, Disk, DiskLock, File, OpenMode, SECTOR_BYTES};
 #[cfg(any(test, feature = "inside"))]
 pub use mem_disk::MemDisk;
 pub use os_disk::OsDisk;

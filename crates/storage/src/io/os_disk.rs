@@ -6,7 +6,7 @@
     reason = "this is the disk that the rest of the library reaches through io::Disk"
 )]
 
-use super::disk::{Disk, DiskLock, File, OpenMode};
+use super::disk::{CachedRead, Disk, DiskLock, File, OpenMode};
 use crate::types::StorageError;
 use rustix::process::FlockType;
 use std::fs::{self, OpenOptions};
@@ -206,6 +206,24 @@ impl File for OsFile {
         Ok(done)
     }
 
+    fn read_cached(&self, buf: &mut [u8], offset: u64) -> CachedRead {
+        if self.check().is_err() {
+            return CachedRead::Unknown;
+        }
+        let (len, flags) = (buf.len(), rustix::io::ReadWriteFlags::NOWAIT);
+        match rustix::io::preadv2(&self.file, &mut [io::IoSliceMut::new(buf)], offset, flags) {
+            Ok(read) if read == len => CachedRead::Hit,
+            Ok(_) | Err(rustix::io::Errno::AGAIN) => CachedRead::Miss,
+            Err(_) => CachedRead::Unknown,
+        }
+    }
+
+    fn prefetch(&self, offset: u64, len: u64) {
+        let len = std::num::NonZeroU64::new(len);
+        // Ignore the result, because this is only a hint and the read reports any error.
+        let _ = rustix::fs::fadvise(&self.file, offset, len, rustix::fs::Advice::WillNeed);
+    }
+
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
         self.check()?;
         let mut at = offset;
@@ -228,6 +246,15 @@ impl File for OsFile {
             }
         }
         Ok(())
+    }
+
+    fn write_zeros(&self, offset: u64, len: usize) -> Result<(), StorageError> {
+        // Linux caches a large write in large folios, and every later small write and sync in such
+        // a folio takes longer. Single pages avoid that.
+        const PAGE: [u8; 4096] = [0; 4096];
+        (0..len).step_by(PAGE.len()).try_for_each(|at| {
+            self.write_at(&[&PAGE[..PAGE.len().min(len - at)]], offset + at as u64)
+        })
     }
 
     fn write_out(&self, offset: u64, len: u64) {

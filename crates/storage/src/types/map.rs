@@ -32,7 +32,7 @@ impl BuildHasher for SecretState {
 
 /// A fast, deterministic multiply-and-fold hash over 8-byte words. It does not resist an attacker
 /// who chooses the keys, so maps keyed by client data use `SecretState` or a `BTreeMap`.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub struct FixedHasher {
     state: u64,
     multiplier: u64,

@@ -19,8 +19,6 @@ const PREPARE_STEP_BYTES: u64 = 1 << 20;
 /// add more, up to `WalOptions::spare_segments`.
 const PREPARED_AHEAD: usize = 1;
 
-static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
-
 /// Returns `spare-<n>.tmp`, the name of a spare file that is ready to become a WAL segment. A spare
 /// file has the configured segment length and holds zeros or old data. Its blocks are preallocated
 /// if the file system supports that.
@@ -291,9 +289,7 @@ impl Spares {
 /// Writes up to `PREPARE_STEP_BYTES` zeros at offset `filled`, and returns how many it wrote.
 fn fill(file: &dyn File, filled: u64, length: u64) -> Result<u64, StorageError> {
     let step = (length - filled).min(PREPARE_STEP_BYTES);
-    let mut slices: Vec<&[u8]> = vec![&ZEROS; step as usize / ZEROS.len()];
-    slices.push(&ZEROS[..step as usize % ZEROS.len()]);
-    file.write_at(&slices, filled)?;
+    file.write_zeros(filled, step as usize)?;
     Ok(step)
 }
 

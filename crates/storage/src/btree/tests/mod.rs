@@ -1,11 +1,13 @@
 //! Tests of the store against a `BTreeMap` model, and on a disk that loses power.
 
 mod buffered;
+mod cold;
 mod crash;
 mod layout;
 mod model;
 mod repair;
 mod space;
+mod spill;
 
 use super::node::Shape;
 use super::{CheckpointDone, Store, StoreIdentity, StoreOptions, Tree, TreeKind};
