@@ -26,8 +26,11 @@ pub const PROBES: &[&str] = &[
     "defragmented",
     "demotion-begun",
     "demotion-ended",
+    "events-unreported",
     "keys-buffered",
     "keyspace-folded",
+    "large-command-paused",
+    "large-command-with-checkpoint",
     "pin-refused",
     "pins-at-one-index",
     "room-again",
@@ -35,6 +38,7 @@ pub const PROBES: &[&str] = &[
     "snapshot-installed",
     "snapshot-refused",
     "stopped-by-disk",
+    "values-converted",
 ];
 
 /// Names of the Raft events that are tracked for coverage, like `PROBES`.

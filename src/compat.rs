@@ -1734,6 +1734,7 @@ mod wrappers {
             let events = Events { events: old.events.clone(), revision, has_prev_kv, has_leapt };
             let changes = kv::Changes {
                 events,
+                unreported: None,
                 lease_changes: old.lease_changes.clone(),
                 leases_expired,
                 tokens: old.tokens.clone(),
@@ -2101,7 +2102,7 @@ mod wrappers {
             NewEffect::Extension(KvEffect::Tokens { group, applied, changes }) => {
                 Effect::Tokens { group, applied, changes }
             }
-            NewEffect::Extension(KvEffect::Events { group, events }) => {
+            NewEffect::Extension(KvEffect::Events { group, events, .. }) => {
                 Effect::Events { group, events }
             }
             NewEffect::Extension(KvEffect::AutoCompaction(group, progress)) => {

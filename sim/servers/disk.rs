@@ -11,6 +11,7 @@
 use super::process::SimProcess;
 use quorate::kv::types::StorageError;
 use quorate_engine::io::{Disk, DiskLock, File, MemDisk, OpenMode};
+use quorate_storage::io::CachedRead;
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
@@ -149,6 +150,10 @@ impl File for SimFile {
         self.disk.alive("read", self.path())?;
         self.disk.sim_process.charge_us(self.disk.sim_process.costs.write_us / 4);
         self.file.read_at(buf, offset)
+    }
+    /// Treats every third page as absent from the page cache.
+    fn read_cached(&self, _: &mut [u8], offset: u64) -> CachedRead {
+        if (offset >> 12).is_multiple_of(3) { CachedRead::Miss } else { CachedRead::Unknown }
     }
     fn write_at(&self, bufs: &[&[u8]], offset: u64) -> Result<(), StorageError> {
         self.disk.alive("write", self.path())?;

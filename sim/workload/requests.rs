@@ -5,6 +5,7 @@ use super::auth_clients::edge;
 use crate::plan::Plan;
 use bytes::Bytes;
 use quorate::kv::mvcc::check_txn;
+use quorate::kv::mvcc::incompressible_text;
 use quorate::kv::types::command::{
     Compare, CompareResult, CompareTarget, DeleteRangeRequest, PutRequest, RangeRequest, RequestOp,
     SortOrder, SortTarget, TxnRequest,
@@ -47,9 +48,9 @@ impl Client {
             more => format!("c{}-{}.{more}", self.id, self.nth),
         };
         let fill = self.rng.below(plan.value_bytes_max as u64) as usize;
-        while value.len() < fill {
-            value.push('.');
-        }
+        // Every other value can be compressed. The rest are needed to fill quotas and disks.
+        let fill = fill.saturating_sub(value.len());
+        value += &if fill.is_multiple_of(2) { ".".repeat(fill) } else { incompressible_text(fill) };
         Bytes::from(value)
     }
 

@@ -327,8 +327,11 @@ impl World {
                 let now_ms = self.slots[m].now_ms(self.now_us);
                 self.live(m).follow_tokens(group, applied, changes, now_ms);
             }
-            Some(Effect::Extension(KvEffect::Events { group, events })) => {
-                self.live(m).publish_to_watchers(group, events);
+            Some(Effect::Extension(KvEffect::Events { group, events, unreported })) => {
+                if unreported.is_some() {
+                    self.report.coverage.reached("events-unreported");
+                }
+                self.live(m).publish_to_watchers(group, events, unreported.as_ref());
             }
             Some(Effect::Extension(KvEffect::AutoCompaction(group, progress))) => {
                 self.compacts(m, group, &progress)?

@@ -14,8 +14,8 @@ use quorate::kv::types::auth::TokenChange;
 use quorate::kv::types::command::{AlarmKind, RangeRequest};
 use quorate::kv::types::reply::RangeReply;
 use quorate::kv::types::{
-    ApiError, ClusterId, GroupId, Incarnation, LogIndex, Member as MemberRow, NodeId, StorageError,
-    Term,
+    ApiError, ClusterId, GroupId, Incarnation, KeyRange, LogIndex, Member as MemberRow, NodeId,
+    StorageError, Term,
 };
 use quorate::kv::{Action, Applier, BootConfig, Effect, Engine, Events};
 use quorate::member::WatchRegistry;
@@ -434,9 +434,14 @@ impl Live {
         *at = applied;
     }
     /// Publishes `events` to the group's watchers.
-    pub fn publish_to_watchers(&mut self, group: GroupId, events: Events) {
+    pub fn publish_to_watchers(
+        &mut self,
+        group: GroupId,
+        events: Events,
+        unreported: Option<&KeyRange>,
+    ) {
         match self.watch_hubs.get_mut(&group) {
-            Some(watch_hub) => watch_hub.publish(events),
+            Some(watch_hub) => watch_hub.publish_within(events, unreported),
             None => self.create_watch_hub(group, events.revision),
         }
     }

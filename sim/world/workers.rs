@@ -208,10 +208,17 @@ impl World {
         let now_ms = self.slots[m].now_ms(self.now_us);
         let is_damaged = self.slots[m].damaged.is_some();
         let step = self.live(m).member.state.next(now_ms);
-        let compacts = matches!(step, Some(ApplyWorkerStep::Compact(_)));
+        let compacted = match step {
+            Some(ApplyWorkerStep::Compact(group)) => Some(group),
+            _ => None,
+        };
         let ends_checkpoint = matches!(step, Some(ApplyWorkerStep::Job(ApplyWorkerJob::Saved(_))));
-        if compacts {
+        let compacts = compacted.is_some();
+        if let Some(group) = compacted {
             self.check_compaction_waits(m)?;
+            if self.live(m).applier().compaction(group).is_converting {
+                self.report.coverage.reached("values-converted");
+            }
         }
         let live = self.live(m);
         let dirty_bytes = |live: &Live| live.applier().store().sizes().dirty_bytes;
@@ -241,6 +248,13 @@ impl World {
             live.dirtied_by_compaction = 0;
         } else if compacts {
             live.dirtied_by_compaction += dirty_bytes(live).saturating_sub(dirty_before);
+        }
+        let applier = self.live(m).applier();
+        if applier.groups().any(|group| applier.has_unfinished_command(group)) {
+            self.report.coverage.reached("large-command-paused");
+            if ends_checkpoint {
+                self.report.coverage.reached("large-command-with-checkpoint");
+            }
         }
         if ends_checkpoint {
             self.check_shrinks(m)?;

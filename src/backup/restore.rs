@@ -8,9 +8,10 @@ use super::summary::{KeyspaceSummary, summarize};
 use crate::kv::mvcc::Keyspace;
 use crate::kv::types::{ClusterId, GroupId, KeyspaceInfo, StorageError};
 use crate::member::restore::{
-    MissingKeyspace, RestoreConfig, RestoreError, RestoreSource, Timestamp, WalSource, restore,
+    MissingKeyspace, RestoreConfig, RestoreError, RestoreSource, Timestamp, WalSource, restore_for,
 };
 use quorate_engine::io::Disk;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_storage::btree::Store;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use std::sync::Arc;
 /// Starts `Checksum::check` on another thread and returns a function that waits for its result.
 pub type BackgroundHash = fn(Checksum) -> Box<dyn FnOnce() -> Result<(), RestoreError>>;
 
-/// Options for `restore_file`.
+/// Options for `restore_file` and `restore_source`.
 #[derive(Clone, Debug, Default)]
 pub struct RestoreOptions {
     /// Accepts a snapshot without a SHA-256 at its end, or with a wrong one.
@@ -30,6 +31,8 @@ pub struct RestoreOptions {
     pub wal: WalSource,
     /// If set, the hash is checked concurrently with the restore. Otherwise it is checked first.
     pub background_hash: Option<BackgroundHash>,
+    /// Writes a data directory that release 0.1 can open, without compression.
+    pub hold_cluster_version: bool,
 }
 
 /// What a restore has put into the data directory.
@@ -69,22 +72,22 @@ pub fn restore_file(
         (None, _) => None,
     };
     let mut source = Hashed { source, hash };
-    let report = restore_source(disk, &mut source, options.allow_incomplete, config);
+    let report = restore_source(disk, &mut source, options, config);
     // Report a hash mismatch first, because it explains any other error.
     source.wait_for_hash()?;
     Ok(RestoreReport { replayed, ..report? })
 }
 
 /// Restores a data directory from any source. A source that lacks keyspaces is rejected unless
-/// `allow_incomplete` is set.
+/// `options.allow_incomplete` is set.
 pub fn restore_source(
     disk: &Arc<dyn Disk>,
     source: &mut dyn RestoreSource,
-    allow_incomplete: bool,
+    options: &RestoreOptions,
     config: &RestoreConfig,
 ) -> Result<RestoreReport, RestoreError> {
     let missing = source.missing()?;
-    if !missing.is_empty() && !allow_incomplete {
+    if !missing.is_empty() && !options.allow_incomplete {
         return Err(RestoreError::Incomplete { missing });
     }
     let warnings = source.warnings()?;
@@ -98,7 +101,8 @@ pub fn restore_source(
         }
     }
     let had_lock = disk.exists(&lock)?;
-    let restored = restore(disk, source, config).inspect_err(|error| {
+    let version = ClusterVersion::newest_unless(options.hold_cluster_version);
+    let restored = restore_for(version, disk, source, config).inspect_err(|error| {
         let is_contended = matches!(error, RestoreError::Storage(StorageError::Locked { .. }));
         if !had_lock && !is_contended {
             let _ = disk.unlink(&lock);

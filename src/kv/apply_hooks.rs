@@ -4,7 +4,7 @@
 use super::action::Counting;
 use super::codec::command::{decode_proposal, encode_request};
 use super::effect::{Changes, KvEffect};
-use super::mvcc::{BY_KEY_BUFFER, Keyspace, LeaseChange, quota_cost};
+use super::mvcc::{ApplyContext, BY_KEY_BUFFER, Keyspace, LeaseChange, quota_cost};
 use super::request::Committed;
 use super::types::auth::TokenChange;
 use super::types::command::CompactRequest;
@@ -58,8 +58,40 @@ impl ApplyHooks<Keyspace> for KvExtension {
         keyspace.set_buffer_bytes(policy.buffer_bytes);
     }
 
+    fn on_cluster_version(keyspace: &mut Keyspace, version: ClusterVersion) {
+        if version >= ClusterVersion::V2 {
+            keyspace.enable_compression();
+        }
+    }
+
+    fn data_version(keyspace: &Keyspace) -> ClusterVersion {
+        if keyspace.is_compressed() { ClusterVersion::V2 } else { ClusterVersion::V1 }
+    }
+
+    fn is_large(
+        keyspace: &Keyspace,
+        request: &Request,
+        budget: usize,
+    ) -> Result<bool, StorageError> {
+        keyspace.may_delete_more_than(&request.command, budget as u64)
+    }
+
+    fn apply_step(
+        keyspace: &mut Keyspace,
+        Request { caller, command }: Request,
+        at: ApplyContext,
+        budget: usize,
+    ) -> Result<Option<Output>, StorageError> {
+        let done = keyspace.apply_step(caller.as_ref(), &command, &at, budget)?;
+        Ok(done.map(|(applied, unreported)| Output { command, applied, unreported }))
+    }
+
+    fn prefetch(keyspace: &Keyspace, request: &Request) {
+        keyspace.prefetch(&request.command);
+    }
+
     fn collect(
-        Output { command, applied }: Output,
+        Output { command, applied, unreported }: Output,
         batch: &mut BatchBuilder<Keyspace>,
     ) -> Result<Outcome, ApiError> {
         batch.count(command.name(), applied.reply.is_ok());
@@ -79,7 +111,9 @@ impl ApplyHooks<Keyspace> for KvExtension {
         changes.lease_changes.extend(applied.lease_changes);
         changes.tokens.extend(applied.tokens);
         changes.alarms_changed |= applied.alarm_changed;
-        changes.events.has_leapt |= matches!(command, Command::Load(_));
+        changes.events.has_leapt |= matches!(command, Command::Load(_)) || unreported.is_some();
+        // Only a large command has unreported changes, and it is alone in its batch.
+        changes.unreported = unreported;
 
         let committed =
             Committed { reply: applied.reply?, late: applied.late, revision: applied.revision };
@@ -152,7 +186,8 @@ impl ApplyHooks<Keyspace> for KvExtension {
         let (changes, events) =
             (std::mem::take(&mut batch.changes.tokens), std::mem::take(&mut batch.changes.events));
         effects.push(Effect::Extension(KvEffect::Tokens { group, applied, changes }));
-        effects.push(Effect::Extension(KvEffect::Events { group, events }));
+        let unreported = batch.changes.unreported.take();
+        effects.push(Effect::Extension(KvEffect::Events { group, events, unreported }));
     }
 
     fn run_job(applier: &mut Applier, counting: Box<Counting>) -> Result<Effect, StorageError> {
@@ -164,11 +199,16 @@ impl ApplyHooks<Keyspace> for KvExtension {
             target: keyspace.compact_revision(),
             reached: keyspace.compacted_revision(),
             records: keyspace.versions(),
+            is_converting: keyspace.is_converting(),
         }
     }
 
     fn compact_step(keyspace: &mut Keyspace, budget: usize) -> Result<bool, StorageError> {
-        keyspace.compact_step(budget)
+        match keyspace.compaction_pending() {
+            true => _ = keyspace.compact_step(budget)?,
+            false => keyspace.convert_step(budget)?,
+        }
+        Ok(keyspace.compaction_pending() || keyspace.is_converting())
     }
 
     /// Reserves the disk space that expiring all leases would need, because an expiry cannot be

@@ -5,7 +5,7 @@ use super::mvcc::LeaseChange;
 use super::retention::Progress;
 use super::types::auth::TokenChange;
 use super::types::reply::Event;
-use super::types::{GroupId, LogIndex};
+use super::types::{GroupId, KeyRange, LogIndex};
 
 /// The watch events of one applied batch.
 #[derive(Debug, Default)]
@@ -16,7 +16,7 @@ pub struct Events {
     pub revision: i64,
     pub has_prev_kv: bool,
     /// Whether `events` is incomplete, because data arrived through a Raft snapshot or a backup,
-    /// neither of which produces events.
+    /// neither of which produces events, or because a command had too many.
     pub has_leapt: bool,
 }
 
@@ -25,6 +25,8 @@ pub struct Events {
 #[derive(Debug, Default)]
 pub struct Changes {
     pub events: Events,
+    /// If `events` is incomplete, a range that includes every changed key, where one is known.
+    pub unreported: Option<KeyRange>,
     pub lease_changes: Vec<LeaseChange>,
     /// How many of `lease_changes` are expiries.
     pub leases_expired: u64,
@@ -43,7 +45,7 @@ pub enum KvEffect {
     Tokens { group: GroupId, applied: LogIndex, changes: Vec<TokenChange> },
     /// Events to queue for the keyspace's watchers. Their streams are woken separately, by a later
     /// `Effect::Wake`.
-    Events { group: GroupId, events: Events },
+    Events { group: GroupId, events: Events, unreported: Option<KeyRange> },
     /// An automatic compaction has begun or ended. It is only logged.
     AutoCompaction(GroupId, Progress),
 }

@@ -25,7 +25,7 @@ impl StateMachine for Keyspace {
         at: ApplyContext,
     ) -> Result<Output, StorageError> {
         let applied = self.apply_for(caller.as_ref(), &command, &at)?;
-        Ok(Output { command, applied })
+        Ok(Output { command, applied, unreported: None })
     }
 
     fn view(&self) -> KeyspaceView {

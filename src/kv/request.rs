@@ -3,7 +3,7 @@
 use super::mvcc::{Applied, DeferredRange};
 use super::types::auth::Caller;
 use super::types::reply::Reply;
-use super::types::{Command, GroupId};
+use super::types::{Command, GroupId, KeyRange};
 use quorate_engine::core::action::Token;
 
 /// A keyspace's command, with the user on whose behalf it runs.
@@ -25,6 +25,8 @@ impl From<Command> for Request {
 pub struct Output {
     pub command: Command,
     pub applied: Applied,
+    /// Set if the command had too many events to collect: a range with all the keys it changed.
+    pub unreported: Option<KeyRange>,
 }
 
 /// A client's command that has not been proposed yet, with its Raft group and the token that routes

@@ -160,9 +160,9 @@ impl Frontend for KvFrontend {
                     changes.into_iter().for_each(|change| tokens.changed(change, now_ms));
                 }
             }
-            KvEffect::Events { group, events } => {
+            KvEffect::Events { group, events, unreported } => {
                 if let Some(slot) = shared.slot(group) {
-                    lock(&slot.frontend.watches).publish(events);
+                    lock(&slot.frontend.watches).publish_within(events, unreported.as_ref());
                 }
             }
             KvEffect::AutoCompaction(group, progress) => {

@@ -50,6 +50,7 @@ use quorate_engine::boot::{init_store, init_wal, restoring_path};
 use quorate_engine::cluster::membership::cluster_id;
 use quorate_engine::io::Disk;
 use quorate_engine::multiraft::output::{BOOT_INDEX, BOOT_TERM};
+use quorate_engine::types::version::ClusterVersion;
 use quorate_storage::btree::{Store, StoreIdentity, StoreOptions};
 use quorate_storage::wal::{Wal, WalIdentity, WalOptions};
 use std::collections::BTreeMap;
@@ -237,6 +238,17 @@ pub fn restore(
     source: &mut dyn RestoreSource,
     config: &RestoreConfig,
 ) -> Result<Restored, RestoreError> {
+    restore_for(ClusterVersion::LATEST, disk, source, config)
+}
+
+/// Like `restore`, but writes a data directory that the releases of cluster version `version` can
+/// open. At version 1, values are not compressed.
+pub fn restore_for(
+    version: ClusterVersion,
+    disk: &Arc<dyn Disk>,
+    source: &mut dyn RestoreSource,
+    config: &RestoreConfig,
+) -> Result<Restored, RestoreError> {
     if !config.members.iter().any(|member| member.id == config.node) {
         return Err(RestoreError::NotAMember { node: config.node });
     }
@@ -256,7 +268,7 @@ pub fn restore(
     if begun {
         clear(disk, &unfinished, &wal_path)?;
     }
-    let built = build(disk, source, config, &unfinished, &wal_path);
+    let built = build(version, disk, source, config, &unfinished, &wal_path);
     // If `build` failed and the source is also damaged, report the damage, because it is the likely
     // cause.
     let done = source.confirm().and(built);
@@ -297,6 +309,7 @@ fn clear(disk: &Arc<dyn Disk>, unfinished: &Path, wal_path: &Path) -> Result<(),
 
 /// Creates the store and the WAL: steps 1 to 3 in the module documentation.
 fn build(
+    version: ClusterVersion,
     disk: &Arc<dyn Disk>,
     source: &mut dyn RestoreSource,
     config: &RestoreConfig,
@@ -306,8 +319,19 @@ fn build(
     let (cluster, node, incarnation) = (config.cluster, config.node, config.incarnation);
     let identity = StoreIdentity { cluster, node, incarnation };
     let store = Store::create(disk.clone(), unfinished, identity, config.store)?;
+    store.raise_format(version.store_format());
+    while store.is_raising_format() {
+        store.begin_empty_checkpoint().run()?;
+    }
     let initial = (BOOT_INDEX, BOOT_TERM);
     let mut keyspaces = source.fill(&store)?;
+    if version < ClusterVersion::V2 && keyspaces.iter().any(Keyspace::is_compressed) {
+        return Err(RestoreError::NoSource(
+            "the store file has compressed values, which release 0.1 cannot read. Restore a \
+             snapshot instead, or omit --hold-cluster-version"
+                .into(),
+        ));
+    }
     for keyspace in &mut keyspaces {
         keyspace.rebase(initial.0, initial.1)?;
         if config.skip_revisions > 0 {

@@ -9,6 +9,7 @@ use super::{GroupSlot, NodeHandle, Shared};
 use crate::kv::Events;
 use crate::kv::mvcc::watch::{CreateRequest, Hub, HubCounts, StreamId, WatchOut};
 use crate::kv::mvcc::{Keyspace, KeyspaceView, ReadError};
+use crate::kv::types::KeyRange;
 use quorate_engine::io::biased_select;
 use quorate_engine::runtime::shared::lock;
 use quorate_engine::runtime::wake_queue::{WakeBatch, WakeQueue, Wakeup};
@@ -139,8 +140,14 @@ impl WatchRegistry {
 
     /// Passes new events to the hub without waking any stream. Call `ready` afterwards.
     pub fn publish(&mut self, new: Events) {
+        self.publish_within(new, None);
+    }
+
+    /// Like `publish`. If the events are incomplete, only the watchers of keys in `unreported` have
+    /// to read them from the history, or all watchers if it is `None`.
+    pub fn publish_within(&mut self, new: Events, unreported: Option<&KeyRange>) {
         if new.has_leapt {
-            return self.hub.skip_to(new.revision);
+            return self.hub.skip_changes(new.revision, unreported);
         }
         for (_, events) in new.events {
             self.hub.publish(events, new.has_prev_kv);

@@ -18,9 +18,11 @@ use super::inspect::{CONVERTING, open_etcd};
 use super::{Options, StartError, identity};
 use crate::backup::EtcdDirectory;
 use crate::kv::types::{Incarnation, StorageError};
-use crate::member::{RestoreConfig, RestoreError, RestoreSource as _, restore};
+use crate::member::restore::restore_for;
+use crate::member::{RestoreConfig, RestoreError, RestoreSource as _};
 use quorate_engine::cluster::state::ClusterState;
 use quorate_engine::io::{Disk, Io};
+use quorate_engine::types::version::ClusterVersion;
 use std::path::{Path, PathBuf};
 
 /// The name under which etcd's `member` directory is kept after a takeover.
@@ -69,7 +71,9 @@ fn convert(
         disk.rename(&data_dir.join("member"), &converting)?;
         disk.sync_dir(data_dir)?;
     }
-    let restored = restore(disk, &mut etcd.state, &config).inspect_err(|_| {
+    let upgrade = options.boot.core.upgrade;
+    let version = ClusterVersion::newest_unless(upgrade.hold).min(upgrade.supported);
+    let restored = restore_for(version, disk, &mut etcd.state, &config).inspect_err(|_| {
         // The restore failed, so move etcd's files back. If that fails too, the next start finds
         // them in `converting` and retries the takeover.
         let _ = undo(&**disk, data_dir);

@@ -284,8 +284,8 @@ impl EventLogger {
                 "log-ends-at" = last.0,
                 "had-acknowledged" = acked.0,
                 "a peer has lost writes that it had acknowledged, because the peer's data \
-                 directory is an older copy (such as a restored disk image). Remove the peer from \
-                 the cluster and add it again"
+                 directory is an older copy (such as a restored disk image). Stop the peer, and \
+                 replace it with `quorate ctl member replace`"
             ),
             Note::TermLeap { from, term } => {
                 if let Some(LogPermit { left_out }) = self.term_jumps.record(self.clock.now()) {

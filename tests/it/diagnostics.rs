@@ -2,6 +2,7 @@
 
 use crate::harness::{Cluster, Member, free_port, http_get};
 use crate::keyspaces::{ctl, ok, tool};
+use quorate::kv::mvcc::incompressible_text;
 
 #[test]
 fn history_and_du_report_in_the_requested_format() {
@@ -57,7 +58,7 @@ fn written_bytes_are_counted_by_cause_and_verify_reads_the_wal() {
         let (_, page) = http_get(&address, "/metrics").expect("a page");
         page.lines().find_map(|line| line.strip_prefix(&name)?.parse().ok()).expect("a line")
     };
-    (0..10).for_each(|_| drop(ok(member, &["put", "key", &"v".repeat(100_000)])));
+    (0..10).for_each(|_| drop(ok(member, &["put", "key", &incompressible_text(100_000)])));
     // Add small keys, so that the compaction below has something to write. They share a B+tree
     // page. After the compaction removes the first version of `a`, that page is still in use and
     // must be rewritten.

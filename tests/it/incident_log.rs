@@ -4,6 +4,7 @@
 use crate::client::Client;
 use crate::harness::{Cluster, Member, free_port, runtime};
 use crate::http_client::HttpClient;
+use quorate::kv::mvcc::incompressible_text;
 use serde_json::Value;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -186,7 +187,7 @@ fn slow_requests_are_logged_and_counted() {
         let client = Client::new(&cluster.members[0].client());
         // Use a large value: the slow-request threshold is rounded up to a millisecond, and a small
         // put may finish faster than that.
-        client.put("night/key", &"v".repeat(1_400_000)).await.expect("a put");
+        client.put("night/key", &incompressible_text(1_400_000)).await.expect("a put");
         client.all("night/").await.expect("a read");
     });
     let read = reader.expect_line("warn", &["apply request took too long", "read-only range "]);

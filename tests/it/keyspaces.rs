@@ -4,6 +4,7 @@
 use crate::certificates::{CertificateAuthority, Subject, connect_as, request};
 use crate::harness::{Cluster, CommandOutput, Member, free_port, http_get, tools, wait_serving};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::kv::mvcc::incompressible_text;
 use std::io::{Read as _, Write as _};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -259,7 +260,7 @@ fn a_full_keyspace_stops_nobody_else_and_its_users_are_its_own() {
     let member = &cluster.members[0];
     ok(member, &["keyspace", "create", "small", "--quota=1MiB"]);
     ok(member, &["keyspace", "create", "other"]);
-    let value = "x".repeat(100_000);
+    let value = incompressible_text(100_000);
     let mut puts = 0;
     let refused = loop {
         let ran = ctl(member, &["--keyspace=small", "put", &format!("k{puts}"), &value]);
@@ -470,7 +471,7 @@ async fn limits_hold_for_one_keyspace_and_over_a_restart() {
         ok(member, &[keyspace, "put", "k", "v"]);
         ok(member, &[keyspace, "lease", "grant", "600"]);
     }
-    ok(member, &["--keyspace=a", "put", "k", &"v".repeat(100_000)]);
+    ok(member, &["--keyspace=a", "put", "k", &incompressible_text(100_000)]);
     ctl(member, &["--keyspace=a", "put", "l", "v"])
         .fails("key limit of 1; to raise it, run `quorate ctl keyspace limit a --keys=N`");
     ok(member, &["keyspace", "limit", "b", "--keys=2"]);
@@ -519,7 +520,7 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     let lease = within(member, "a", &["lease", "grant", "600"]);
     let lease = lease.split(' ').nth(1).expect("an id");
     for n in 0..9 {
-        within(member, "a", &["put", &format!("k{}", n % 4), &n.to_string().repeat(50_000)]);
+        within(member, "a", &["put", &format!("k{}", n % 4), &incompressible_text(50_000)]);
     }
     within(member, "a", &["put", "leased", "x", "--lease", lease]);
     within(member, "a", &["del", "k0"]);
@@ -600,7 +601,7 @@ fn a_killed_restore_resumes_only_with_the_same_file() {
     let [file, other] =
         ["a.db", "b.db"].map(|it| cluster.dir.path().join(it).display().to_string());
     for n in 0..60 {
-        ok(member, &["put", &format!("k{n}"), &"v".repeat(100_000)]);
+        ok(member, &["put", &format!("k{n}"), &incompressible_text(100_000)]);
     }
     ok(member, &["snapshot", "save", &file]);
     let whole = ok(member, &["get", "k", "--prefix"]);

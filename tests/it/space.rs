@@ -5,6 +5,7 @@ mod full_disk;
 
 use crate::client::Client;
 use crate::harness::{Cluster, Etcdctl, Member, TempDir, free_port, http_get, is_quorate};
+use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -30,7 +31,7 @@ async fn until<F: Future<Output = bool>>(what: &str, mut done: impl FnMut() -> F
 /// Puts values of `bytes` bytes under new keys until a put fails with NOSPACE. Returns the number
 /// of successful puts.
 async fn fill(client: &Client, bytes: usize, most: usize) -> usize {
-    let value = "x".repeat(bytes);
+    let value = incompressible_text(bytes);
     for n in 0..most {
         if let Err(error) = client.put(&format!("fill/{n:05}"), &value).await {
             assert_eq!(error.message(), EXCEEDED);
@@ -51,7 +52,7 @@ fn newest_revision(ctl: &Etcdctl) -> String {
 fn the_runbook_recovers_from_an_exceeded_quota() {
     let cluster = Cluster::start("quota", 1, &["--quota-backend-bytes=4194304"]);
     let ctl = Etcdctl { endpoints: cluster.endpoints() };
-    let value = "x".repeat(100_000);
+    let value = incompressible_text(100_000);
     for round in 0..2 {
         let mut taken = 0;
         let refused = loop {
@@ -83,7 +84,7 @@ async fn changes_that_no_checkpoint_has_written_count_as_well() {
     // The quota is 13 pages, as in etcd's own test of the alarm.
     let cluster = Cluster::start("tiny-quota", 1, &["--quota-backend-bytes=53248"]);
     let client = Client::new(&cluster.endpoints());
-    let value = "x".repeat(4096);
+    let value = incompressible_text(4096);
     let mut taken = 0;
     while let Ok(()) = client.put("key", &value).await.map(drop) {
         taken += 1;
@@ -125,7 +126,7 @@ async fn a_defragmentation_stops_nobody_and_runs_alone() {
     // file.
     let cluster = Cluster::start("defrag-load", 1, &["--cache-bytes=8388608"]);
     let client = Client::new(&cluster.endpoints());
-    let value = "x".repeat(100_000);
+    let value = incompressible_text(100_000);
     for n in 0..400 {
         client.put(&format!("k{:03}", n % 200), &value).await.expect("a put");
     }
@@ -197,7 +198,7 @@ async fn a_file_system_without_a_size_is_not_full() {
         member.start();
         member.wait_until_serving();
         let client = Client::new(&member.client());
-        client.put("k", &"v".repeat(1_000_000)).await.expect("the put is accepted");
+        client.put("k", &incompressible_text(1_000_000)).await.expect("the put is accepted");
         assert_eq!(client.status().await.expect("a status").errors, [""; 0]);
         member.kill();
     }

@@ -108,3 +108,34 @@ fn the_version_rises_after_the_delay_once_no_member_holds_it() {
     member.start();
     wait_for_status(member, "Cluster version 2 (finalized).");
 }
+
+#[test]
+fn a_restore_compresses_unless_it_holds_the_cluster_version() {
+    use crate::keyspaces::{ok, tool};
+    let mut cluster = Cluster::start("restore-compressed", 1, &[]);
+    let dir = cluster.dir.path().display().to_string();
+    let (member, snapshot) = (&mut cluster.members[0], format!("{dir}/snapshot"));
+    member.wait_for_log(&["raised the cluster version"]);
+    let value = "some text ".repeat(10_000);
+    (0..20).for_each(|_| drop(ok(member, &["put", "key", &value])));
+    ok(member, &["snapshot", "save", &snapshot]);
+    member.terminate();
+    let restore = |source: &str, name: &str, flags: &[&str]| {
+        let target = format!("--data-dir={dir}/{name}");
+        tool("quorateutl", &[&["snapshot", "restore", source, &target], flags].concat())
+    };
+    let restored = |name: &str| {
+        let bytes = std::fs::read(format!("{dir}/{name}/member/snap/db")).expect("a store");
+        let formats = [0, 4096].map(|at| quorate_storage::btree::format_of(&bytes[at..]));
+        (formats, bytes.len() > 2_000_000)
+    };
+    assert_eq!(restore(&snapshot, "new", &[]).code, 0);
+    assert_eq!(restored("new"), ([Some(5); 2], false));
+    assert_eq!(tool("quorateutl", &["defrag", &format!("--data-dir={dir}/new")]).code, 0);
+    assert_eq!(restored("new"), ([Some(5); 2], false));
+    assert_eq!(restore(&snapshot, "held", &["--hold-cluster-version"]).code, 0);
+    assert_eq!(restored("held"), ([Some(4); 2], true));
+    let store = format!("{}/member/snap/db", member.data_dir.display());
+    restore(&store, "refused", &["--hold-cluster-version", "--skip-hash-check"])
+        .fails("has compressed values");
+}

@@ -58,6 +58,9 @@ pub struct Restore {
     /// Restore even if some keyspaces are missing from the backup. The new cluster will not have those keyspaces
     #[arg(long)]
     allow_incomplete: bool,
+    /// Write a data directory that release 0.1 can open, without compression. Start the server with the same flag
+    #[arg(long)]
+    hold_cluster_version: bool,
     #[command(flatten)]
     source_wal: WalFlags,
     /// Add this number to the restored revision, so that clients never see the revision go backwards. Requires --mark-compacted
@@ -165,7 +168,7 @@ impl Restore {
         let selection = self.state.selection(self.allow_incomplete);
         let prepared = runtime.block_on(continuous::prepare(&place.location, &selection));
         let mut prepared = prepared.map_err(|error| format!("{name}: {error}"))?;
-        let done = backup::restore_source(disk, &mut prepared, self.allow_incomplete, wanted);
+        let done = backup::restore_source(disk, &mut prepared, &self.options(), wanted);
         Ok((done.map_err(|error| error.to_string())?, describe(&prepared.report)))
     }
 
@@ -180,17 +183,23 @@ impl Restore {
         let data_dir = std::path::absolute(&wanted.data_dir).map_err(|error| error.to_string())?;
         let is_writable = |dir: &&Path| rustix::fs::access(*dir, Access::WRITE_OK).is_ok();
         let readable = UnpackedFile::of(&self.file, data_dir.parent().filter(is_writable))?;
-        let options = RestoreOptions {
-            skip_hash_check: self.skip_hash_check,
-            allow_incomplete: self.allow_incomplete,
-            wal: readable.wal(self.source_wal.source()),
-            background_hash: Some(hash_in_background),
-        };
+        let options =
+            RestoreOptions { wal: readable.wal(self.source_wal.source()), ..self.options() };
         // The file is read once for its hash and once for its contents.
         let passes = if self.skip_hash_check { 1 } else { 2 };
         let _progress = Progress::of_reading("restore", &readable.path, passes);
         backup::restore_file(disk, &readable.path, &options, wanted)
             .map_err(|error| readable.explain(error))
+    }
+
+    fn options(&self) -> RestoreOptions {
+        RestoreOptions {
+            skip_hash_check: self.skip_hash_check,
+            allow_incomplete: self.allow_incomplete,
+            background_hash: Some(hash_in_background),
+            hold_cluster_version: self.hold_cluster_version,
+            ..RestoreOptions::default()
+        }
     }
 
     /// Returns the flags that the restored member will be started with.

@@ -303,7 +303,7 @@ impl Backup {
         let to_us = point.at_us.map_or(self.now_us(), |at_us| at_us + 2 * MS);
         let from_us = point.at_us.unwrap_or(reported_us).saturating_sub(TOLERANCE_US);
         let (before, shared): (_, Arc<dyn Disk>) = (Files::of(disk), Arc::new(disk.clone()));
-        match restore_source(&shared, &mut prepared, false, config) {
+        match restore_source(&shared, &mut prepared, &Default::default(), config) {
             Ok(report) => Ok(Some(Restored { what, window: Window { from_us, to_us }, report })),
             Err(error) => {
                 is_unchanged(&what, &before, disk)?;
@@ -323,7 +323,7 @@ impl Backup {
                 let prepared = continuous::prepare(&location, &selection).await;
                 let restored =
                     prepared.map_err(|error| error.to_string()).and_then(|mut source| {
-                        restore_source(&disk, &mut source, false, config)
+                        restore_source(&disk, &mut source, &Default::default(), config)
                             .map_err(|it| it.to_string())
                     });
                 is_usable("a timeline that `verify` accepts", restored.is_ok(), &restored.err())?;

@@ -1,5 +1,6 @@
 //! Executes range reads for clients. Short reads run on the client thread, and longer ones on the
-//! long-read worker. A large result is never held in memory as a whole.
+//! long-read worker. So does a read that needs the disk, because a client thread serves many
+//! connections. A large result is never held in memory as a whole.
 //!
 //! A gRPC message starts with its length, so a large range is scanned twice: once to measure it,
 //! mostly without loading values, and once to encode it as the client reads (`large_response`).
@@ -11,6 +12,7 @@ use crate::kv::types::reply::{KeyValue, RangeReply, TxnReply};
 use crate::kv::types::{ApiError, StorageError};
 use crate::member::NodeHandle;
 use crate::member::long_reads::{ReadPermit, SLICE_STEPS};
+use quorate_storage::btree::without_disk_waits;
 
 /// Number of value bytes that count as one step of work. A read may do a fixed number of steps per
 /// time slice. Each key costs one step, and copying this many bytes takes about as long.
@@ -77,35 +79,34 @@ fn reply(kvs: Vec<KeyValue>, totals: Totals) -> RangeReply {
     RangeReply { kvs, more: totals.more, count: totals.count }
 }
 
-/// Tries to read the whole range within the work budget `steps`, and deducts the work done. If the
-/// budget runs out, it resets the read to its start and returns `None`.
-pub fn try_read_inline(
-    read: &mut RangeRead,
-    steps: &mut usize,
-) -> Result<Option<RangeReply>, StorageError> {
-    let mut kvs = Vec::new();
-    let totals = collect(read, steps, &mut kvs)?;
-    if totals.is_none() {
-        read.rewind();
+/// Reads all ranges within one time slice, or returns `None` if that is not enough.
+fn read_short(reads: &mut [RangeRead]) -> Result<Option<Vec<RangeReply>>, StorageError> {
+    let (mut steps, mut replies) = (SLICE_STEPS, Vec::with_capacity(reads.len()));
+    for read in reads {
+        let mut kvs = Vec::new();
+        let Some(totals) = collect(read, &mut steps, &mut kvs)? else { return Ok(None) };
+        replies.push(reply(kvs, totals));
     }
-    Ok(totals.map(|totals| reply(kvs, totals)))
+    Ok(Some(replies))
 }
 
 /// Reads the ranges of one request, moving to the long-read worker if they take too long.
 pub async fn ranges(node: &NodeHandle, mut reads: Vec<RangeRead>) -> Result<Ranges, ApiError> {
     let failed = |error| node.read_failed(error);
-    let mut steps = SLICE_STEPS;
-    let mut replies = Vec::with_capacity(reads.len());
-    for read in &mut reads {
-        match try_read_inline(read, &mut steps).map_err(|error| failed(error.into()))? {
-            Some(reply) => replies.push(reply),
-            None => break,
+    let short = match without_disk_waits(|| read_short(&mut reads)) {
+        Some(short) => short,
+        // A short read needs no permit, so that a cold cache does not make gets fail.
+        None => {
+            let mut cold: Vec<_> = reads.drain(..).map(|read| read.restarted()).collect();
+            let retry = move || Some((read_short(&mut cold), std::mem::take(&mut cold)));
+            let short;
+            (short, reads) = node.run_in_slices(retry).await?;
+            short
         }
-    }
-    if replies.len() == reads.len() {
+    };
+    if let Some(replies) = short.map_err(|error| failed(error.into()))? {
         return Ok(Ranges::Buffered(replies));
     }
-    drop(replies);
     let permit = node.acquire_read_permit().await?;
     let mut measuring = Some(Measuring::new(reads, permit));
     let measured =
@@ -127,7 +128,18 @@ pub async fn txn(
     mut txn: TxnRead,
 ) -> Result<(TxnReply, Vec<RangeRead>), ApiError> {
     let failed = |error| node.read_failed(error);
-    if let Some(read) = txn.advance(SLICE_STEPS).map_err(failed)? {
+    let short = match without_disk_waits(|| txn.advance(SLICE_STEPS)) {
+        Some(short) => short,
+        None => {
+            txn.restart();
+            let mut cold = Some(txn);
+            let retry = move || cold.take().map(|mut txn| (txn.advance(SLICE_STEPS), txn));
+            let short;
+            (short, txn) = node.run_in_slices(retry).await?;
+            short
+        }
+    };
+    if let Some(read) = short.map_err(failed)? {
         return Ok(read);
     }
     let _place = node.acquire_read_permit().await?;

@@ -18,7 +18,6 @@ use crate::kv::types::command::{Command, RangeRequest, RequestOp, TxnRequest};
 use crate::kv::types::reply::Reply;
 use crate::kv::types::summary;
 use crate::member::NodeHandle;
-use crate::member::long_reads::SLICE_STEPS;
 use quorate_engine::io::Mono;
 use tonic::codegen::{BoxStream, async_trait};
 use tonic::{Request, Response, Status};
@@ -79,12 +78,7 @@ impl Kv for KvService {
         let view = fresh_view(&self.node, request.serializable).await?;
         view.auth().check_read(caller.as_ref(), &request)?;
         let header = Some(header(&self.node, view.revision()));
-        let mut read = view.read(request)?;
-        let reply = range_reads::try_read_inline(&mut read, &mut { SLICE_STEPS });
-        if let Some(reply) = reply.map_err(|error| self.node.read_failed(error.into()))? {
-            return Ok(Response::new(convert::range_reply_to_proto(header, reply)));
-        }
-        match range_reads::ranges(&self.node, vec![read]).await? {
+        match range_reads::ranges(&self.node, vec![view.read(request)?]).await? {
             Ranges::Buffered(replies) => {
                 let reply = replies.into_iter().next().expect("an answer for each range");
                 Ok(Response::new(convert::range_reply_to_proto(header, reply)))

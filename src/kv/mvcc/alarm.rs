@@ -43,7 +43,7 @@ impl Write<'_> {
             (AlarmAction::Activate, Some(pair)) => {
                 if Arc::make_mut(&mut keyspace.alarms).insert(pair) {
                     keyspace.meta.put(&alarm_key(pair.0, pair.1), Bytes::new(), true)?;
-                    self.alarm_changed = true;
+                    self.state.alarm_changed = true;
                 }
                 Ok(vec![pair])
             }
@@ -52,7 +52,7 @@ impl Write<'_> {
                     return Ok(Vec::new());
                 }
                 keyspace.meta.remove(&alarm_key(pair.0, pair.1))?;
-                self.alarm_changed = true;
+                self.state.alarm_changed = true;
                 Ok(vec![pair])
             }
         }

@@ -2,12 +2,13 @@
 
 use super::deferred_range::DeferredRange;
 use super::error::ReadError;
-use super::write::Write;
+use super::write::{Write, WriteState};
 use super::{Keyspace, alarm};
 use crate::kv::types::auth::{Caller, TokenChange};
-use crate::kv::types::command::Command;
+use crate::kv::types::command::{Command, RequestOp};
+use crate::kv::types::limits::WATCHER_BUFFER_BYTES_MAX;
 use crate::kv::types::reply::{Event, LeaseChange, Reply};
-use crate::kv::types::{ApiError, StorageError};
+use crate::kv::types::{ApiError, KeyRange, StorageError};
 use quorate_engine::ApplyContext;
 
 /// The outcome of one command.
@@ -52,15 +53,58 @@ impl Keyspace {
         command: &Command,
         at: &ApplyContext,
     ) -> Result<Applied, StorageError> {
+        assert!(self.suspended.is_none(), "a large command is finished before the next one");
+        let mut state = WriteState::new(self);
+        let applied = self.run(&mut state, caller, command, at, usize::MAX)?;
+        Ok(applied.expect("an unlimited step budget runs to completion"))
+    }
+
+    /// Like `apply_for`, but returns `None` after deleting `budget` keys. The caller then repeats
+    /// the call with the same command, and must not read or checkpoint the keyspace in between.
+    ///
+    /// If the command has too many events to hold in memory, it has none, and the second result is
+    /// a range that includes every key that it changed.
+    pub(crate) fn apply_step(
+        &mut self,
+        caller: Option<&Caller>,
+        command: &Command,
+        at: &ApplyContext,
+        budget: usize,
+    ) -> Result<Option<(Applied, Option<KeyRange>)>, StorageError> {
+        let mut state = self.suspended.take().unwrap_or_else(|| {
+            // The overwrite buffer's limit follows the cache size.
+            let bytes = self.by_key.buffer_bytes.min(WATCHER_BUFFER_BYTES_MAX as u64);
+            Box::new(WriteState { event_bytes_left: Some(bytes as usize), ..WriteState::new(self) })
+        });
+        let Some(applied) = self.run(&mut state, caller, command, at, budget)? else {
+            self.suspended = Some(state);
+            return Ok(None);
+        };
+        let range = |(low, high): (Vec<u8>, Vec<u8>)| KeyRange::new(low, [high, vec![0]].concat());
+        Ok(Some((applied, state.unreported.map(range))))
+    }
+
+    fn run(
+        &mut self,
+        state: &mut WriteState,
+        caller: Option<&Caller>,
+        command: &Command,
+        at: &ApplyContext,
+        budget: usize,
+    ) -> Result<Option<Applied>, StorageError> {
         assert!(
             at.index > self.state.applied,
             "entry {} applied twice: {} is applied already",
             at.index,
             self.state.applied
         );
-        let mut write = Write::new(self);
+        let mut write = Write { keyspace: self, state, budget };
         let reply = match write.run(caller, command, at) {
-            Ok(reply) => Ok(reply),
+            Ok(Some(reply)) => Ok(reply),
+            Ok(None) => {
+                write.state.position.has_begun = true;
+                return Ok(None);
+            }
             Err(ReadError::Api(error)) => {
                 assert!(!write.wrote_anything(), "a refused command wrote nothing");
                 Err(error)
@@ -69,28 +113,53 @@ impl Keyspace {
         };
         let applied = write.finish(reply, at);
         self.check();
-        Ok(applied)
+        Ok(Some(applied))
+    }
+
+    /// Starts reading the index entries of the keys that `command` writes or compares.
+    pub(crate) fn prefetch(&self, command: &Command) {
+        let index = self.by_key.parts()[0].view();
+        match command {
+            Command::Put(put) => index.prefetch(&put.key),
+            Command::DeleteRange(delete) => index.prefetch(&delete.range.key),
+            Command::Txn(txn) => {
+                txn.compare.iter().for_each(|compare| index.prefetch(&compare.range.key));
+                for op in &txn.success {
+                    match op {
+                        RequestOp::Put(put) => index.prefetch(&put.key),
+                        RequestOp::DeleteRange(delete) => index.prefetch(&delete.range.key),
+                        RequestOp::Range(_) | RequestOp::Txn(_) => {}
+                    }
+                }
+            }
+            _ => {}
+        }
     }
 }
 
 impl Write<'_> {
+    /// Runs the command, and returns `None` if the step's budget has run out.
     fn run(
         &mut self,
         caller: Option<&Caller>,
         command: &Command,
         at: &ApplyContext,
-    ) -> Result<Reply, ReadError> {
-        if let Some(error) = alarm::refused(&self.keyspace.alarms, command) {
-            return Err(error.into());
+    ) -> Result<Option<Reply>, ReadError> {
+        if !self.state.position.has_begun {
+            if let Some(error) = alarm::refused(&self.keyspace.alarms, command) {
+                return Err(error.into());
+            }
+            self.keyspace.permits(caller, command)?;
         }
-        self.keyspace.permits(caller, command)?;
-        Ok(match command {
+        Ok(Some(match command {
             Command::Put(request) => {
                 self.check_put(request)?;
                 Reply::Put(self.put(request)?)
             }
-            Command::DeleteRange(request) => Reply::DeleteRange(self.delete_range(request)?),
-            Command::Txn(request) => Reply::Txn(self.txn(request)?),
+            Command::DeleteRange(request) => {
+                return Ok(self.delete_range(request)?.map(Reply::DeleteRange));
+            }
+            Command::Txn(request) => return Ok(self.txn(request)?.map(Reply::Txn)),
             Command::Compact(request) => {
                 self.keyspace.compact(request.revision)?;
                 Reply::Compact
@@ -100,8 +169,7 @@ impl Write<'_> {
                 Reply::LeaseGrant { id: *id, ttl_seconds: *ttl_seconds }
             }
             Command::LeaseRevoke { ids, leader } => {
-                self.lease_revoke(ids, *leader, at)?;
-                Reply::LeaseRevoke
+                return Ok(self.lease_revoke(ids, *leader, at)?.map(|()| Reply::LeaseRevoke));
             }
             Command::LeaseCheckpoint { remaining, leader } => {
                 self.lease_checkpoint(remaining, *leader, at)?;
@@ -113,34 +181,35 @@ impl Write<'_> {
                 Reply::Load
             }
             Command::Auth(command) => self.auth(command, at.index)?,
-        })
+        }))
     }
 
     fn wrote_anything(&self) -> bool {
-        !self.events.is_empty()
-            || !self.lease_changes.is_empty()
-            || self.alarm_changed
-            || self.auth_changed
+        !self.state.events.is_empty()
+            || self.state.unreported.is_some()
+            || !self.state.lease_changes.is_empty()
+            || self.state.alarm_changed
+            || self.state.auth_changed
     }
 
     fn finish(mut self, reply: Result<Reply, ApiError>, at: &ApplyContext) -> Applied {
         self.end_revision();
         let state = &mut self.keyspace.state;
-        state.revision = self.main - 1;
+        state.revision = self.state.main - 1;
         state.applied = at.index;
         state.applied_term = at.term;
-        self.digest.number(at.index.0);
-        self.digest.number(state.revision as u64);
-        self.digest.reply(&reply);
-        state.hashes.record(at.index, self.digest.finish());
+        self.state.digest.number(at.index.0);
+        self.state.digest.number(state.revision as u64);
+        self.state.digest.reply(&reply);
+        state.hashes.record(at.index, self.state.digest.finish());
         Applied {
             reply,
-            late: self.late,
+            late: std::mem::take(&mut self.state.late),
             revision: state.revision,
-            events: self.events,
-            lease_changes: self.lease_changes,
-            alarm_changed: self.alarm_changed,
-            tokens: self.tokens,
+            events: std::mem::take(&mut self.state.events),
+            lease_changes: std::mem::take(&mut self.state.lease_changes),
+            alarm_changed: self.state.alarm_changed,
+            tokens: std::mem::take(&mut self.state.tokens),
         }
     }
 }

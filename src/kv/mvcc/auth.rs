@@ -48,15 +48,15 @@ impl Write<'_> {
     ) -> Result<Reply, ReadError> {
         let done = Arc::make_mut(&mut self.keyspace.auth).apply(command, index)?;
         for (row, value) in done.rows {
-            self.digest.row(&row, value.as_deref());
+            self.state.digest.row(&row, value.as_deref());
             let row = auth_row_key(&row);
             match value {
                 Some(value) => self.keyspace.meta.put(&row, value, true)?,
                 None => self.keyspace.meta.remove(&row)?,
             };
-            self.auth_changed = true;
+            self.state.auth_changed = true;
         }
-        self.tokens = done.tokens;
+        self.state.tokens = done.tokens;
         Ok(done.reply)
     }
 }

@@ -29,10 +29,13 @@ use super::error::ReadError;
 use super::key::revision_key;
 use super::record::Record;
 use crate::kv::types::{ApiError, Revision, StorageError};
+use quorate_storage::btree::cold_reads;
 
 /// Maximum number of obsolete versions that physical compaction collects before it removes them.
 /// Each collected version takes 16 bytes of memory.
 const ROUND_VERSIONS: usize = 1 << 20;
+/// Number of obsolete versions that are prefetched after one has had to come from the disk.
+const READ_AHEAD_VERSIONS: usize = 32;
 
 /// One round of physical compaction, which scans part of the history for obsolete versions and then
 /// removes them.
@@ -112,7 +115,14 @@ impl Keyspace {
             && left > 0
             && let Some(revision) = round.obsolete.pop()
         {
+            let cold_before = cold_reads();
             self.remove_version(revision)?;
+            if cold_reads() != cold_before {
+                let (view, ahead) = (self.by_rev.view(), round.obsolete.iter().rev());
+                ahead
+                    .take(READ_AHEAD_VERSIONS)
+                    .for_each(|next| view.prefetch(&revision_key(*next)));
+            }
             last = Some(revision);
             left -= 1;
         }
@@ -142,7 +152,7 @@ impl Keyspace {
     ) -> Result<usize, StorageError> {
         let target = self.state.compact_revision;
         let view = self.by_rev.view();
-        let mut cursor = view.cursor();
+        let mut cursor = view.cursor_once();
         cursor.seek(&revision_key(round.next.expect("a scanning round has a position")))?;
         for seen in 0..=budget {
             let record = cursor.next()?.map(|(_, value, _)| Record::decode(value)).transpose()?;

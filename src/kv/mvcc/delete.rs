@@ -6,43 +6,68 @@ use super::record::{NewRecord, Record};
 use super::write::Write;
 use crate::kv::types::command::{DeleteRangeRequest, RangeRequest};
 use crate::kv::types::reply::DeleteRangeReply;
-use crate::kv::types::{LeaseId, Revision, StorageError};
+use crate::kv::types::{KeyRange, LeaseId, Revision, StorageError};
+
+/// Returns whether the previous key-value pairs of a deletion are left to a `DeferredRange`.
+pub(super) fn defers_prev_kvs(request: &DeleteRangeRequest, deleted: i64) -> bool {
+    request.prev_kv && !request.range.is_single() && deleted > 0
+}
 
 impl Write<'_> {
-    /// Deletes the live keys of a range. Unless the range is a single key, reading the previous
-    /// key-value pairs is deferred to a `DeferredRange`.
+    /// Deletes the live keys of a range. Returns `None` if the step's budget has run out.
     pub(super) fn delete_range(
         &mut self,
         request: &DeleteRangeRequest,
-    ) -> Result<DeleteRangeReply, StorageError> {
-        let reads = self.keyspace.reads(self.visible_revision());
-        let live_keys = reads.live(&request.range)?;
-        let mut prev_kvs = Vec::new();
-        if request.prev_kv && !request.range.is_single() && !live_keys.is_empty() {
-            let range = request.range.clone();
-            let request = RangeRequest { range, ..RangeRequest::default() };
-            self.late.push(DeferredRange::new(reads, request));
-        } else {
-            // Drop the read view first: while it is held, writes must copy the B+tree nodes that it
-            // shares.
-            drop(reads);
-            if request.prev_kv {
-                for latest in &live_keys {
-                    prev_kvs.push(self.keyspace.key_value(latest)?);
-                }
+    ) -> Result<Option<DeleteRangeReply>, StorageError> {
+        if request.range.is_single() {
+            return self.delete_key(request).map(Some);
+        }
+        let (mut rest, mut deleted) =
+            self.state.position.range.take().unwrap_or_else(|| (request.range.clone(), 0));
+        while let limit @ 1.. = self.chunk_keys() {
+            let reads = self.keyspace.reads(self.visible_revision());
+            let live_keys = reads.live(&rest, limit)?;
+            if deleted == 0 && defers_prev_kvs(request, live_keys.len() as i64) {
+                let request = RangeRequest { range: rest.clone(), ..RangeRequest::default() };
+                self.state.late.push(DeferredRange::new(reads, request));
+            } else {
+                // While a read view is held, writes must copy the B+tree nodes that it shares.
+                drop(reads);
             }
+            live_keys.iter().try_for_each(|latest| self.delete(latest))?;
+            self.budget -= live_keys.len();
+            deleted += live_keys.len() as i64;
+            let Some(last) = live_keys.get(limit - 1) else {
+                return Ok(Some(DeleteRangeReply { deleted, prev_kvs: Vec::new() }));
+            };
+            rest = KeyRange::new([last.key(), &[0][..]].concat(), rest.end);
         }
-        for latest in &live_keys {
-            self.delete(latest)?;
+        self.state.position.range = Some((rest, deleted));
+        Ok(None)
+    }
+
+    fn delete_key(
+        &mut self,
+        request: &DeleteRangeRequest,
+    ) -> Result<DeleteRangeReply, StorageError> {
+        let mut reply = DeleteRangeReply { deleted: 0, prev_kvs: Vec::new() };
+        if let Some(latest) =
+            self.keyspace.latest_version(&request.range.key)?.filter(Record::is_live)
+        {
+            if request.prev_kv {
+                reply.prev_kvs.push(self.keyspace.key_value(&latest)?);
+            }
+            self.delete(&latest)?;
+            reply.deleted = 1;
         }
-        Ok(DeleteRangeReply { deleted: live_keys.len() as i64, prev_kvs })
+        Ok(reply)
     }
 
     /// Writes a tombstone over the latest version of a live key.
     pub(super) fn delete(&mut self, latest: &Record) -> Result<(), StorageError> {
         assert!(!latest.tombstone(), "only a live key is deleted");
         let new = NewRecord {
-            revision: Revision::new(self.main, self.sub),
+            revision: Revision::new(self.state.main, self.state.sub),
             create: 0,
             version: 0,
             lease: LeaseId::NONE,

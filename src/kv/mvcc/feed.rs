@@ -68,7 +68,7 @@ impl KeyspaceView {
             seen += 1;
             if wanted(record.key()) && reads.in_feed(&record)? {
                 let prev_kv = if prev_kv { reads.prev_kv(&record)? } else { None };
-                let event = event_of(&record, prev_kv);
+                let event = event_of(&record, prev_kv)?;
                 bytes += event_bytes(&event);
                 events.push(event);
             }

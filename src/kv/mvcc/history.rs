@@ -9,6 +9,7 @@
 use super::record::{Record, put_varint};
 use super::view::KeyspaceView;
 use crate::kv::types::{Revision, StorageError};
+use bytes::Bytes;
 use quorate_engine::codec::varint::varint_len;
 use quorate_storage::btree::Cursor;
 
@@ -93,15 +94,11 @@ impl KeyspaceView {
 /// not a stored record, but a generated marker for revisions that a restore skipped (see
 /// `HistoryRead::next`).
 #[derive(Debug)]
-pub struct HistoryValue(Option<Record>);
+pub struct HistoryValue(Option<(Record, Bytes)>);
 
 impl HistoryValue {
     fn parts(&self) -> Option<(&Record, &[u8])> {
-        let record = self.0.as_ref()?;
-        Some((
-            record,
-            record.value_bytes().expect("the value was checked when the version was read"),
-        ))
+        self.0.as_ref().map(|(record, value)| (record, &value[..]))
     }
 
     /// Returns the encoded length in bytes.
@@ -135,7 +132,7 @@ impl HistoryRead {
             return Ok(Some(HistoryValue(None)));
         };
         let record = Record::decode(stored)?;
-        if record.value_bytes().is_none() {
+        let Some(value) = record.value()? else {
             let expected = "a key version with a value";
             return Err(StorageError::corrupt(
                 "keyspace",
@@ -143,9 +140,9 @@ impl HistoryRead {
                 expected,
                 "a key version without one",
             ));
-        }
+        };
         put_key(record.revision, record.tombstone(), key);
         self.last_returned = record.revision.main;
-        Ok(Some(HistoryValue(Some(record))))
+        Ok(Some(HistoryValue(Some((record, value)))))
     }
 }

@@ -12,6 +12,7 @@
 
 use super::Keyspace;
 use super::auth::auth_row_key;
+use super::conversion::Compression;
 use super::index_entries::IndexEntries;
 use super::key::{META_STATE, alarm_key, attachment_key, lease_key, revision_key};
 use super::keyspace::{BY_KEY, BY_KEY_BUFFER, BY_REV, LEASE_KEYS, LEASES, META, State};
@@ -21,6 +22,7 @@ use crate::kv::auth::AuthState;
 use crate::kv::types::command::AlarmKind;
 use crate::kv::types::{GroupId, LeaseId, NodeId, Revision, StorageError};
 use bytes::Bytes;
+use quorate_engine::types::version::ClusterVersion;
 use quorate_storage::btree::{BulkLoader, Cursor, Store, Tree};
 use quorate_storage::types::map::SecretState;
 use std::collections::BTreeSet;
@@ -63,11 +65,13 @@ pub struct Import {
     deleted: Option<BTreeSet<Bytes>>,
     compact_revision: i64,
     newest: i64,
+    compresses: bool,
 }
 
 impl Import {
     /// Starts an import into the trees of `group`, which must be empty. A `compact_revision` of −1
-    /// means that the history was never compacted.
+    /// means that the history was never compacted. Values are compressed if the store's format
+    /// allows it.
     pub fn new(store: &Store, group: GroupId, compact_revision: i64) -> Import {
         // Seed the hash table of keys with the data directory's random ID. Clients cannot know that
         // ID, so they cannot choose keys whose hashes collide.
@@ -84,6 +88,7 @@ impl Import {
             deleted: Some(BTreeSet::new()),
             compact_revision,
             newest: 1,
+            compresses: store.format() >= ClusterVersion::V2.store_format(),
         }
     }
 
@@ -115,7 +120,9 @@ impl Import {
         }
         self.record.clear();
         let parts = new.put(parent.as_ref(), self.compact_revision, &mut self.record);
-        self.by_rev.push(&revision_key(new.revision), &self.record, new.is_live())?;
+        let compressed = self.compresses.then(|| parts.compress(&self.record)).flatten();
+        let stored = compressed.as_ref().unwrap_or(&self.record);
+        self.by_rev.push(&revision_key(new.revision), stored, new.is_live())?;
         self.newest = new.revision.main;
         if is_tombstone && let Some(deleted) = &mut self.deleted {
             deleted.insert(key());
@@ -182,6 +189,7 @@ impl Import {
             compact_revision,
             compacted,
             compact_scan: Revision::new(compacted.max(0), 0),
+            compression: if self.compresses { Compression::On } else { Compression::Off },
             ..State::new()
         };
         meta.put(META_STATE, counters.encode(), true)?;

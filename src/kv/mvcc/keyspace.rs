@@ -1,5 +1,6 @@
 //! A keyspace's trees and counters, and how they are checkpointed and reopened.
 
+use super::conversion::Compression;
 use super::key::{META_ALARM, META_AUTH, META_STATE, alarm_of, revision_key};
 use super::record::{NewRecord, Record, VarintReader, put_varint, zigzag};
 use super::state_hash::StateHashHistory;
@@ -29,15 +30,17 @@ pub const BY_KEY_BUFFER: TreeKind = TreeKind(6);
 /// All trees of a keyspace, in the order in which `Keyspace::trees` returns them.
 pub const TREE_KINDS: [TreeKind; 6] = [BY_REV, BY_KEY, META, LEASES, LEASE_KEYS, BY_KEY_BUFFER];
 
-/// Format version of the encoded `State`. Any other version is rejected.
+/// Format versions of the encoded `State`. Any other version is rejected. Only a keyspace with
+/// compressed values has the second, so release 0.1 refuses it instead of misreading them.
 const STATE_FORMAT: u64 = 1;
+const COMPRESSED_STATE_FORMAT: u64 = 2;
 /// Maximum size of the META tree for a keyspace to count as fast to open (`opens_quickly`). This is
 /// enough for about a hundred users.
 const QUICK_META_BYTES: u64 = 24 << 10;
 
 /// The keyspace's counters, such as its revision and applied index. All of them are replicated,
-/// except for the progress of physical compaction, which is local to a member and never affects a
-/// result.
+/// except for the progress of physical compaction and of compression, which is local to a member
+/// and never affects a result.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct State {
     /// The latest revision. As in etcd, a new store is at 1 and the first write creates 2.
@@ -52,6 +55,7 @@ pub(super) struct State {
     pub applied: LogIndex,
     pub applied_term: Term,
     pub hashes: StateHashHistory,
+    pub compression: Compression,
 }
 
 impl State {
@@ -64,12 +68,14 @@ impl State {
             applied: LogIndex::ZERO,
             applied_term: Term::ZERO,
             hashes: StateHashHistory::default(),
+            compression: Compression::Off,
         }
     }
 
     pub fn encode(&self) -> Bytes {
         let mut out = Vec::new();
-        put_varint(&mut out, STATE_FORMAT);
+        let is_compressed = self.compression != Compression::Off;
+        put_varint(&mut out, if is_compressed { COMPRESSED_STATE_FORMAT } else { STATE_FORMAT });
         for number in [
             self.revision,
             self.compact_revision,
@@ -82,14 +88,20 @@ impl State {
         put_varint(&mut out, self.applied.0);
         put_varint(&mut out, self.applied_term.0);
         self.hashes.encode(&mut out);
+        match self.compression {
+            Compression::Off => {}
+            Compression::On => put_varint(&mut out, 0),
+            Compression::Converting(Revision { main, sub }) => {
+                [1, main, sub].into_iter().for_each(|number| put_varint(&mut out, number as u64));
+            }
+        }
         Bytes::from(out)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Option<State> {
         let mut scan = VarintReader { bytes, at: 0 };
-        if scan.varint()? != STATE_FORMAT {
-            return None;
-        }
+        let format =
+            scan.varint().filter(|it| (STATE_FORMAT..=COMPRESSED_STATE_FORMAT).contains(it))?;
         let state = State {
             revision: scan.signed()?,
             compact_revision: scan.signed()?,
@@ -98,6 +110,15 @@ impl State {
             applied: LogIndex(scan.varint()?),
             applied_term: Term(scan.varint()?),
             hashes: StateHashHistory::decode(&mut scan)?,
+            compression: match (format == COMPRESSED_STATE_FORMAT).then(|| scan.varint()) {
+                None => Compression::Off,
+                Some(Some(0)) => Compression::On,
+                Some(Some(1)) => Compression::Converting(Revision::new(
+                    scan.non_negative()?,
+                    scan.non_negative()?,
+                )),
+                Some(_) => return None,
+            },
         };
         state.is_valid().then_some(state)
     }
@@ -146,6 +167,7 @@ impl Keyspace {
             round: None,
             changes: 0,
             stored_progress: None,
+            suspended: None,
         };
         keyspace.load()?;
         Ok(keyspace)
@@ -321,8 +343,9 @@ impl Keyspace {
         KeyspaceView::new(self)
     }
 
-    fn progress(&self) -> (LogIndex, i64, Revision) {
-        (self.state.applied, self.state.compacted, self.state.compact_scan)
+    fn progress(&self) -> (LogIndex, i64, Revision, Compression) {
+        let State { applied, compacted, compact_scan, compression, .. } = self.state;
+        (applied, compacted, compact_scan, compression)
     }
 
     /// Returns a consistent set of tree views to checkpoint. First writes the counters to the META
@@ -439,10 +462,15 @@ mod tests {
         for index in 1..=900 {
             state.hashes.record(LogIndex(index), index * 31);
         }
-        assert_eq!(State::decode(&state.encode()), Some(state.clone()));
-        let bytes = state.encode();
-        for end in 0..bytes.len() {
-            assert_eq!(State::decode(&bytes[..end]), None);
+        let converting = Compression::Converting(Revision::new(300, 1));
+        for compression in [Compression::Off, converting, Compression::On] {
+            state.compression = compression;
+            let bytes = state.encode();
+            assert_eq!(State::decode(&bytes), Some(state.clone()));
+            assert_eq!(bytes[0] == 1, compression == Compression::Off, "what release 0.1 accepts");
+            for end in 0..bytes.len() {
+                assert_eq!(State::decode(&bytes[..end]), None);
+            }
         }
     }
 }

@@ -174,47 +174,80 @@ impl Write<'_> {
     /// Revokes leases and deletes their keys. A client's revoke (`leader` is `None`) fails if a
     /// lease does not exist. An expiry, which the leader proposes, skips leases that have since
     /// been revoked or granted again (see `LeaseLeader`).
+    ///
+    /// Returns `None` if the step's budget has run out.
     pub(super) fn lease_revoke(
         &mut self,
         ids: &[LeaseId],
         leader: Option<LeaseLeader>,
         at: &ApplyContext,
-    ) -> Result<(), ReadError> {
-        match leader {
-            Some(LeaseLeader { term, .. }) if term != at.term => {
-                return Err(ApiError::NotLeader.into());
-            }
-            Some(_) => {}
-            None => {
-                for id in ids {
-                    if !self.keyspace.has_lease(*id)? {
-                        return Err(ApiError::LeaseNotFound.into());
-                    }
+    ) -> Result<Option<()>, ReadError> {
+        if !self.state.position.has_begun {
+            self.check_revoke(ids, leader, at)?;
+        }
+        while let (done, is_begun) = self.state.position.leases
+            && let Some(&id) = ids.get(done)
+        {
+            if is_begun || self.keyspace.lease(id)?.is_some_and(|it| it.is_known_to(leader)) {
+                if !is_begun {
+                    self.keyspace.leases.remove(&lease_key(id))?;
+                    self.end_revision();
                 }
+                if !self.delete_attached(id)? {
+                    self.state.position.leases = (done, true);
+                    return Ok(None);
+                }
+                self.lease_change(LeaseChange::Revoked { id });
+            }
+            self.state.position.leases = (done + 1, false);
+        }
+        Ok(Some(()))
+    }
+
+    fn check_revoke(
+        &self,
+        ids: &[LeaseId],
+        leader: Option<LeaseLeader>,
+        at: &ApplyContext,
+    ) -> Result<(), ReadError> {
+        if leader.is_some_and(|LeaseLeader { term, .. }| term != at.term) {
+            return Err(ApiError::NotLeader.into());
+        }
+        for id in ids.iter().filter(|_| leader.is_none()) {
+            if !self.keyspace.has_lease(*id)? {
+                return Err(ApiError::LeaseNotFound.into());
             }
         }
-        for id in ids {
-            let target = self.keyspace.lease(*id)?.filter(|lease| lease.is_known_to(leader));
-            if target.is_none() {
-                continue;
-            }
-            self.keyspace.leases.remove(&lease_key(*id))?;
-            self.end_revision();
-            for key in attached(&self.keyspace.lease_keys.view(), *id)? {
-                match self.keyspace.latest_version(&key)? {
-                    Some(latest) if !latest.tombstone() && latest.lease == *id => {
+        Ok(())
+    }
+
+    /// Deletes a lease's keys. Returns false if the step's budget has run out.
+    fn delete_attached(&mut self, id: LeaseId) -> Result<bool, StorageError> {
+        while let limit @ 1.. = self.chunk_keys() {
+            // Deleting a key detaches it, so the remaining keys are always the lease's first.
+            let mut read = LeaseKeysRead::new(&self.keyspace.lease_keys.view(), id)?;
+            let all = read.advance(limit)?;
+            let is_last = all.is_some();
+            let keys = all.unwrap_or_else(|| std::mem::take(&mut read.keys));
+            drop(read);
+            for key in &keys {
+                match self.keyspace.latest_version(key)? {
+                    Some(latest) if !latest.tombstone() && latest.lease == id => {
                         self.delete(&latest)?
                     }
                     _ => {
                         let expected = format!("a live key with lease {id}");
                         let found = "no such key with that lease";
-                        return Err(StorageError::corrupt("keyspace", 0, expected, found).into());
+                        return Err(StorageError::corrupt("keyspace", 0, expected, found));
                     }
                 }
             }
-            self.lease_change(LeaseChange::Revoked { id: *id });
+            self.budget -= keys.len();
+            if is_last {
+                return Ok(true);
+            }
         }
-        Ok(())
+        Ok(false)
     }
 
     /// Records the remaining TTLs of leases. Like an expiry, it is rejected if it comes from a
@@ -242,7 +275,7 @@ impl Write<'_> {
     }
 
     fn lease_change(&mut self, change: LeaseChange) {
-        self.digest.lease(&change);
-        self.lease_changes.push(change);
+        self.state.digest.lease(&change);
+        self.state.lease_changes.push(change);
     }
 }

@@ -59,7 +59,7 @@ impl Write<'_> {
         if let Some(end) = &chunk.end {
             self.end_load(end)?;
         }
-        self.main = self.keyspace.state.revision + 1;
+        self.state.main = self.keyspace.state.revision + 1;
         let next = if chunk.end.is_some() { ALL_LOADED } else { next + 1 };
         self.keyspace.next_chunk = next;
         self.keyspace.meta.put(META_LOADED, Bytes::copy_from_slice(&next.to_le_bytes()), true)?;
@@ -69,7 +69,7 @@ impl Write<'_> {
     fn end_load(&mut self, end: &End) -> Result<(), ReadError> {
         let auth = AuthState::load(end.users.clone()).expect("the chunk was validated");
         for (row, value) in auth.rows() {
-            self.digest.row(&row, Some(&value));
+            self.state.digest.row(&row, Some(&value));
             self.keyspace.meta.put(&auth_row_key(&row), value, true)?;
         }
         self.keyspace.auth = Arc::new(auth);

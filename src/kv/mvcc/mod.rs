@@ -65,11 +65,15 @@ mod apply;
 mod auth;
 mod check;
 mod compact;
+mod compression;
+mod conversion;
 mod deferred_range;
 mod delete;
 mod delete_cost;
 mod error;
 mod feed;
+#[cfg(any(test, feature = "inside"))]
+mod fuzz;
 mod hash;
 mod history;
 mod import;
@@ -95,10 +99,14 @@ mod tests;
 pub use crate::kv::types::reply::LeaseChange;
 pub use apply::Applied;
 pub use check::{check_delete, check_put, check_range, check_txn, is_read_only, quota_cost};
+#[cfg(any(test, feature = "inside"))]
+pub use compression::incompressible_text;
 pub use deferred_range::DeferredRange;
 pub use delete_cost::{DeleteCost, Deletion};
 pub use error::ReadError;
 pub use feed::{Feed, FeedRevision};
+#[cfg(any(test, feature = "inside"))]
+pub use fuzz::fuzz_record;
 pub use hash::{HashKv, HashRead};
 pub use history::{HistoryRead, HistoryValue};
 pub use import::{Import, ImportedState};
@@ -117,11 +125,13 @@ use super::auth::AuthState;
 use super::types::command::AlarmKind;
 use super::types::{GroupId, LogIndex, NodeId, Revision};
 use compact::CompactionRound;
+use conversion::Compression;
 use keyspace::State;
 use quorate_storage::btree::{Buffered, Tree};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use view::Pins;
+use write::WriteState;
 
 /// The raised alarms, by member.
 type Alarms = BTreeSet<(NodeId, AlarmKind)>;
@@ -148,7 +158,9 @@ pub struct Keyspace {
     /// Number of versions written or removed since the keyspace was opened. `Pins` uses this count
     /// to decide when to release an old tree root that it keeps for a paginated list.
     changes: u64,
-    /// The applied index and the compaction progress as last written to the META tree. If the
-    /// current values differ, `state` must be written again.
-    stored_progress: Option<(LogIndex, i64, Revision)>,
+    /// The applied index and the progress of compaction and compression, as last written to the
+    /// META tree. If the current values differ, `state` must be written again.
+    stored_progress: Option<(LogIndex, i64, Revision, Compression)>,
+    /// The large command that `apply_step` has begun and not finished.
+    suspended: Option<Box<WriteState>>,
 }

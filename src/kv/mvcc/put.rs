@@ -42,8 +42,8 @@ impl Write<'_> {
             _ => None,
         };
         let new = NewRecord {
-            revision: Revision::new(self.main, self.sub),
-            create: live.map_or(self.main, |latest| latest.create),
+            revision: Revision::new(self.state.main, self.state.sub),
+            create: live.map_or(self.state.main, |latest| latest.create),
             version: live.map_or(1, |latest| latest.version + 1),
             lease,
             key: &request.key,

@@ -33,11 +33,11 @@ pub(super) trait Versions {
 
     /// Returns a record's value, from the by-revision tree if it is not inline.
     fn value_of(&self, record: &Record) -> Result<Bytes, StorageError> {
-        if let Some(value) = record.value() {
+        if let Some(value) = record.value()? {
             return Ok(value);
         }
-        let whole = self.version(record.revision)?.and_then(|whole| whole.value());
-        whole.ok_or_else(|| missing(record.revision))
+        let whole = self.version(record.revision)?.ok_or_else(|| missing(record.revision))?;
+        whole.value()?.ok_or_else(|| missing(record.revision))
     }
 
     /// Returns the length of a record's value in bytes. The value itself is read only if the record
@@ -119,17 +119,18 @@ impl TreeReader {
         Ok(self.by_key.count_live(lower, upper)? as i64)
     }
 
-    /// Returns the latest version of each live key in a range.
-    pub fn live(&self, range: &KeyRange) -> Result<Vec<Record>, StorageError> {
+    /// Returns the latest versions of the first `limit` live keys in a range.
+    pub fn live(&self, range: &KeyRange, limit: usize) -> Result<Vec<Record>, StorageError> {
         let mut walk = Walk::new(None, false);
         let mut records = Vec::new();
-        loop {
+        while records.len() < limit {
             match walk.step(self, range)? {
                 WalkStep::Live(record) => records.push(record),
                 WalkStep::Absent => {}
-                WalkStep::End => return Ok(records),
+                WalkStep::End => break,
             }
         }
+        Ok(records)
     }
 }
 

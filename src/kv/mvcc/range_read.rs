@@ -19,9 +19,9 @@ use super::record::Record;
 use super::view::KeyspaceView;
 use crate::kv::types::command::{RangeRequest, SortOrder, SortTarget};
 use crate::kv::types::reply::{KeyValue, RangeReply};
-use crate::kv::types::{ApiError, Revision, StorageError};
+use crate::kv::types::{ApiError, KeyRange, Revision, StorageError};
 use bytes::Bytes;
-use quorate_storage::btree::Finder;
+use quorate_storage::btree::{Finder, cold_reads};
 
 /// Cost of reading one key at a past revision, in steps (units of work of about 0.5 µs). Such a
 /// read needs lookups in the by-revision tree.
@@ -33,6 +33,8 @@ const STEP_BYTES: usize = 128;
 /// A sorted read discards the entries beyond its limit whenever it has collected `2 * limit +
 /// SORT_SLACK` of them.
 const SORT_SLACK: usize = 64;
+/// Number of keys whose values are prefetched after a value has had to come from the disk.
+const READ_AHEAD_KEYS: usize = 64;
 
 /// The summary of a completed range read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -54,17 +56,15 @@ pub struct RangeEntry<'a> {
 
 impl RangeEntry<'_> {
     pub fn key_value(&mut self) -> Result<KeyValue, StorageError> {
-        let value = match self.record.value() {
-            _ if self.keys_only => Bytes::new(),
-            Some(value) => value,
-            None => {
-                let item = self.values.get(&revision_key(self.record.revision))?;
-                let whole = item.map(|item| Record::decode(item.value)).transpose()?;
-                let value = whole.and_then(|whole| whole.value());
-                value.ok_or_else(|| missing(self.record.revision))?
-            }
+        let value = match self.keys_only {
+            true => Some(Bytes::new()),
+            false if self.record.has_value() => self.record.value()?,
+            false => match self.values.get(&revision_key(self.record.revision))? {
+                Some(item) => Record::decode(item.value)?.value()?,
+                None => None,
+            },
         };
-        Ok(self.record.key_value(value))
+        Ok(self.record.key_value(value.ok_or_else(|| missing(self.record.revision))?))
     }
 
     /// Returns the entry without its value, and the value's length. Usually does not read the
@@ -123,6 +123,8 @@ pub struct RangeRead {
     /// Number of live keys that were counted before the read was suspended. A resumed read's
     /// `request.range` covers only the remaining keys, so these are added to its count.
     live_before: i64,
+    /// The value of `passed` up to which values have been prefetched.
+    prefetched: usize,
     sorter: Option<Sorter>,
     stage: Stage,
 }
@@ -185,6 +187,7 @@ impl RangeRead {
             live: 0,
             last: None,
             live_before: 0,
+            prefetched: 0,
             sorter,
             stage: Stage::Walking,
         }
@@ -254,6 +257,12 @@ impl RangeRead {
         Ok(RangeReply { kvs, more, count })
     }
 
+    /// Returns this read as it was before its first step. Unlike `rewind`, it works after an error.
+    pub fn restarted(&self) -> RangeRead {
+        assert_eq!(self.live_before, 0, "a resumed read cannot be restarted");
+        RangeRead::new(self.source.clone(), self.request.clone(), self.at)
+    }
+
     /// Restarts from the first entry. A completed sort is reused.
     pub fn rewind(&mut self) {
         assert_eq!(self.live_before, 0, "a resumed read cannot be rewound");
@@ -267,7 +276,7 @@ impl RangeRead {
             (_, None) => {
                 self.walk.restart();
                 (self.passed, self.live, self.stage) = (0, 0, Stage::Walking);
-                self.last = None;
+                (self.last, self.prefetched) = (None, 0);
             }
         }
     }
@@ -290,10 +299,15 @@ impl RangeRead {
                     more_cost = sorter.add(reads, &record)?;
                 } else if self.passed <= self.limit {
                     let (keys_only, values) = (self.request.keys_only, &mut self.values);
-                    let before = values.descents();
+                    let (before, cold_before) = (values.descents(), cold_reads());
                     more_cost =
                         emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
                     more_cost = more_cost.saturating_add(self.values.descents() - before);
+                    if cold_reads() != cold_before && self.passed > self.prefetched {
+                        let keys = READ_AHEAD_KEYS.min(self.limit - self.passed);
+                        self.prefetched = self.passed + keys;
+                        prefetch_values(reads, &self.request, &record, keys)?;
+                    }
                 }
             }
             self.last = Some(record);
@@ -341,6 +355,36 @@ impl RangeRead {
         let cost = emit(&mut RangeEntry { reads, values, record: &record, keys_only })?;
         Ok(cost.saturating_add(LOOKUP_STEPS))
     }
+}
+
+/// Starts reading the latest values of the `keys` live keys that follow `last` in the request's
+/// range. Keys and values are in different trees, so the cursor's own read-ahead does not cover
+/// them.
+fn prefetch_values(
+    reads: &TreeReader,
+    request: &RangeRequest,
+    last: &Record,
+    keys: usize,
+) -> Result<(), StorageError> {
+    if request.range.is_single() {
+        return Ok(());
+    }
+    let (KeyRange { key, end }, reverse) = (request.range.clone(), is_reverse(request));
+    let rest = match reverse {
+        true => KeyRange { key, end: last.key().clone() },
+        false => KeyRange { key: last.key().clone(), end },
+    };
+    let mut walk = Walk::new(None, reverse);
+    for _ in 0..=keys {
+        match walk.step(reads, &rest)? {
+            WalkStep::Live(next) if !next.has_value() => {
+                reads.by_rev.prefetch(&revision_key(next.revision));
+            }
+            WalkStep::Live(_) | WalkStep::Absent => {}
+            WalkStep::End => break,
+        }
+    }
+    Ok(())
 }
 
 fn is_reverse(request: &RangeRequest) -> bool {

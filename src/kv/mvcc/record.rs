@@ -2,12 +2,14 @@
 //!
 //! ```text
 //! flags (1)   1 tombstone · 2 the value is only in the by-revision tree · 4 has a lease
-//!             8 the key is omitted, because it is the tree's key
+//!             8 the key is omitted, because it is the tree's key · 16 the value is compressed
 //! main, sub                                          varints
 //! create revision, version, [lease, zigzag]          varints, absent in a tombstone
 //! depth, count, count × (main − ancestor's main, ancestor's sub)     varints
 //! [key length (varint), key,] value (the rest)
 //! ```
+//!
+//! A compressed value is its original length (a varint) and a zstd frame (`compression`).
 //!
 //! The by-revision tree holds every record in full, in write order. A put appends to its right
 //! edge, so a value is written once, next to values written at about the same time. The by-key tree
@@ -40,6 +42,7 @@
 //! of every compacted revision, only to speed up a rare kind of read: the common case, a paginated
 //! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
 
+use super::compression;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
@@ -48,6 +51,7 @@ const TOMBSTONE: u8 = 1;
 const VALUE_APART: u8 = 2;
 const LEASED: u8 = 4;
 const KEY_APART: u8 = 8;
+const COMPRESSED: u8 = 16;
 
 /// Maximum size in bytes of a value that is also stored in the by-key tree. Inlining larger values
 /// would slow down keys-only ranges and counts, and enlarge the leaves that each put rewrites.
@@ -146,7 +150,23 @@ impl NewRecord<'_> {
 }
 
 impl Parts {
-    /// Appends the by-key index entry for the full record `raw` to `out`.
+    /// Returns the record `raw` with its value compressed, or `None` if it should be stored as it
+    /// is.
+    pub fn compress(&self, raw: &[u8]) -> Option<Vec<u8>> {
+        let (head, value) = raw.split_at(self.value_at);
+        if head[0] & (COMPRESSED | VALUE_APART) != 0 {
+            return None;
+        }
+        let frame = compression::compress(value)?;
+        let mut out = Vec::with_capacity(head.len() + 4 + frame.len());
+        out.extend_from_slice(head);
+        out[0] |= COMPRESSED;
+        put_varint(&mut out, value.len() as u64);
+        out.extend_from_slice(&frame);
+        Some(out)
+    }
+
+    /// Appends the by-key index entry for the full, uncompressed record `raw` to `out`.
     pub fn put_index_entry(&self, raw: &[u8], out: &mut Vec<u8>) {
         let value = &raw[self.value_at..];
         let is_apart = value.len() > INLINE_VALUE_MAX;
@@ -262,18 +282,38 @@ impl Record {
     pub fn key(&self) -> &Bytes {
         &self.key
     }
-    /// Returns the value, or `None` if it is stored only in the by-revision tree.
-    pub fn value(&self) -> Option<Bytes> {
-        (self.flags & VALUE_APART == 0).then(|| self.raw.slice(self.parts.value_at..))
+    /// Returns whether this record holds its value. An index entry may not.
+    pub fn has_value(&self) -> bool {
+        self.flags & VALUE_APART == 0
     }
-    /// Borrows the value, or returns `None` if it is stored only in the by-revision tree.
-    pub fn value_bytes(&self) -> Option<&[u8]> {
-        (self.flags & VALUE_APART == 0).then(|| &self.raw[self.parts.value_at..])
+    /// Returns the value, or `None` if it is stored only in the by-revision tree.
+    pub fn value(&self) -> Result<Option<Bytes>, StorageError> {
+        if !self.has_value() {
+            return Ok(None);
+        }
+        if self.flags & COMPRESSED == 0 {
+            return Ok(Some(self.raw.slice(self.parts.value_at..)));
+        }
+        let mut reader = VarintReader { bytes: &self.raw, at: self.parts.value_at };
+        let len = reader.varint().and_then(|len| usize::try_from(len).ok());
+        let value = len.and_then(|len| compression::decompress(&self.raw[reader.at..], len));
+        let expected = || format!("a compressed value at revision {}", self.revision);
+        let invalid = || StorageError::corrupt("keyspace", 0, expected(), "invalid data");
+        value.map(|value| Some(value.into())).ok_or_else(invalid)
+    }
+    /// Borrows the value of a record that `encode` has returned.
+    pub fn new_value(&self) -> &[u8] {
+        assert!(self.flags & (VALUE_APART | COMPRESSED) == 0, "a new record contains its value");
+        &self.raw[self.parts.value_at..]
+    }
+    /// Returns this record with its value compressed, or `None` if it should be stored as it is.
+    pub fn compressed(&self) -> Option<Bytes> {
+        self.parts.compress(&self.raw).map(Bytes::from)
     }
     /// Returns the length of the value in bytes, or `None` if this record holds neither the value
     /// nor its length.
     pub fn value_len(&self) -> Option<usize> {
-        if self.flags & VALUE_APART == 0 {
+        if self.flags & (VALUE_APART | COMPRESSED) == 0 {
             return Some(self.raw.len() - self.parts.value_at);
         }
         usize::try_from(VarintReader { bytes: &self.raw, at: self.parts.value_at }.varint()?).ok()
@@ -291,7 +331,7 @@ impl Record {
             Some(Revision::new(main, reader.non_negative()?))
         })
     }
-    /// Returns the by-key index entry for this full record.
+    /// Returns the by-key index entry for this full, uncompressed record.
     pub fn index_entry(&self) -> Bytes {
         let mut out = Vec::with_capacity(self.parts.metadata_end + INLINE_VALUE_MAX);
         self.parts.put_index_entry(&self.raw, &mut out);
@@ -416,7 +456,8 @@ mod tests {
         let whole = make(9, None, -1);
         let index_entry =
             Record::decode_index_entry(Bytes::from_static(b"key"), whole.raw().clone()).unwrap();
-        assert_eq!((index_entry.key(), index_entry.value()), (whole.key(), whole.value()));
+        assert_eq!(index_entry.key(), whole.key());
+        assert_eq!(index_entry.value().unwrap(), whole.value().unwrap());
     }
 
     #[test]
@@ -453,15 +494,15 @@ mod tests {
             prop_assert_eq!(index_entry.key(), &key[..]);
             prop_assert_eq!(index_entry.value_len(), value.as_ref().map(Vec::len).or(Some(0)));
             if value.as_ref().is_none_or(|value| value.len() <= INLINE_VALUE_MAX) {
-                prop_assert_eq!(index_entry.value(), record.value());
+                prop_assert_eq!(index_entry.value().unwrap(), record.value().unwrap());
             } else {
-                prop_assert_eq!(index_entry.value(), None);
+                prop_assert_eq!(index_entry.value().unwrap(), None);
             }
             prop_assert_eq!(index_entry.ancestors().collect::<Vec<_>>(), record.ancestors().collect::<Vec<_>>());
             if let Some(value) = value {
                 prop_assert_eq!(record.create, create);
                 prop_assert_eq!(record.version, version);
-                prop_assert_eq!(record.value_bytes(), Some(&value[..]));
+                prop_assert_eq!(record.value().unwrap(), Some(value.into()));
             }
         }
 
@@ -471,6 +512,7 @@ mod tests {
             let found = [Record::decode(raw.clone()), Record::decode_index_entry(Bytes::new(), raw)];
             for record in found.into_iter().flatten() {
                 let _ = (record.ancestors().count(), record.value_len(), record.index_entry());
+                let _ = (record.value(), record.compressed());
             }
         }
 

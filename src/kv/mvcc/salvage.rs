@@ -181,12 +181,13 @@ fn import_history(
     losses: &mut Vec<Loss>,
 ) -> Result<(), StorageError> {
     let (recovered, lost): (BTreeMap<_, _>, BTreeMap<_, _>) =
-        latest.into_iter().partition(|(_, record)| record.value_bytes().is_some());
+        latest.into_iter().partition(|(_, record)| record.has_value());
     let mut recovered: BTreeMap<Revision, Record> =
         recovered.into_values().map(|record| (record.revision, record)).collect();
     let mut push = |record: &Record| {
         let Record { revision, create, version, lease, .. } = *record;
-        let value = record.value_bytes().filter(|_| !record.tombstone());
+        let value = record.value()?;
+        let value = value.as_deref().filter(|_| !record.tombstone());
         import.push(&NewRecord { revision, create, version, lease, key: record.key(), value })
     };
     from.tree(group, BY_REV).view().scan_intact(&mut |_, value| {

@@ -109,6 +109,7 @@ fn push(ring: &mut VecDeque<(LogIndex, u64)>, pair: (LogIndex, u64), max: usize)
 /// of the reply to detect replicas that answered differently. It never covers the storage layout,
 /// only values that the Raft log determines, so that members running different builds get the same
 /// hash.
+#[derive(Debug)]
 pub(super) struct Digest(FixedHasher);
 
 impl Digest {
@@ -131,7 +132,7 @@ impl Digest {
         self.number(record.version as u64);
         self.number(record.lease.0 as u64);
         self.0.write(record.key());
-        self.0.write(record.value_bytes().expect("a new record contains its value"));
+        self.0.write(record.new_value());
     }
 
     pub fn lease(&mut self, change: &LeaseChange) {

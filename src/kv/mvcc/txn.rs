@@ -6,6 +6,7 @@
 //! other members read nothing.
 
 use super::deferred_range::DeferredRange;
+use super::delete::defers_prev_kvs;
 use super::error::ReadError;
 use super::key::lease_key;
 use super::range::{TreeReader, Versions, Walk, WalkStep};
@@ -25,7 +26,8 @@ use std::cmp::Ordering;
 
 /// The branches that a txn and its nested txns take. They are all decided against the state before
 /// the txn, so that none of its operations can affect its compares.
-struct Plan {
+#[derive(Debug)]
+pub(super) struct Plan {
     succeeded: bool,
     /// The plan of each nested txn in the selected branch, in order.
     nested: Vec<Plan>,
@@ -188,6 +190,11 @@ impl TxnRead {
         TxnRead { view, txn, evaluator: CompareEvaluator::default() }
     }
 
+    /// Returns to the first compare, for example after an error.
+    pub fn restart(&mut self) {
+        self.evaluator = CompareEvaluator::default();
+    }
+
     /// Evaluates the compares on up to `steps` more keys, and returns `None` if they are not
     /// decided yet. Otherwise returns the txn's reply, which has a placeholder for each range, and
     /// the range reads whose results replace those placeholders.
@@ -224,29 +231,56 @@ impl TxnRead {
 }
 
 impl Write<'_> {
-    pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<TxnReply, ReadError> {
-        let plan = {
-            // Drop these read views before the first write. While a view exists, a write must copy
-            // each B+tree node that the view refers to instead of changing it in place.
-            let reads = self.keyspace.reads(self.visible_revision());
-            let leases = self.keyspace.leases.view();
-            let plan = reads.plan(txn)?;
-            reads.preflight(txn, &plan, &|request| reads.put_may_run(&leases, request))?;
-            plan
+    /// Runs a txn. Returns `None` if the step's budget has run out.
+    pub(super) fn txn(&mut self, txn: &TxnRequest) -> Result<Option<TxnReply>, ReadError> {
+        let (plan, mut replies) = match self.state.position.txn.take() {
+            Some(paused) => paused,
+            None => (self.plan(txn)?, Vec::new()),
         };
-        self.run_txn(txn, &plan)
+        if !self.run_ops(txn, &plan, &mut replies.len(), &mut replies)? {
+            self.state.position.txn = Some((plan, replies));
+            return Ok(None);
+        }
+        Ok(Some(nest(txn, &plan, &mut replies.into_iter())))
     }
 
-    fn run_txn(&mut self, txn: &TxnRequest, plan: &Plan) -> Result<TxnReply, ReadError> {
+    fn plan(&self, txn: &TxnRequest) -> Result<Plan, ReadError> {
+        // These read views must be dropped before the first write. While a view exists, a write
+        // must copy each B+tree node that the view refers to instead of changing it in place.
+        let reads = self.keyspace.reads(self.visible_revision());
+        let leases = self.keyspace.leases.view();
+        let plan = reads.plan(txn)?;
+        reads.preflight(txn, &plan, &|request| reads.put_may_run(&leases, request))?;
+        Ok(plan)
+    }
+
+    /// Runs the operations of the selected branches, except the first `skip`, which earlier steps
+    /// have run. Appends their replies to `replies`, and returns false if it has to pause.
+    fn run_ops(
+        &mut self,
+        txn: &TxnRequest,
+        plan: &Plan,
+        skip: &mut usize,
+        replies: &mut Vec<ReplyOp>,
+    ) -> Result<bool, ReadError> {
         let mut nested = plan.nested.iter();
-        let ops = taken(txn, plan);
-        let mut replies = Vec::with_capacity(ops.len());
-        for op in ops {
+        for op in taken(txn, plan) {
             let reply = match op {
+                RequestOp::Txn(txn) => {
+                    let plan = nested.next().expect("a plan has one part for each nested txn");
+                    if !self.run_ops(txn, plan, skip, replies)? {
+                        return Ok(false);
+                    }
+                    continue;
+                }
+                _ if *skip > 0 => {
+                    *skip -= 1;
+                    continue;
+                }
                 RequestOp::Range(request) => {
                     let reads = self.keyspace.reads(self.visible_revision());
                     let revision = reads.revision;
-                    self.late.push(DeferredRange::new(reads, request.clone()));
+                    self.state.late.push(DeferredRange::new(reads, request.clone()));
                     ReplyOp::Late { revision }
                 }
                 RequestOp::Put(request) => {
@@ -254,23 +288,31 @@ impl Write<'_> {
                     ReplyOp::Put { revision: self.visible_revision(), reply }
                 }
                 RequestOp::DeleteRange(request) => {
-                    let late = self.late.len();
-                    let reply = self.delete_range(request)?;
+                    let Some(reply) = self.delete_range(request)? else { return Ok(false) };
                     let revision = self.visible_revision();
-                    match self.late.len() > late {
+                    match defers_prev_kvs(request, reply.deleted) {
                         true => ReplyOp::LateDelete { revision, deleted: reply.deleted },
                         false => ReplyOp::DeleteRange { revision, reply },
                     }
                 }
-                RequestOp::Txn(txn) => {
-                    let plan = nested.next().expect("a plan has one part for each nested txn");
-                    ReplyOp::Txn(self.run_txn(txn, plan)?)
-                }
             };
             replies.push(reply);
         }
-        Ok(TxnReply { succeeded: plan.succeeded, replies })
+        Ok(true)
     }
+}
+
+/// Arranges the replies from `Write::run_ops` in the structure of the txn.
+fn nest(txn: &TxnRequest, plan: &Plan, flat: &mut std::vec::IntoIter<ReplyOp>) -> TxnReply {
+    let mut nested = plan.nested.iter();
+    let reply = |op: &RequestOp| match op {
+        RequestOp::Txn(txn) => {
+            let plan = nested.next().expect("a plan has one part for each nested txn");
+            ReplyOp::Txn(nest(txn, plan, flat))
+        }
+        _ => flat.next().expect("every operation has run"),
+    };
+    TxnReply { succeeded: plan.succeeded, replies: taken(txn, plan).iter().map(reply).collect() }
 }
 
 impl KeyspaceView {

@@ -3,17 +3,30 @@
 
 use super::Keyspace;
 use super::deferred_range::DeferredRange;
+use super::feed::event_bytes;
 use super::key::revision_key;
 use super::range::Versions;
 use super::record::{NewRecord, Record};
 use super::state_hash::Digest;
+use super::txn::Plan;
 use crate::kv::types::auth::TokenChange;
-use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange};
-use crate::kv::types::{Revision, StorageError};
+use crate::kv::types::reply::{Event, EventKind, KeyValue, LeaseChange, ReplyOp};
+use crate::kv::types::{KeyRange, Revision, StorageError};
 
-/// The state of one command while it is applied: the keyspace, and the outcome collected so far.
+/// Maximum number of keys that a deletion collects before it deletes them.
+const CHUNK_KEYS: usize = 1024;
+
+/// One command while it is applied: the keyspace, and the command's own state.
 pub(super) struct Write<'a> {
     pub keyspace: &'a mut Keyspace,
+    pub state: &'a mut WriteState,
+    /// Number of keys that range deletions and lease revocations may still delete in this step.
+    pub budget: usize,
+}
+
+/// The outcome that a command has collected so far, and where it continues after a pause.
+#[derive(Debug)]
+pub(super) struct WriteState {
     /// The main revision that the next change gets.
     pub main: i64,
     /// The sub revision that the next change gets; 0 while `main` has no change.
@@ -25,15 +38,31 @@ pub(super) struct Write<'a> {
     pub tokens: Vec<TokenChange>,
     pub late: Vec<DeferredRange>,
     pub digest: Digest,
+    /// Bytes of events that may still be collected, or `None` for no limit.
+    pub event_bytes_left: Option<usize>,
+    /// The lowest and the highest changed key, once the events have exceeded their limit and are
+    /// no longer collected.
+    pub unreported: Option<(Vec<u8>, Vec<u8>)>,
+    pub position: Position,
 }
 
-impl<'a> Write<'a> {
-    pub(super) fn new(keyspace: &'a mut Keyspace) -> Write<'a> {
-        let main = keyspace.state.revision + 1;
-        let digest = Digest::new(keyspace.state_hash());
-        Write {
-            keyspace,
-            main,
+/// Where a paused command continues.
+#[derive(Debug, Default)]
+pub(super) struct Position {
+    /// Whether the command has passed its checks, which run only in the first step.
+    pub has_begun: bool,
+    /// A txn's branches, and the replies of its finished operations other than nested txns.
+    pub txn: Option<(Plan, Vec<ReplyOp>)>,
+    /// The rest of the range that is being deleted, and the number of keys deleted from it.
+    pub range: Option<(KeyRange, i64)>,
+    /// Number of leases that a revocation has finished, and whether it has begun the next one.
+    pub leases: (usize, bool),
+}
+
+impl WriteState {
+    pub fn new(keyspace: &Keyspace) -> WriteState {
+        WriteState {
+            main: keyspace.state.revision + 1,
             sub: 0,
             events: Vec::new(),
             lease_changes: Vec::new(),
@@ -41,41 +70,79 @@ impl<'a> Write<'a> {
             auth_changed: false,
             tokens: Vec::new(),
             late: Vec::new(),
-            digest,
+            digest: Digest::new(keyspace.state_hash()),
+            event_bytes_left: None,
+            unreported: None,
+            position: Position::default(),
         }
+    }
+
+    fn add_event(&mut self, event: Event) {
+        let left = self.event_bytes_left.map(|left| left.checked_sub(event_bytes(&event)));
+        self.events.push(event);
+        match left {
+            Some(None) => {
+                for event in std::mem::take(&mut self.events) {
+                    self.add_unreported(&event.kv.key);
+                }
+            }
+            left => self.event_bytes_left = left.flatten(),
+        }
+    }
+
+    fn add_unreported(&mut self, key: &[u8]) {
+        let (low, high) = self.unreported.get_or_insert_with(|| (key.to_vec(), key.to_vec()));
+        if key < &low[..] {
+            key.clone_into(low);
+        } else if key > &high[..] {
+            key.clone_into(high);
+        }
+    }
+}
+
+impl Write<'_> {
+    /// Returns the number of keys to delete next, which is 0 if the command has to pause.
+    pub fn chunk_keys(&self) -> usize {
+        self.budget.min(CHUNK_KEYS)
     }
 
     /// Ends the current revision, so that the next change gets a new main revision.
     pub fn end_revision(&mut self) {
-        if self.sub > 0 {
-            self.main += 1;
-            self.sub = 0;
+        if self.state.sub > 0 {
+            self.state.main += 1;
+            self.state.sub = 0;
         }
     }
 
     /// Returns the revision that ranges and response headers see at this point of the command: the
     /// new revision once the command has changed a key, and the previous one until then.
     pub fn visible_revision(&self) -> i64 {
-        if self.sub > 0 { self.main } else { self.main - 1 }
+        if self.state.sub > 0 { self.state.main } else { self.state.main - 1 }
     }
 
     /// Stores a new version of a key on top of its latest version `old`, and emits the event.
     pub fn store(&mut self, old: Option<&Record>, new: &NewRecord<'_>) -> Result<(), StorageError> {
         assert!(
-            new.revision == Revision::new(self.main, self.sub),
+            new.revision == Revision::new(self.state.main, self.state.sub),
             "a change takes the next revision"
         );
+        if self.state.unreported.is_some() {
+            self.store_record(old, new)?;
+            self.state.sub += 1;
+            self.state.add_unreported(new.key);
+            return Ok(());
+        }
         let prev_kv = match old {
             // As in etcd, `prev_kv` is the key's version at the previous main revision, even if an
             // earlier operation of this txn has already changed the key.
             Some(old) if self.keyspace.want_prev_kv => {
-                self.keyspace.key_value_at(old.clone(), self.main - 1)?
+                self.keyspace.key_value_at(old.clone(), self.state.main - 1)?
             }
             _ => None,
         };
         let record = self.store_record(old, new)?;
-        self.sub += 1;
-        self.events.push(event_of(&record, prev_kv));
+        self.state.sub += 1;
+        self.state.add_event(event_of(&record, prev_kv)?);
         Ok(())
     }
 
@@ -88,7 +155,9 @@ impl<'a> Write<'a> {
         let keyspace = &mut *self.keyspace;
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();
-        keyspace.by_rev.put(&revision_key(record.revision), record.raw().clone(), live)?;
+        let compressed = keyspace.is_compressed().then(|| record.compressed()).flatten();
+        let stored = compressed.unwrap_or_else(|| record.raw().clone());
+        keyspace.by_rev.put(&revision_key(record.revision), stored, live)?;
         keyspace.by_key.put(
             new.key,
             record.index_entry(),
@@ -96,7 +165,7 @@ impl<'a> Write<'a> {
             old.is_some_and(Record::is_live),
         )?;
         keyspace.changes += 1;
-        self.digest.change(&record);
+        self.state.digest.change(&record);
         Ok(record)
     }
 }
@@ -104,17 +173,17 @@ impl<'a> Write<'a> {
 /// Builds the watch event for a change. A delete event has only the key and the revision. An event
 /// that creates a key has no `prev_kv`, even if the key was deleted earlier in the same revision
 /// (etcd's `IsCreateEvent`).
-pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Event {
+pub(super) fn event_of(record: &Record, prev_kv: Option<KeyValue>) -> Result<Event, StorageError> {
     if record.tombstone() {
         let kv = KeyValue {
             key: record.key().clone(),
             mod_revision: record.revision.main,
             ..KeyValue::default()
         };
-        return Event { kind: EventKind::Delete, kv, prev_kv };
+        return Ok(Event { kind: EventKind::Delete, kv, prev_kv });
     }
-    let value = record.value().unwrap_or_default();
+    let value = record.value()?.unwrap_or_default();
     let kv = record.key_value(value);
     let prev_kv = prev_kv.filter(|_| kv.create_revision < kv.mod_revision);
-    Event { kind: EventKind::Put, kv, prev_kv }
+    Ok(Event { kind: EventKind::Put, kv, prev_kv })
 }

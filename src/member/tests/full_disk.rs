@@ -2,6 +2,7 @@
 //! shows that a full disk stops no member.
 
 use super::cluster::Cluster;
+use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::command::{
     AlarmKind, CompactRequest, DeleteRangeRequest, PutRequest, RequestOp, TxnRequest,
 };
@@ -292,7 +293,7 @@ fn a_batch_that_finds_no_room_waits_for_it() {
     // Write before the member notices that its disk is full. It has no preallocated WAL segment, so
     // the write has to wait for space.
     fill(&cluster, id, 0);
-    let token = cluster.put(id, ROOT, "large", &"v".repeat(1 << 20));
+    let token = cluster.put(id, ROOT, "large", &incompressible_text(1 << 20));
     cluster.run(2_000);
     assert!(!cluster.answers.contains_key(&token));
     cluster.nodes[&id].disk.set_capacity(None);
@@ -304,7 +305,7 @@ fn a_start_takes_back_what_a_failed_checkpoint_left_or_says_what_it_needs() {
     let mut cluster = Cluster::settled(1, 1, |config| config.core.disk_reserve_bytes = 0);
     let id = cluster.ids()[0];
     for n in 0..10 {
-        cluster.write(id, ROOT, &key(n), &"v".repeat(50_000)).unwrap();
+        cluster.write(id, ROOT, &key(n), &incompressible_text(50_000)).unwrap();
     }
     cluster.run(3_000);
     cluster.crash(id);

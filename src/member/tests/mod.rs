@@ -8,6 +8,7 @@ mod damage;
 mod divergence;
 mod file_age;
 mod full_disk;
+mod large_commands;
 mod neighbours;
 mod quiescence;
 pub mod restores;

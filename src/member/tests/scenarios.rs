@@ -1,7 +1,8 @@
 use super::cluster::{Cluster, group_ids};
+use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::command::{CompactRequest, PutRequest};
 use crate::kv::types::reply::Reply;
-use crate::kv::types::{ApiError, Command, GroupId, LeaseId, NodeId};
+use crate::kv::types::{ApiError, ClusterCommand, Command, GroupId, LeaseId, NodeId};
 use crate::kv::{Action, Answer, Committed, KvAction, KvAnswer, Request};
 use bytes::Bytes;
 use quorate_engine::boot::Bootstrap;
@@ -456,7 +457,7 @@ fn a_full_quota_refuses_puts_raises_the_alarm_and_lets_deletes_through() {
         config.checkpoint.tail_entries = 5;
     });
     let id = cluster.ids()[0];
-    let value = "v".repeat(20_000);
+    let value = incompressible_text(20_000);
     let mut error = None;
     for n in 0..40 {
         let token = cluster.put(id, ROOT, &format!("k{n}"), &value);
@@ -543,7 +544,7 @@ fn the_compaction_of_an_idle_member_stays_within_its_memory() {
     const CACHE_BYTES: usize = 64 << 10;
     let mut cluster = Cluster::new(1, 1, |config| config.store.cache_bytes = CACHE_BYTES);
     let id = cluster.ids()[0];
-    let value = "v".repeat(500);
+    let value = incompressible_text(500);
     // Overwrite every eighth key, so that the compaction removes a little from every leaf.
     let keys: Vec<String> = (0..8_000).map(|n| format!("k{n:04}")).collect();
     let again = keys.iter().step_by(8);
@@ -639,6 +640,22 @@ fn one_of_two_that_is_removed_waits_until_the_other_knows() {
     cluster.start(stays).unwrap();
     cluster.settle_at(stays, 1);
     cluster.write(stays, ROOT, "k", "v").unwrap();
+}
+
+#[test]
+fn a_member_that_is_removed_during_the_creation_of_the_first_keyspace_leaves_it_first() {
+    let mut cluster = Cluster::settled(2, 1, |config| config.core.healthy_ms = 100);
+    cluster.run(1_000);
+    let stays = cluster.leader(ROOT).unwrap();
+    let leaves = cluster.ids().into_iter().find(|id| *id != stays).unwrap();
+    let command = ClusterCommand::CreateGroup { name: "first".into(), quota_bytes: 0 };
+    cluster.ask(stays, |token| Action::ProposeCluster { token, command });
+    cluster.turns(1);
+    assert!(cluster.member(stays).core.root().catalogue.groups.is_empty());
+    let change = MembershipChange::Remove { id: leaves };
+    cluster.call(stays, |token| Action::Membership { token, change }).unwrap();
+    cluster.crash(leaves);
+    cluster.write(stays, GroupId(2), "k", "v").unwrap();
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Quotas, the NOSPACE alarm, and reclaiming space.
 
 use super::cluster::Cluster;
+use crate::kv::mvcc::incompressible_text;
 use crate::kv::types::command::{
     AlarmAction, AlarmKind, AlarmRequest, CompactRequest, DeleteRangeRequest,
 };
@@ -22,7 +23,7 @@ fn ask(cluster: &mut Cluster, id: NodeId, command: Command) -> Result<Answer, Ap
 }
 
 fn put(cluster: &mut Cluster, id: NodeId, key: &str, bytes: usize) -> Result<Answer, ApiError> {
-    cluster.write(id, ROOT, key, &"v".repeat(bytes))
+    cluster.write(id, ROOT, key, &incompressible_text(bytes))
 }
 
 fn compact(cluster: &mut Cluster, id: NodeId) {
@@ -105,7 +106,7 @@ fn pending_writes_count_against_the_quota() {
     const QUOTA: u64 = 2 << 20;
     let mut cluster = Cluster::new(1, 1, |config| config.core.quota_bytes = QUOTA);
     let id = cluster.ids()[0];
-    let value = "v".repeat(100_000);
+    let value = incompressible_text(100_000);
     let tokens: Vec<Token> =
         (0..100).map(|n| cluster.put(id, ROOT, &format!("k{n:03}"), &value)).collect();
     let taken = tokens.iter().filter(|token| cluster.wait(**token).is_ok()).count();
@@ -193,7 +194,7 @@ fn loose_store(n: u64) -> (Cluster, NodeId) {
     cluster.settle(2);
     let id = cluster.leader(ROOT).unwrap();
     for round in 0..10 {
-        let value = format!("{round}").repeat(5_000);
+        let value = incompressible_text(4_991 + round);
         let tokens: Vec<Token> =
             (0..100).map(|n| cluster.put(id, ROOT, &format!("k{n:03}"), &value)).collect();
         cluster.wait_all(&tokens);
@@ -235,7 +236,7 @@ fn defragmenting_gives_the_files_space_back_while_others_write() {
     assert!(after <= in_use + (64 << 10), "{in_use} in use of {after}");
     let report = cluster.member(id).state.applier.store().verify().unwrap();
     assert!(report.is_clean(), "{report:?}");
-    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), "9".repeat(5_000));
+    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), incompressible_text(5_000));
 }
 
 #[test]
@@ -255,7 +256,7 @@ fn a_crash_in_the_middle_of_a_defragmentation_loses_nothing() {
     cluster.converge(2);
     let token = defragment(&mut cluster, id);
     cluster.wait(token).unwrap();
-    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), "9".repeat(5_000));
+    assert_eq!(cluster.value(id, ROOT, "k005").unwrap(), incompressible_text(5_000));
 }
 
 #[test]
@@ -273,6 +274,22 @@ fn a_file_that_is_much_too_long_is_shortened_by_itself() {
         after < before / 4 && after <= in_use + in_use / 4 + (256 << 10),
         "{after} of {before}, {in_use}"
     );
+}
+
+#[test]
+fn a_file_that_regrows_between_compactions_stops_shrinking() {
+    let mut cluster = Cluster::settled(1, 1, |config| config.checkpoint.slack_bytes = 256 << 10);
+    let id = cluster.ids()[0];
+    let mut cycle = || {
+        (0..40).for_each(|_| _ = put(&mut cluster, id, "key", 100_000).unwrap());
+        cluster.run(3_000);
+        compact(&mut cluster, id);
+        cluster.run(20_000);
+        sizes(&cluster, id).0 >> 20
+    };
+    let megabytes = [cycle(), cycle(), cycle()];
+    assert!(megabytes[0] == 0 && megabytes[1] >= 3 && megabytes[2] >= 3, "{megabytes:?}");
+    cluster.run_until("the space is given up", 16 * 60_000, |it| sizes(it, id).0 < 1 << 20);
 }
 
 /// After a restart, a member replays many log entries in one apply job. Each entry may dirty a

@@ -251,3 +251,20 @@ fn a_leader_appends_nothing_that_would_stop_the_members() {
     });
     assert_eq!(answer, Err(ApiError::RequestTooLarge));
 }
+
+#[test]
+fn values_are_compressed_only_after_the_upgrade_is_finalized() {
+    let mut cluster = upgraded(|_, _| {});
+    let (ids, value) = (cluster.ids(), "text ".repeat(2_000));
+    (0..50).for_each(|n| _ = cluster.write(ids[0], ROOT, &format!("k{n}"), &value).unwrap());
+    cluster.run(3_000);
+    let sizes = |cluster: &Cluster| ids.iter().map(|id| cluster.view(*id, ROOT).bytes()).collect();
+    let before: Vec<u64> = sizes(&cluster);
+    assert!(before.iter().all(|bytes| *bytes > 500_000), "{before:?}");
+    cluster.call(ids[0], |token| Action::FinalizeUpgrade { token }).unwrap();
+    cluster.run(5_000);
+    let after: Vec<u64> = sizes(&cluster);
+    assert!(after.iter().all(|bytes| *bytes < 50_000), "{after:?}");
+    cluster.converge(1);
+    ids.iter().for_each(|id| assert_eq!(cluster.value(*id, ROOT, "k7").unwrap(), value));
+}

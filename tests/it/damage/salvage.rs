@@ -63,7 +63,7 @@ fn an_overwritten_value_does_not_replace_a_lost_one() {
     let member = &mut cluster.members[0];
     ok(member, &["del", &key(4)]);
     ok(member, &["put", "small", "recovered from the index"]);
-    ok(member, &["put", &key(3), &format!("<newer>{}", "v".repeat(600))]);
+    ok(member, &["put", &key(3), &format!("<newer>{}", "v".repeat(300))]);
     stop_with_two_checkpoints(member);
     assert!(flip_in(&store(member), "<newer>") > 0);
     let (output, restored) = salvaged(member, &[]);
@@ -78,7 +78,7 @@ fn a_page_that_only_the_newest_checkpoint_has_is_rebuilt_from_the_wal() {
     let member = &mut cluster.members[0];
     // Repeat if a periodic checkpoint comes between the put and the stop.
     for attempt in 0.. {
-        let value = format!("<attempt {attempt}>{}", "v".repeat(600));
+        let value = format!("<attempt {attempt}>{}", "v".repeat(300));
         ok(member, &["put", "last", &value]);
         member.terminate();
         let (disk, options) = (Arc::new(OsDisk), StoreOptions::default());

@@ -3,6 +3,7 @@
 
 use crate::harness::{Cluster, CommandOutput, Member, WAIT_TIMEOUT};
 use crate::keyspaces::{ctl, ok, post_with_host, tool};
+use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
 use std::time::{Duration, Instant};
 
@@ -77,7 +78,7 @@ fn one_snapshot_restores_every_keyspace_with_its_settings() {
         place(here, name, on);
     }
     // Write more than a member buffers in memory during a snapshot.
-    let large = "x".repeat(120_000);
+    let large = incompressible_text(120_000);
     for n in 0..40 {
         ok(here, &["--keyspace=far", "put", &format!("large{n}"), &large]);
     }
@@ -183,7 +184,7 @@ fn a_restored_or_cloned_keyspace_keeps_its_quota_limits_and_replica_count() {
     let member = &cluster.members[0];
     place(member, "a", "m1");
     for n in 0..5 {
-        ok(member, &["--keyspace=a", "put", &format!("k{n}"), &"v".repeat(100_000)]);
+        ok(member, &["--keyspace=a", "put", &format!("k{n}"), &incompressible_text(100_000)]);
     }
     // A keyspace that exceeds its quota and limits can still be restored.
     ok(member, &["keyspace", "quota", "a", "200kB"]);

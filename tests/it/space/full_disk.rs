@@ -5,6 +5,7 @@ use super::{SmallDisk, newest_revision, until};
 use crate::client::Client;
 use crate::harness::{Cluster, Member, TempDir, http_get};
 use quorate::api::proto::etcdserverpb as pb;
+use quorate::kv::mvcc::incompressible_text;
 use quorate_requires::requires;
 use std::io::Write as _;
 use std::path::PathBuf;
@@ -108,7 +109,7 @@ async fn a_full_wal_disk_raises_the_alarm_until_space_is_freed() {
     std::fs::remove_file(filler).expect("it is there");
     until("writes are accepted again", || async { client.put("again", "v").await.is_ok() }).await;
     // Write more than the WAL's disk can hold in total.
-    let value = "v".repeat(1 << 20);
+    let value = incompressible_text(1 << 20);
     for _ in 0..160 {
         until("a put is accepted", || async { client.put("large", &value).await.is_ok() }).await;
     }
@@ -140,7 +141,7 @@ async fn a_leader_whose_disk_is_filled_steps_aside_and_comes_back() {
     })
     .await;
 
-    let value = "v".repeat(500_000);
+    let value = incompressible_text(500_000);
     for n in 0..80 {
         clients[1 + n % 2].put(&format!("k/{n}"), &value).await.expect("two members have space");
     }

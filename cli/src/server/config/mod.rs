@@ -39,8 +39,8 @@ const ELECTION_MS_MAX: u64 = 50_000;
 /// A `--max-request-bytes` above this value causes a warning, as in etcd, because a large request
 /// delays all requests behind it.
 const REQUEST_BYTES_RECOMMENDED_MAX: usize = 10 << 20;
-/// etcd warns about a higher quota, because restart and catch-up times grow with the store.
-const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 8 << 30;
+/// A higher quota causes a warning, because catch-up, backup and restore times grow with the store.
+const QUOTA_BYTES_RECOMMENDED_MAX: u64 = 32 << 30;
 /// Minimum interval between watch progress notifications, as in etcd. More frequent notifications
 /// would not be useful.
 const PROGRESS_INTERVAL_MIN_MS: u64 = 100;

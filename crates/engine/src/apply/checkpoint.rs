@@ -13,7 +13,7 @@
 use super::meta::GroupMeta;
 pub use super::policy::CheckpointPolicy;
 pub use super::reports::Causes;
-use super::{Applier, GroupState, Pressure, adopt_checkpoint, flushed_trees};
+use super::{Applier, GroupState, Pressure, adopt_checkpoint};
 use crate::StateMachine;
 use crate::cluster::state::ROOT_TREE;
 use crate::types::version::ClusterVersion;
@@ -177,6 +177,8 @@ impl<M: StateMachine> Applier<M> {
                 || self.unsaved_bytes >= (self.policy.tail_bytes / 4).saturating_mul(5)
                 || self.free_bytes < self.policy.tail_bytes.saturating_mul(16)
                 || self.is_compaction_awaited()
+                // A large command cannot spill while a checkpoint runs.
+                || self.has_unfinished_commands()
                 || self.store.sizes().dirty_bytes >= self.cache_bytes_max / 4 * 3)
     }
 
@@ -232,7 +234,7 @@ impl<M: StateMachine> Applier<M> {
         assert!(self.running.is_none(), "one checkpoint runs at a time");
         let (mut trees, mut failed) = (Vec::new(), Vec::new());
         for (&group, state) in &mut self.groups {
-            match flushed_trees(&mut state.machine) {
+            match state.checkpoint_trees() {
                 Ok(views) => {
                     trees.extend(views.into_iter().map(|(kind, view)| (group, kind, view)))
                 }

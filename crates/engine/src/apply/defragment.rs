@@ -13,7 +13,8 @@
 //! other work for longer than one step. A crash in the middle leaves a valid store that needs no
 //! repair. Pages that a reader still uses stay in place until the next defragmentation.
 //!
-//! A file that is much larger than its contents is defragmented automatically.
+//! A file that is much larger than its contents is defragmented automatically. If it grows back
+//! afterwards, as it does between periodic compactions, the apply worker defers the next one.
 
 use super::Applier;
 pub use super::reports::Defragmented;
@@ -105,13 +106,30 @@ impl<M: StateMachine> Applier<M> {
 
     /// Returns whether the store file needs defragmenting. It does if it is longer than 1.25 times
     /// its contents plus `slack_bytes`, and has also grown by a quarter since the last
-    /// defragmentation.
+    /// defragmentation. It does not while shrinking is deferred (`defer_shrinking`).
     pub fn is_too_long(&self) -> bool {
+        let file_bytes = self.store.sizes().file_bytes;
+        let grown = file_bytes > self.packed_bytes.saturating_add(self.packed_bytes / 4);
+        self.has_much_free_space() && grown && !self.is_shrink_deferred
+    }
+
+    /// Returns whether the store file is longer than 1.25 times its contents plus `slack_bytes`.
+    pub(crate) fn has_much_free_space(&self) -> bool {
         let sizes = self.store.sizes();
         let needed = sizes.in_use_bytes.saturating_add(sizes.in_use_bytes / 4);
-        let wasted = sizes.file_bytes.saturating_sub(needed);
-        let grown = sizes.file_bytes > self.packed_bytes.saturating_add(self.packed_bytes / 4);
-        wasted > self.policy.slack_bytes && grown
+        sizes.file_bytes.saturating_sub(needed) > self.policy.slack_bytes
+    }
+
+    /// Returns whether the data has grown back into the space that the last defragmentation gave up.
+    pub(crate) fn has_regrown(&self) -> bool {
+        let (sizes, packed) = (self.store.sizes(), self.packed_bytes);
+        let regrown = packed.saturating_add(packed / 4).saturating_add(self.policy.slack_bytes);
+        packed > 0 && sizes.in_use_bytes > regrown
+    }
+
+    /// Puts off automatic defragmentation, unless the disk is short of space, or allows it again.
+    pub(crate) fn defer_shrinking(&mut self, is_deferred: bool) {
+        self.is_shrink_deferred = is_deferred && !self.is_short_of_space();
     }
 
     /// Returns whether a defragmentation has begun and not yet ended.
@@ -123,9 +141,8 @@ impl<M: StateMachine> Applier<M> {
     /// Returns whether `defragment_step` has work to do now. It has none while the defragmentation
     /// is waiting for a checkpoint or a compaction, which the apply worker runs as separate steps.
     pub fn has_defragment_step(&self) -> bool {
-        let Some(running) = self.defragmentation.as_ref().filter(|_| !self.is_frozen()) else {
-            return false;
-        };
+        let may_run = |_: &_| !self.is_frozen() && !self.has_unfinished_commands();
+        let Some(running) = self.defragmentation.as_ref().filter(may_run) else { return false };
         if self.is_checkpoint_postponed() {
             // A checkpoint lacks disk space, so the next step would abandon the defragmentation.
             // Delay that step while compactions are running, because they may free enough space.

@@ -1,5 +1,6 @@
 //! Applies one log entry: a state machine's command, a cluster command or a configuration change.
 
+use super::large::{Progress, Steps};
 use super::{AppliedEntry, BatchBuilder, GroupState, Outcome};
 use crate::cluster::change::{RootChange, decode_context};
 use crate::cluster::state::ClusterState;
@@ -12,6 +13,7 @@ use crate::{ApplyContext, StateMachine};
 use quorate_raft::conf_change;
 use quorate_storage::btree::Tree;
 use std::sync::Arc;
+
 /// The cluster's state and its tree, which only entries of the root group may change.
 pub(super) struct Membership<'a> {
     pub root: &'a mut Arc<ClusterState>,
@@ -24,24 +26,40 @@ impl<M: StateMachine> GroupState<M> {
         StorageError::UnknownEntry { group, index, cause: cause.to_string() }
     }
 
-    /// Applies the entry that follows the applied index.
+    /// Applies the entry that follows the applied index. Without `steps`, even a large command is
+    /// applied at once.
     pub(super) fn apply_entry(
         &mut self,
         entry: &Entry,
         origin: u64,
         root: Option<&mut Membership>,
         batch: &mut BatchBuilder<M>,
-    ) -> Result<(), StorageError> {
+        steps: Option<Steps>,
+    ) -> Result<Progress, StorageError> {
         let group = self.group;
         assert_eq!(entry.index, self.meta.applied.next(), "group {group}: a gap in the log");
         assert!(entry.term >= self.meta.term, "group {group}: the term falls in the log");
+        let mut progress = Progress::Applied;
         match entry.kind {
             EntryKind::Empty => {}
-            EntryKind::Command => self.command(entry, origin, root, batch)?,
+            EntryKind::Command => progress = self.command(entry, origin, root, batch, steps)?,
             EntryKind::ConfChange => self.conf_change(entry, origin, root, batch)?,
         }
-        (self.meta.applied, self.meta.term) = (entry.index, entry.term);
-        Ok(())
+        if progress != Progress::NotYet {
+            (self.meta.applied, self.meta.term) = (entry.index, entry.term);
+        }
+        Ok(progress)
+    }
+
+    /// Starts reading the pages that the commands in `entries` will need.
+    pub(super) fn prefetch(&self, entries: &[Entry]) {
+        for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Command) {
+            if let Ok(Payload::Machine(command)) =
+                M::Extension::decode(&entry.data).map(|proposal| proposal.payload)
+            {
+                M::Extension::prefetch(&self.machine, &command);
+            }
+        }
     }
 
     fn command(
@@ -50,13 +68,18 @@ impl<M: StateMachine> GroupState<M> {
         origin: u64,
         root: Option<&mut Membership>,
         batch: &mut BatchBuilder<M>,
-    ) -> Result<(), StorageError> {
+        steps: Option<Steps>,
+    ) -> Result<Progress, StorageError> {
         let Proposal { id, payload } =
             M::Extension::decode(&entry.data).map_err(|error| self.unknown_entry(entry, error))?;
         let (index, term) = (entry.index, entry.term);
+        let mut progress = Progress::Applied;
         let result = match payload {
             Payload::Machine(command) => {
-                let reply = self.machine.apply(command, ApplyContext { index, term })?;
+                let reply;
+                (progress, reply) =
+                    self.run_command(command, ApplyContext { index, term }, steps)?;
+                let Some(reply) = reply else { return Ok(progress) };
                 M::Extension::collect(reply, batch)
             }
             Payload::Cluster(command) => {
@@ -87,7 +110,7 @@ impl<M: StateMachine> GroupState<M> {
             });
             batch.results.push(AppliedEntry { id, index, term, result });
         }
-        Ok(())
+        Ok(progress)
     }
 
     /// Applies a configuration change: decides whether Raft should adopt it, and in the root group

@@ -68,7 +68,8 @@ impl<M: StateMachine> Applier<M> {
         self.eviction.round.shrink_to(2 * rest);
         for group in step {
             let Some(state) = self.groups.get_mut(&group) else { continue };
-            if std::mem::take(&mut state.is_used) || self.compacting.contains(&group) {
+            let is_busy = self.compacting.contains(&group) || state.unfinished.is_some();
+            if std::mem::take(&mut state.is_used) || is_busy {
                 continue;
             }
             let (newest, older) = self.store.metas_of(group);

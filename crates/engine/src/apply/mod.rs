@@ -14,9 +14,11 @@
 
 mod batch;
 pub mod checkpoint;
+mod compaction;
 pub mod defragment;
 mod entries;
 mod eviction;
+mod large;
 pub mod meta;
 pub mod policy;
 mod quarantine;
@@ -31,17 +33,18 @@ pub use reports::Pressure;
 
 use crate::StateMachine;
 use crate::cluster::state::{ClusterState, ROOT_TREE};
-use crate::extension::{ApplyHooks, Compaction};
+use crate::extension::ApplyHooks;
 use crate::types::{Entry, EntryKind, GroupId, LogIndex, StorageError};
 use checkpoint::Running;
 use defragment::Defragmentation;
 use entries::Membership;
 use eviction::Eviction;
+use large::{Progress, Steps, Unfinished};
 use meta::GroupMeta;
 use policy::CheckpointPolicy;
 use quarantine::Quarantines;
 use quorate_raft::types::message::SnapshotMeta;
-use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View};
+use quorate_storage::btree::{CheckpointDone, Store, Tree, TreeKind, View, cold_reads};
 use reports::Causes;
 use snapshot_steps::{InstallReady, Pin};
 use space::Space;
@@ -55,6 +58,8 @@ const FREE_SPACE_CHECK_BYTES: u64 = 1 << 20;
 /// an eighth of the cache size, if that is more. `is_background_work_ahead` uses the same bound for
 /// the limit that it derives from the free disk space.
 const STEP_BYTES: u64 = 256 << 10;
+/// Number of entries whose pages are prefetched after an entry has had to wait for the disk.
+const READ_AHEAD_ENTRIES: usize = 64;
 
 #[derive(Debug)]
 struct GroupState<M: StateMachine> {
@@ -68,6 +73,7 @@ struct GroupState<M: StateMachine> {
     deferred: Vec<AppliedEntry<M>>,
     /// Whether an apply job has run since the group was last considered for eviction.
     is_used: bool,
+    unfinished: Option<Unfinished<M>>,
 }
 
 impl<M: StateMachine> GroupState<M> {
@@ -80,6 +86,7 @@ impl<M: StateMachine> GroupState<M> {
             used_bytes,
             deferred: Vec::new(),
             is_used: true,
+            unfinished: None,
         })
     }
 }
@@ -135,6 +142,8 @@ pub struct Applier<M: StateMachine> {
     /// Length of the store file after the last defragmentation, or 0 if this process has finished
     /// none.
     packed_bytes: u64,
+    /// Whether automatic defragmentation is put off, because the free pages will be needed again.
+    is_shrink_deferred: bool,
     /// Bytes of disk space available to the store, as of the last `measure_disk`. That call also
     /// saves `applied_bytes` in `free_checked_at_bytes`, to schedule the next measurement.
     free_bytes: u64,
@@ -145,6 +154,8 @@ pub struct Applier<M: StateMachine> {
     pending_snapshots: Vec<(GroupId, SnapshotMeta)>,
     /// Groups whose background compaction may have something to remove.
     compacting: BTreeSet<GroupId>,
+    /// Groups that may be in the middle of a large command.
+    unfinished: BTreeSet<GroupId>,
     opened: Vec<(GroupId, LogIndex, M::View)>,
     /// The root group's applied index in the older of the two checkpoints that the store keeps. It
     /// is zero until this process has finished a checkpoint.
@@ -185,6 +196,7 @@ impl<M: StateMachine> Applier<M> {
             path,
             origin,
             compacting: BTreeSet::new(),
+            unfinished: BTreeSet::new(),
             groups: BTreeMap::new(),
             eviction: Eviction::default(),
             quarantines: Quarantines::new(quarantines),
@@ -200,6 +212,7 @@ impl<M: StateMachine> Applier<M> {
             dirtied: Causes::default(),
             defragmentation: None,
             packed_bytes: 0,
+            is_shrink_deferred: false,
             free_bytes: u64::MAX,
             space,
             free_checked_at_bytes: 0,
@@ -245,7 +258,8 @@ impl<M: StateMachine> Applier<M> {
     pub fn checkpoints(&self) -> u64 {
         self.checkpoints
     }
-    /// Returns the group's state machine, unless it is evicted.
+    /// Returns the group's state machine, unless it is evicted. It may be in the middle of a large
+    /// command, so readers must use `view` instead.
     pub fn machine(&self, group: GroupId) -> Option<&M> {
         self.groups.get(&group).map(|state| &state.machine)
     }
@@ -256,7 +270,7 @@ impl<M: StateMachine> Applier<M> {
     }
     /// Returns a view of the group's latest state, for readers.
     pub fn view(&self, group: GroupId) -> Option<M::View> {
-        self.groups.get(&group).map(|state| state.machine.view())
+        self.groups.get(&group).map(|state| state.view())
     }
     /// Returns the group's applied index, term and configuration.
     pub fn meta(&self, group: GroupId) -> Option<&GroupMeta> {
@@ -280,22 +294,36 @@ impl<M: StateMachine> Applier<M> {
         group: GroupId,
         entries: &[Entry],
     ) -> Result<Option<AppliedBatch<M>>, StorageError> {
+        self.apply_within(group, entries, None)
+    }
+
+    /// Like `apply`, but a command that changes more than `budget` records is applied in steps, one
+    /// per call (`large`). Returns `None` after each of its steps except the last.
+    pub(crate) fn apply_within(
+        &mut self,
+        group: GroupId,
+        entries: &[Entry],
+        budget: Option<usize>,
+    ) -> Result<Option<AppliedBatch<M>>, StorageError> {
         assert!(!self.is_far_ahead(), "changes wait while a checkpoint cannot keep up");
         self.load(group)?;
         let Some(before) = self.groups.get(&group).map(|state| state.meta.applied) else {
             return Ok(None);
         };
         let root_before = (group == GroupId::ROOT).then(|| self.root.clone());
-        let result = self.apply_loaded(group, entries);
+        let (version, dirty) = (self.root.version, self.store.sizes().dirty_bytes);
+        let result = self.apply_loaded(group, entries, budget);
         if let Some(root) = root_before.filter(|_| result.is_err()) {
             self.root = root;
         }
         let Some((batch, last)) = self.guard(group, before, result)? else { return Ok(None) };
-        if batch.starts_compaction {
+        let Some(last) = last else { return self.end_step(group, dirty).map(|()| None) };
+        self.unfinished.remove(&group);
+        if batch.starts_compaction || self.compaction(group).is_converting {
             self.compacting.insert(group);
         }
         if batch.root_changed {
-            self.prepare_version(self.root.version);
+            self.follow_version(version);
             self.follow_catalogue()?;
         }
         self.store.enforce_cache_limit();
@@ -306,37 +334,57 @@ impl<M: StateMachine> Applier<M> {
         Ok(Some(AppliedBatch { index: last.index, term: last.term, ..applied }))
     }
 
-    /// Applies entries to a loaded group. Returns their results and the last entry processed.
+    /// Applies entries to a loaded group. Returns their results and the last entry processed, or
+    /// `None` if the first entry is an unfinished command.
     fn apply_loaded<'e>(
         &mut self,
         group: GroupId,
         entries: &'e [Entry],
-    ) -> Result<(BatchBuilder<M>, &'e Entry), StorageError> {
+        budget: Option<usize>,
+    ) -> Result<(BatchBuilder<M>, Option<&'e Entry>), StorageError> {
+        assert!(!entries.is_empty(), "an apply job has entries");
         let state = self.groups.get_mut(&group).expect("the group is loaded");
         state.is_used = true;
-        M::Extension::begin_batch(&mut state.machine, &self.policy);
-        let mut last = entries.first().expect("an apply job has entries");
+        if state.unfinished.is_none() {
+            M::Extension::on_cluster_version(&mut state.machine, self.root.version);
+            M::Extension::begin_batch(&mut state.machine, &self.policy);
+        }
+        let (mut last, mut prefetched_until) = (None, 0);
         // Limit the memory that this call dirties. Even a small entry can dirty several pages, and
         // each stays in memory in full until it is checkpointed.
         let dirty_max = self.store.sizes().dirty_bytes + (self.cache_bytes_max / 8).max(STEP_BYTES);
         let mut batch = BatchBuilder::new(Default::default());
         let mut root = (group == GroupId::ROOT)
             .then_some(Membership { root: &mut self.root, tree: &mut self.root_tree });
-        for entry in entries {
-            if self.store.sizes().dirty_bytes > dirty_max {
+        for (i, entry) in entries.iter().enumerate() {
+            if last.is_some() && self.store.sizes().dirty_bytes > dirty_max {
                 break;
             }
-            last = entry;
             if entry.index <= state.meta.applied {
+                last = Some(entry);
                 if entry.kind == EntryKind::ConfChange {
                     batch.confs.push((entry.index, None));
                 }
                 continue;
             }
-            state.apply_entry(entry, self.origin, root.as_mut(), &mut batch)?;
+            let steps = budget.map(|budget| Steps { budget, is_first: last.is_none() });
+            let cold_before = cold_reads();
+            let progress =
+                state.apply_entry(entry, self.origin, root.as_mut(), &mut batch, steps)?;
+            if progress == Progress::NotYet {
+                break;
+            }
+            last = Some(entry);
             self.unsaved_bytes += entry.cost() as u64;
             self.applied_bytes += entry.cost() as u64;
             self.unsaved_entries += 1;
+            if progress == Progress::AppliedLarge {
+                break;
+            }
+            if cold_reads() != cold_before && i >= prefetched_until {
+                prefetched_until = entries.len().min(i + 1 + READ_AHEAD_ENTRIES);
+                state.prefetch(&entries[i + 1..prefetched_until]);
+            }
         }
         state.used_bytes = used_bytes(&mut state.machine);
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&state.machine));
@@ -373,78 +421,6 @@ impl<M: StateMachine> Applier<M> {
         };
         M::Extension::end_batch(&state.machine, before, &mut batch);
         batch
-    }
-
-    /// Runs one step of the group's background compaction. Returns whether more work remains, and
-    /// the replies that were waiting for the compaction.
-    pub fn compact_step(
-        &mut self,
-        group: GroupId,
-        budget: usize,
-    ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
-        let Some(state) = self.groups.get_mut(&group) else {
-            return Ok((false, Vec::new()));
-        };
-        let dirty = self.store.sizes().dirty_bytes;
-        let background_steps = u64::from(M::Extension::compaction(&state.machine).is_pending());
-        let (applied, result) =
-            (state.meta.applied, M::Extension::compact_step(&mut state.machine, budget));
-        let answered = match result {
-            Ok(false) => std::mem::take(&mut state.deferred),
-            _ => Vec::new(),
-        };
-        let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
-        if !more {
-            self.compacting.remove(&group);
-        }
-        self.count_background_step(background_steps, dirty, |by| &mut by.compaction);
-        Ok((more, answered))
-    }
-
-    /// Returns the progress of the group's background compaction.
-    pub fn compaction(&self, group: GroupId) -> Compaction {
-        self.machine(group).map(M::Extension::compaction).unwrap_or_default()
-    }
-
-    /// Accounts for one step of compaction or defragmentation, and requests a checkpoint once such
-    /// steps have dirtied enough pages. `dirty` is the store's count of dirty bytes before the
-    /// step.
-    ///
-    /// Frequent checkpoints let later steps reuse the pages that earlier steps freed. With a single
-    /// checkpoint at the end, the file would grow by the size of all changed pages. The extra
-    /// checkpoints write no more data in total, because this work changes each page only once.
-    fn count_background_step(
-        &mut self,
-        background_steps: u64,
-        dirty: u64,
-        cause: fn(&mut Causes) -> &mut u64,
-    ) {
-        self.pending_background_steps += background_steps;
-        self.store.enforce_cache_limit();
-        *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
-        self.checkpoint_wanted |= self.is_background_work_ahead();
-    }
-    fn is_compaction_awaited(&self) -> bool {
-        self.compacting
-            .iter()
-            .filter_map(|group| self.groups.get(group))
-            .any(|state| !state.deferred.is_empty())
-    }
-    fn is_background_work_ahead(&self) -> bool {
-        let limit = match self.is_checkpoint_postponed() {
-            // A checkpoint is waiting for disk space, and more compaction is the only way to make
-            // it smaller. So let compaction continue until its dirty pages fill the cache.
-            true => self.cache_bytes_max,
-            false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
-        };
-        self.dirtied.background_bytes() >= limit.max(1)
-    }
-
-    /// Returns the groups whose background compaction should run a step. The result is empty while
-    /// compaction has to wait for a checkpoint to catch up.
-    pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
-        let waits = self.is_overfull() || self.is_background_work_ahead() || self.is_frozen();
-        self.compacting.iter().copied().filter(move |_| !waits)
     }
 }
 
@@ -522,8 +498,9 @@ impl<M: StateMachine> Applier<M> {
             return Ok(None);
         }
         if group == GroupId::ROOT {
+            let version = self.root.version;
             self.replace_root(&mut trees)?;
-            self.prepare_version(self.root.version);
+            self.follow_version(version);
         }
         let take = |kind: &TreeKind| {
             trees.remove(kind).ok_or_else(|| {
@@ -531,6 +508,8 @@ impl<M: StateMachine> Applier<M> {
             })
         };
         let machine = M::open(group, M::TREES.iter().map(take).collect::<Result<_, _>>()?)?;
+        // The sender may use a newer format than this member's root group has announced so far.
+        self.prepare_version(M::Extension::data_version(&machine));
         self.space.set_reserved_bytes(group, M::Extension::reserved_bytes(&machine));
         let installed = (meta.index, meta.term);
         let conf = meta.conf.clone();
@@ -596,12 +575,12 @@ impl<M: StateMachine> Applier<M> {
         Ok(self.batch(group, built, LogIndex::ZERO))
     }
 
-    /// Pins the group's current state as a Raft snapshot for another node to fetch.
+    /// Pins the group's current state as a Raft snapshot for another node to fetch. Returns `None`
+    /// in the middle of a large command, and Raft asks again later.
     pub fn pin(&mut self, group: GroupId) -> Result<Option<Pin>, StorageError> {
         self.load(group)?;
-        let Some(state) = self.groups.get_mut(&group) else {
-            return Ok(None);
-        };
+        let state = self.groups.get_mut(&group).filter(|state| state.unfinished.is_none());
+        let Some(state) = state else { return Ok(None) };
         let (trees, meta) = (M::Extension::snapshot_trees(&mut state.machine), state.meta.clone());
         let Some(mut trees) = self.guard(group, meta.applied, trees)? else { return Ok(None) };
         if group == GroupId::ROOT {

@@ -122,6 +122,11 @@ impl<M: StateMachine> Applier<M> {
         self.quarantines.placeholder(group).map(|state| state.machine.view())
     }
 
+    /// Returns whether `take_quarantine_changes` has anything to return.
+    pub(crate) fn has_quarantine_changes(&self) -> bool {
+        !self.quarantines.changes.is_empty()
+    }
+
     /// Takes the changes of quarantines since the last call.
     pub fn take_quarantine_changes(&mut self) -> Vec<QuarantineChange> {
         std::mem::take(&mut self.quarantines.changes)
@@ -268,7 +273,7 @@ impl<M: StateMachine> Applier<M> {
         let (origin, mut ignored) = (!self.origin, BatchBuilder::new(Default::default()));
         for entry in entries {
             if entry.index == state.meta.applied.next() && entry.index <= until {
-                state.apply_entry(entry, origin, root.as_mut(), &mut ignored)?;
+                state.apply_entry(entry, origin, root.as_mut(), &mut ignored, None)?;
             }
         }
         Ok(replay)

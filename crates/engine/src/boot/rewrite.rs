@@ -26,6 +26,7 @@ pub fn rewrite(disk: &Arc<dyn Disk>, data_dir: &Path) -> Result<(u64, u64), Boot
     let options = StoreOptions::default();
     let old = Store::open_to_read(disk.clone(), &path, options)?;
     let new = Store::create(disk.clone(), &aside, old.identity(), options)?;
+    new.raise_format(old.format());
     let mut trees = Vec::new();
     for (group, kind) in old.trees() {
         trees.push(new.copy(&old.tree(group, kind))?);

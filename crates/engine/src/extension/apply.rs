@@ -1,12 +1,12 @@
 //! The hooks that run on the apply worker.
 
-use crate::StateMachine;
 use crate::apply::policy::CheckpointPolicy;
 use crate::apply::{AppliedBatch, Applier, BatchBuilder, Outcome};
 use crate::codec::DecodeError;
 use crate::core::effect::Effect;
 use crate::types::version::ClusterVersion;
 use crate::types::{Error, LogIndex, Proposal, RequestId, StorageError};
+use crate::{ApplyContext, StateMachine};
 use bytes::Bytes;
 use quorate_storage::btree::{TreeKind, View};
 use std::fmt::Debug;
@@ -24,6 +24,9 @@ pub struct Compaction {
     /// Number of records that the state machine currently stores. The engine compares this before
     /// and after each compaction step, to log how many records were removed.
     pub records: u64,
+    /// Whether old data remains to be converted to a newer format. `compact_step` does that when no
+    /// compaction is pending.
+    pub is_converting: bool,
 }
 
 impl Compaction {
@@ -81,6 +84,38 @@ pub trait ApplyHooks<M: StateMachine>: Debug + Sized + Send + 'static {
 
     /// Runs before the commands of a batch are applied.
     fn begin_batch(machine: &mut M, policy: &CheckpointPolicy) {}
+
+    /// Passes the current cluster version, before commands are applied or data is compacted. The
+    /// state machine may then use that version's data formats. Replicas learn of a new version at
+    /// different log indexes, so it must not affect any result.
+    fn on_cluster_version(machine: &mut M, version: ClusterVersion) {}
+
+    /// Returns the oldest cluster version whose releases can read the state machine's trees.
+    fn data_version(machine: &M) -> ClusterVersion {
+        ClusterVersion::V1
+    }
+
+    /// Returns whether `command` may change more than `budget` records. Such a command is applied
+    /// with `apply_step`, so that it does not hold up other groups or fill the memory.
+    fn is_large(machine: &M, command: &M::Command, budget: usize) -> Result<bool, StorageError> {
+        Ok(false)
+    }
+
+    /// Applies the next part of a large command, changing about `budget` records. The engine
+    /// repeats the call with the same command until it returns the reply. Until then, readers and
+    /// checkpoints see the state from before the command.
+    fn apply_step(
+        machine: &mut M,
+        command: M::Command,
+        at: ApplyContext,
+        budget: usize,
+    ) -> Result<Option<M::Reply>, StorageError> {
+        machine.apply(command, at).map(Some)
+    }
+
+    /// Starts reading the pages that `command` will need (`View::prefetch`). Called for the
+    /// remaining commands of a batch once one of them has had to wait for the disk.
+    fn prefetch(machine: &M, command: &M::Command) {}
 
     /// Runs after the commands of a batch are applied, and may add to `batch`. `before` is the
     /// applied index before the batch.

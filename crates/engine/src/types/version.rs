@@ -13,10 +13,16 @@ pub struct ClusterVersion(pub u32);
 impl ClusterVersion {
     /// Release 0.1, which does not know about cluster versions.
     pub const V1: ClusterVersion = ClusterVersion(1);
-    /// Release 0.2, which adds the cluster version itself and store format 5.
+    /// Release 0.2, which adds the cluster version itself, compression and store format 5.
     pub const V2: ClusterVersion = ClusterVersion(2);
     /// The newest version that this build supports.
     pub const LATEST: ClusterVersion = ClusterVersion::V2;
+
+    /// Returns the version at which a new cluster starts: the first if the operator holds the
+    /// cluster version, and otherwise the newest.
+    pub fn newest_unless(is_held: bool) -> ClusterVersion {
+        if is_held { ClusterVersion::V1 } else { ClusterVersion::LATEST }
+    }
 
     /// Returns the store file format of this cluster version. During an upgrade, each member
     /// switches to the new format first, and the cluster version is raised afterwards.

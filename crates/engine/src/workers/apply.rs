@@ -4,10 +4,12 @@
 //! If checkpoints cannot keep up, the worker stops applying. Raft then stops delivering entries and
 //! the leader refuses writes, so memory stays bounded. Compaction and defragmentation run in small
 //! steps. After each step, the jobs that were queued at that time run before the next step.
+//! Compaction also pauses between its steps while clients are writing (`compaction`).
 //!
 //! Groups are scheduled round-robin: after `ApplyWorkerLimits::turn_entries` consecutive entries, a group
-//! moves behind the other waiting groups.
+//! moves behind the other waiting groups. So it does after each step of a large command.
 
+use super::compaction::{CompactionPacer, Running};
 use super::file_age::{CopyWindow, FileAge};
 pub use super::jobs::ApplyWorkerJob;
 use super::jobs::StoreJob;
@@ -23,7 +25,7 @@ use crate::multiraft::output::ApplyJob;
 use crate::repair::{ApplyRepairJob, RepairAction};
 use crate::types::version::ClusterVersion;
 use crate::types::{GroupId, LogIndex, StorageError};
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 
 /// Delay before retrying a checkpoint that could not reserve disk space.
 const RETRY_MS: u64 = 500;
@@ -31,6 +33,10 @@ const RETRY_MS: u64 = 500;
 /// is low because removing one record may dirty two B+tree leaves, and the next checkpoint needs
 /// disk space for every dirty leaf.
 const SHORT_COMPACT_ENTRIES: usize = 64;
+/// Once the store has grown back after a defragmentation, the next automatic one waits until the
+/// space has been unused for this many times `ApplyWorkerLimits::idle_ms`. By default that is 15
+/// minutes, or three of Kubernetes' compaction intervals.
+const SHRINK_DELAY_IDLE_PERIODS: u64 = 900;
 
 /// The next step of the apply worker.
 #[derive(Debug)]
@@ -62,7 +68,8 @@ pub struct ApplyWorkerLimits {
     /// It is also how long the worker must be idle before it checkpoints the changes made by
     /// compaction.
     pub idle_ms: u64,
-    /// Number of records that one compaction step examines.
+    /// Number of records that one compaction step examines, and that one step of a large command
+    /// changes.
     pub compact_entries: usize,
     /// Maximum number of consecutive entries applied for one group while another group is waiting.
     pub turn_entries: usize,
@@ -99,9 +106,9 @@ pub struct ApplyWorker<M: StateMachine> {
     others: VecDeque<ApplyWorkerJob>,
     /// Number of jobs in `changes` to run before the next compaction or defragmentation step.
     changes_first: usize,
-    /// The running compaction of each group, as (`Compaction::target`, number of records removed,
-    /// start time in milliseconds).
-    compactions: BTreeMap<GroupId, (i64, u64, u64)>,
+    pacer: CompactionPacer,
+    /// No automatic defragmentation begins before this time.
+    shrink_after_ms: u64,
     checkpoint_ended_ms: Option<u64>,
     age: FileAge,
     copies: CopyWindow,
@@ -131,7 +138,8 @@ impl<M: StateMachine> ApplyWorker<M> {
             turn: (GroupId::ROOT, 0),
             others: VecDeque::new(),
             changes_first: 0,
-            compactions: BTreeMap::new(),
+            pacer: CompactionPacer::default(),
+            shrink_after_ms: 0,
             checkpoint_ended_ms: None,
             age: FileAge::default(),
             copies: CopyWindow::default(),
@@ -149,7 +157,11 @@ impl<M: StateMachine> ApplyWorker<M> {
     /// Queues a job.
     pub fn add(&mut self, job: ApplyWorkerJob) {
         match job {
-            _ if self.must_wait(&job) => self.parked.push(job),
+            // If a quarantine has begun outside a step, the group's earlier jobs are not parked
+            // yet, and this one must stay behind them.
+            _ if self.must_wait(&job) && !self.applier.has_quarantine_changes() => {
+                self.parked.push(job)
+            }
             _ if job.changes().is_some() => self.changes.push_back(job),
             job => self.others.push_back(job),
         }
@@ -227,7 +239,8 @@ impl<M: StateMachine> ApplyWorker<M> {
         };
         let begin_at_ms = begin_at_ms
             .filter(|_| !self.applier.is_checkpoint_running() && !self.applier.is_frozen());
-        let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms)];
+        let compact_at_ms = self.applier.compacting().next().map(|_| self.pacer.resume_at_ms());
+        let timers = [begin_at_ms, self.age.end_pacing_at_ms(base_ms), compact_at_ms];
         timers.into_iter().flatten().fold(self.idle_at_ms(), u64::min)
     }
 
@@ -249,7 +262,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             return Some(ApplyWorkerStep::Job(change));
         }
         if !self.is_stopping {
-            if let Some(group) = self.applier.compacting().next() {
+            if let Some(group) = self.group_to_compact(now_ms) {
                 return Some(ApplyWorkerStep::Compact(group));
             }
             if self.applier.has_defragment_step() {
@@ -260,6 +273,18 @@ impl<M: StateMachine> ApplyWorker<M> {
             return Some(ApplyWorkerStep::Job(change));
         }
         (now_ms >= self.idle_at_ms() && !self.is_stopping).then_some(ApplyWorkerStep::Idle)
+    }
+
+    fn group_to_compact(&self, now_ms: u64) -> Option<GroupId> {
+        let mut candidates = self.applier.compacting().peekable();
+        candidates.peek()?;
+        self.pacer.choose(candidates, self.is_compaction_urgent(), now_ms)
+    }
+
+    fn is_compaction_urgent(&self) -> bool {
+        self.applier.is_short_of_space()
+            || self.applier.is_asked_to_defragment()
+            || self.applier.is_compaction_awaited()
     }
 
     fn should_checkpoint(&self, now_ms: u64) -> bool {
@@ -284,6 +309,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
+        self.pacer.tick(now_ms);
         let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
         if is_late || self.is_save_urgent() {
             self.age.end_pacing(now_ms);
@@ -303,6 +329,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let unsaved = self.applier.unsaved_entries();
                 self.job(job, now_ms, &mut effects)?;
                 self.age.applied(now_ms, self.applier.unsaved_entries() - unsaved);
+                self.pacer.applied(now_ms);
             }
             Some(ApplyWorkerStep::Job(_)) => {
                 let job = self.others.pop_front().expect("`next` has just returned this step");
@@ -323,6 +350,7 @@ impl<M: StateMachine> ApplyWorker<M> {
                 // Check here too whether the store file needs defragmenting. The usual check is at
                 // the end of each checkpoint, and a member that gets no writes after startup may
                 // never run one.
+                self.review_shrinking(now_ms);
                 self.applier.defragment_if_worth_it();
                 self.applier.refill_reserve_file()?;
                 self.expire_copy_window(now_ms);
@@ -350,6 +378,15 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         self.busy_ms = now_ms;
         Ok(effects)
+    }
+
+    /// Keeps the store file from shrinking and regrowing in every compaction cycle.
+    fn review_shrinking(&mut self, now_ms: u64) {
+        if self.applier.has_regrown() && !self.applier.has_much_free_space() {
+            let delay_ms = self.bounds.idle_ms.saturating_mul(SHRINK_DELAY_IDLE_PERIODS);
+            self.shrink_after_ms = now_ms.saturating_add(delay_ms);
+        }
+        self.applier.defer_shrinking(now_ms < self.shrink_after_ms);
     }
 
     fn expire_copy_window(&mut self, now_ms: u64) {
@@ -395,9 +432,10 @@ impl<M: StateMachine> ApplyWorker<M> {
                 let ends_turn = job.entries.len() >= left && !self.changes.iter().all(is_own);
                 let now = if ends_turn { &job.entries[..left] } else { &job.entries };
                 self.turn = (job.group, had.saturating_add(now.len()));
-                // `apply` returns `None` if the group was destroyed while the job was queued, or if
-                // the job has quarantined it.
-                if let Some(batch) = self.applier.apply(job.group, now)? {
+                // There is no batch if the group was destroyed while the job was queued, if the job
+                // has quarantined it, or if its first entry needs more steps.
+                let budget = Some(self.bounds.compact_entries.max(1));
+                if let Some(batch) = self.applier.apply_within(job.group, now, budget)? {
                     let done = job.entries.partition_point(|entry| entry.index <= batch.index);
                     let entries = job.entries.split_off(done);
                     if !entries.is_empty() {
@@ -405,17 +443,16 @@ impl<M: StateMachine> ApplyWorker<M> {
                         self.changes.push_front(ApplyWorkerJob::Apply(rest));
                     }
                     if ends_turn {
-                        // The group's time slice is over, so move its jobs to the back of the
-                        // queue. That cannot reorder them with the jobs of a later replica of the
-                        // same group: a job that recreates the group is never queued while the
-                        // group still exists.
-                        let (mut own, others) = self.changes.drain(..).partition(is_own);
-                        self.changes = others;
-                        self.changes.append(&mut own);
+                        self.end_turn(job.group);
                     }
                     self.publish(batch, effects);
                 } else if self.applier.is_quarantined(job.group) {
                     self.changes.push_front(ApplyWorkerJob::Apply(job));
+                    return Ok(());
+                } else if self.applier.has_unfinished_command(job.group) {
+                    let group = job.group;
+                    self.changes.push_front(ApplyWorkerJob::Apply(job));
+                    self.end_turn(group);
                     return Ok(());
                 }
                 self.newest = Some(job);
@@ -446,6 +483,7 @@ impl<M: StateMachine> ApplyWorker<M> {
             },
             ApplyWorkerJob::Unfold(group) => self.applier.load(group)?,
             ApplyWorkerJob::Saved(done) => {
+                self.review_shrinking(now_ms);
                 let outcome = self.applier.finish_checkpoint(&done)?;
                 self.checkpoint_ended_ms = Some(now_ms);
                 self.age.checkpoint_ended(now_ms);
@@ -505,6 +543,16 @@ impl<M: StateMachine> ApplyWorker<M> {
         Ok(())
     }
 
+    /// Moves the group's jobs to the back of the queue. That cannot reorder them with the jobs of a
+    /// later replica of the same group: a job that recreates the group is never queued while the
+    /// group still exists.
+    fn end_turn(&mut self, group: GroupId) {
+        let is_own = |job: &ApplyWorkerJob| job.changes() == Some(group);
+        let (mut own, others) = self.changes.drain(..).partition(is_own);
+        self.changes = others;
+        self.changes.append(&mut own);
+    }
+
     fn publish(&mut self, batch: AppliedBatch<M>, effects: &mut Vec<Effect<M>>) {
         self.reported_pressure = batch.pressure;
         effects.push(Effect::Publish(Box::new(batch)));
@@ -535,23 +583,32 @@ impl<M: StateMachine> ApplyWorker<M> {
         effects: &mut Vec<Effect<M>>,
     ) -> Result<(), StorageError> {
         let before = self.applier.compaction(group);
-        let entries = match self.applier.is_short_of_space() {
-            true => self.bounds.compact_entries.min(SHORT_COMPACT_ENTRIES),
-            false => self.bounds.compact_entries,
-        };
-        let (more, mut answered) = self.applier.compact_step(group, entries)?;
+        let (full, is_urgent) = (self.bounds.compact_entries, self.is_compaction_urgent());
+        let mut budget = self.pacer.begin_step(group, before, full, is_urgent, now_ms);
+        if self.applier.is_short_of_space() {
+            budget = budget.min(SHORT_COMPACT_ENTRIES);
+        }
+        // A step that catches up is split, so that it can stop when a checkpoint has to run first.
+        let mut answered = Vec::new();
+        loop {
+            let part = budget.min(full.max(1));
+            budget -= part;
+            let (more, replies) = self.applier.compact_step(group, part)?;
+            answered.extend(replies);
+            if !more || budget == 0 || !self.applier.compacting().any(|other| other == group) {
+                break;
+            }
+        }
         self.publish_view(group, effects);
         self.report_pressure(effects);
-        if before.is_pending() && !self.applier.is_quarantined(group) {
-            let (target, held) = (before.target, before.records);
-            let so_far = self.compactions.entry(group).or_insert((target, 0, now_ms));
-            so_far.0 = target;
-            so_far.1 += held - self.applier.compaction(group).records;
-            if !more && let Some((target, removed, began_ms)) = self.compactions.remove(&group) {
-                let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
-                let done = Compacted { group, target, removed, took_ms, pressure };
-                effects.push(Effect::Report(Event::Compacted(done)));
-            }
+        if before.is_pending()
+            && !self.applier.is_quarantined(group)
+            && let Some(Running { target, removed, began_ms, .. }) =
+                self.pacer.end_step(group, before, self.applier.compaction(group))
+        {
+            let (took_ms, pressure) = (now_ms - began_ms, self.reported_pressure);
+            let done = Compacted { group, target, removed, took_ms, pressure };
+            effects.push(Effect::Report(Event::Compacted(done)));
         }
         if !answered.is_empty() {
             answer(&mut answered, effects);

@@ -12,6 +12,7 @@
 //! step: threads do so in production (`runtime::tasks`), and events in the simulator.
 
 pub mod apply;
+mod compaction;
 mod file_age;
 pub mod jobs;
 pub mod store;

@@ -52,7 +52,7 @@ fn versions(of: &Keyspace) -> Vec<Version> {
     let version = |(_, value, _)| {
         let record = Record::decode(value).unwrap();
         let Record { revision, create, version, lease, .. } = record;
-        let value = record.value().filter(|_| !record.tombstone());
+        let value = record.value().unwrap().filter(|_| !record.tombstone());
         Version { revision, create, version, lease, key: record.key().clone(), value }
     };
     std::iter::from_fn(|| cursor.next().unwrap()).map(version).collect()

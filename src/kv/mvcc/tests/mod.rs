@@ -1,11 +1,13 @@
 //! Tests of the keyspace against etcd's semantics and a naive model, with their shared helpers.
 
 mod compaction;
+mod compression;
 mod import;
 mod leases;
 mod model;
 mod props;
 mod ranges;
+mod steps;
 mod txns;
 mod writes;
 

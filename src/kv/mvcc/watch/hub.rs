@@ -442,6 +442,15 @@ impl Hub {
     /// installed. Watchers catch up on the skipped revisions from the stored history, or are
     /// canceled if those revisions are compacted.
     pub fn skip_to(&mut self, revision: i64) {
+        self.skip_changes(revision, None);
+    }
+
+    /// Like `skip_to`. If `changed` is known to include every key that the skipped revisions
+    /// changed, the watchers of other keys stay synced.
+    pub(crate) fn skip_changes(&mut self, revision: i64, changed: Option<&KeyRange>) {
+        let is_affected = |watched: &KeyRange| {
+            changed.is_none_or(|it| it.contains(&watched.key) || watched.contains(&it.key))
+        };
         if revision <= self.revision {
             return;
         }
@@ -450,6 +459,7 @@ impl Hub {
             .watchers
             .iter()
             .filter(|(_, watcher)| watcher.synced && watcher.next <= revision)
+            .filter(|(_, watcher)| is_affected(&watcher.request.range))
             .map(|(key, watcher)| (*key, watcher.next.max(from)))
             .collect();
         behind.sort_unstable();

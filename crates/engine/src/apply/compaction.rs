@@ -1,0 +1,106 @@
+//! The steps of the state machines' background work: compaction, and the conversion of old data.
+
+use super::reports::Causes;
+use super::{AppliedEntry, Applier, STEP_BYTES};
+use crate::StateMachine;
+use crate::extension::{ApplyHooks, Compaction};
+use crate::types::version::ClusterVersion;
+use crate::types::{GroupId, StorageError};
+
+impl<M: StateMachine> Applier<M> {
+    /// Runs one step of the group's background compaction. Returns whether more work remains, and
+    /// the replies that were waiting for the compaction.
+    pub fn compact_step(
+        &mut self,
+        group: GroupId,
+        budget: usize,
+    ) -> Result<(bool, Vec<AppliedEntry<M>>), StorageError> {
+        self.load(group)?;
+        let Some(state) = self.groups.get_mut(&group) else {
+            self.compacting.remove(&group);
+            return Ok((false, Vec::new()));
+        };
+        M::Extension::on_cluster_version(&mut state.machine, self.root.version);
+        let dirty = self.store.sizes().dirty_bytes;
+        let before = M::Extension::compaction(&state.machine);
+        let background_steps = u64::from(before.is_pending() || before.is_converting);
+        let (applied, result) =
+            (state.meta.applied, M::Extension::compact_step(&mut state.machine, budget));
+        let is_compacted = result.is_ok() && !M::Extension::compaction(&state.machine).is_pending();
+        let answered = if is_compacted { std::mem::take(&mut state.deferred) } else { Vec::new() };
+        let Some(more) = self.guard(group, applied, result)? else { return Ok((true, answered)) };
+        if !more {
+            self.compacting.remove(&group);
+        }
+        self.count_background_step(background_steps, dirty, |by| &mut by.compaction);
+        Ok((more, answered))
+    }
+
+    /// Returns the progress of the group's background compaction.
+    pub fn compaction(&self, group: GroupId) -> Compaction {
+        self.machine(group).map(M::Extension::compaction).unwrap_or_default()
+    }
+
+    /// Accounts for one step of compaction or defragmentation, and requests a checkpoint once such
+    /// steps have dirtied enough pages. `dirty` is the store's count of dirty bytes before the
+    /// step.
+    ///
+    /// Frequent checkpoints let later steps reuse the pages that earlier steps freed. With a single
+    /// checkpoint at the end, the file would grow by the size of all changed pages. The extra
+    /// checkpoints write no more data in total, because this work changes each page only once.
+    pub(super) fn count_background_step(
+        &mut self,
+        background_steps: u64,
+        dirty: u64,
+        cause: fn(&mut Causes) -> &mut u64,
+    ) {
+        self.pending_background_steps += background_steps;
+        self.store.enforce_cache_limit();
+        *cause(&mut self.dirtied) += self.store.sizes().dirty_bytes.saturating_sub(dirty);
+        self.checkpoint_wanted |= self.is_background_work_ahead();
+    }
+
+    /// Returns whether a client is waiting for a compaction to finish.
+    pub(crate) fn is_compaction_awaited(&self) -> bool {
+        self.compacting
+            .iter()
+            .filter_map(|group| self.groups.get(group))
+            .any(|state| !state.deferred.is_empty())
+    }
+
+    pub(super) fn is_background_work_ahead(&self) -> bool {
+        let limit = match self.is_checkpoint_postponed() {
+            // A checkpoint is waiting for disk space, and more compaction is the only way to make
+            // it smaller. So let compaction continue until its dirty pages fill the cache.
+            true => self.cache_bytes_max,
+            false => (self.cache_bytes_max / 8).min((self.free_bytes / 8).max(STEP_BYTES)),
+        };
+        self.dirtied.background_bytes() >= limit.max(1)
+    }
+
+    /// Returns the groups whose background compaction should run a step. The result is empty while
+    /// compaction has to wait for a checkpoint to catch up.
+    pub fn compacting(&self) -> impl Iterator<Item = GroupId> + '_ {
+        let waits = self.is_overfull() || self.is_background_work_ahead() || self.is_frozen();
+        self.compacting.iter().copied().filter(move |group| !waits && self.may_compact(*group))
+    }
+
+    fn may_compact(&self, group: GroupId) -> bool {
+        let Some(state) = self.groups.get(&group) else { return true };
+        // A conversion needs disk space before it frees any, and nothing depends on it.
+        let is_optional = || {
+            let compaction = M::Extension::compaction(&state.machine);
+            compaction.is_converting && !compaction.is_pending() && state.deferred.is_empty()
+        };
+        state.unfinished.is_none() && !(self.is_short_of_space() && is_optional())
+    }
+
+    /// Prepares the store for the applied cluster version. If that has just risen above `before`,
+    /// every group gets a background step, in which it can begin to convert its data.
+    pub(super) fn follow_version(&mut self, before: ClusterVersion) {
+        self.prepare_version(self.root.version);
+        if self.root.version > before {
+            self.compacting.extend(self.groups.keys().chain(&self.eviction.evicted));
+        }
+    }
+}

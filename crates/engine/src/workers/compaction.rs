@@ -1,0 +1,185 @@
+//! Decides when the apply worker runs a step of background compaction, and how large it is.
+//!
+//! | situation | steps |
+//! |---|---|
+//! | no writes | full size, without pauses |
+//! | writes | small, with pauses that limit them to about 3% of the worker's time |
+//! | a client or a full disk is waiting | full size, alternating with the writes |
+//! | a compaction was requested before the previous one ended | as above, and larger the more was written since the last step |
+//!
+//! The last rule makes compaction keep up with any sustained write rate.
+
+use crate::extension::Compaction;
+use crate::types::GroupId;
+use std::collections::BTreeMap;
+
+/// A step is followed by a pause of this many times its duration, while clients are writing.
+const PAUSE_FACTOR: u64 = 31;
+const PAUSE_MS_MAX: u64 = 200;
+/// A pause ends early once nothing has been applied for this long.
+const QUIET_MS: u64 = 10;
+/// Steps are small for this long after the last write, so that they delay the next one little.
+const WRITING_MS: u64 = 1_000;
+/// Maximum number of records in a small step.
+const SMALL_STEP_RECORDS: usize = 32;
+/// Records to examine for each one written, while compaction is behind. A record is examined twice,
+/// to find it obsolete and to remove it, so this is twice the rate of the writes.
+const CATCH_UP_FACTOR: u64 = 4;
+
+/// A group's compaction in progress.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Running {
+    pub target: i64,
+    pub removed: u64,
+    pub began_ms: u64,
+    /// Number of records that the group had after the last step.
+    records: u64,
+    /// Whether the target has been raised since the compaction began.
+    is_behind: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct CompactionPacer {
+    running: BTreeMap<GroupId, Running>,
+    applied_ms: Option<u64>,
+    /// When the last step began, until its duration is known.
+    step_began_ms: Option<u64>,
+    pause_until_ms: u64,
+    /// The group of the last step. Groups take turns.
+    last: GroupId,
+}
+
+impl CompactionPacer {
+    /// Records that entries were applied.
+    pub fn applied(&mut self, now_ms: u64) {
+        self.applied_ms = Some(now_ms);
+    }
+
+    /// Must be called before each step of the worker. If the previous one was a compaction step,
+    /// this measures it. Most steps take less than the clock's resolution, but the measured times
+    /// are right on average.
+    pub fn tick(&mut self, now_ms: u64) {
+        if let Some(began_ms) = self.step_began_ms.take() {
+            let pause_ms = now_ms.saturating_sub(began_ms).saturating_mul(PAUSE_FACTOR);
+            self.pause_until_ms = now_ms + pause_ms.min(PAUSE_MS_MAX);
+        }
+    }
+
+    /// Returns the earliest time for the next step of a compaction that is not urgent.
+    pub fn resume_at_ms(&self) -> u64 {
+        self.applied_ms.map_or(0, |applied_ms| self.pause_until_ms.min(applied_ms + QUIET_MS))
+    }
+
+    /// Chooses the group for the next step among `candidates`, which are in ascending order.
+    pub fn choose(
+        &self,
+        candidates: impl Iterator<Item = GroupId>,
+        is_urgent: bool,
+        now_ms: u64,
+    ) -> Option<GroupId> {
+        let is_due = is_urgent || now_ms >= self.resume_at_ms();
+        let is_behind = |group: &GroupId| self.running.get(group).is_some_and(|it| it.is_behind);
+        let mut due = candidates.filter(|group| is_due || is_behind(group)).peekable();
+        let first = *due.peek()?;
+        due.find(|group| *group > self.last).or(Some(first))
+    }
+
+    /// Begins a step, and returns the number of records that it may examine. `full` is the size of
+    /// a full step, and `state` is the group's state before this one.
+    pub fn begin_step(
+        &mut self,
+        group: GroupId,
+        state: Compaction,
+        full: usize,
+        is_urgent: bool,
+        now_ms: u64,
+    ) -> usize {
+        (self.last, self.step_began_ms) = (group, Some(now_ms));
+        if state.is_pending() {
+            let Compaction { target, records, .. } = state;
+            let new = Running { target, removed: 0, began_ms: now_ms, records, is_behind: false };
+            let running = self.running.entry(group).or_insert(new);
+            running.is_behind |= std::mem::replace(&mut running.target, target) != target;
+            if running.is_behind {
+                let owed = records.saturating_sub(running.records).saturating_mul(CATCH_UP_FACTOR);
+                return full.saturating_add(usize::try_from(owed).unwrap_or(usize::MAX));
+            }
+        }
+        let is_writing = self.applied_ms.is_some_and(|at| now_ms < at + WRITING_MS);
+        if is_writing && !is_urgent { full.min(SMALL_STEP_RECORDS) } else { full }
+    }
+
+    /// Records the result of a step. Returns the group's compaction if the step has finished it.
+    pub fn end_step(
+        &mut self,
+        group: GroupId,
+        before: Compaction,
+        after: Compaction,
+    ) -> Option<Running> {
+        let running = self.running.get_mut(&group)?;
+        running.removed += before.records - after.records;
+        running.records = after.records;
+        if after.is_pending() { None } else { self.running.remove(&group) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GROUP: GroupId = GroupId(2);
+
+    fn pending(target: i64, records: u64) -> Compaction {
+        Compaction { target, records, ..Compaction::default() }
+    }
+
+    fn next(pacer: &CompactionPacer, now_ms: u64) -> Option<GroupId> {
+        pacer.choose([GROUP].into_iter(), false, now_ms)
+    }
+
+    #[test]
+    fn compaction_yields_to_writes_until_they_stop() {
+        let mut pacer = CompactionPacer::default();
+        assert_eq!(pacer.begin_step(GROUP, pending(5, 100), 512, false, 0), 512);
+        let mut steps = 0;
+        // A write arrives every millisecond, and a step takes as long.
+        for now_ms in 1..=3_200 {
+            pacer.applied(now_ms);
+            pacer.tick(now_ms);
+            if next(&pacer, now_ms).is_some() {
+                assert_eq!(pacer.begin_step(GROUP, pending(5, 100), 512, false, now_ms), 32);
+                steps += 1;
+            }
+        }
+        assert_eq!(steps, 100);
+        pacer.tick(3_201);
+        assert_eq!(next(&pacer, 3_209), None);
+        assert_eq!(pacer.choose([GROUP].into_iter(), true, 3_209), Some(GROUP));
+        assert_eq!(next(&pacer, 3_210), Some(GROUP));
+    }
+
+    #[test]
+    fn a_compaction_that_is_behind_outpaces_the_writes() {
+        let mut pacer = CompactionPacer::default();
+        pacer.applied(0);
+        pacer.begin_step(GROUP, pending(5, 100), 512, false, 0);
+        assert!(pacer.end_step(GROUP, pending(5, 100), pending(5, 90)).is_none());
+        assert_eq!(pacer.begin_step(GROUP, pending(9, 10_090), 512, false, 1), 40_512);
+        pacer.tick(5);
+        assert_eq!(next(&pacer, 5), Some(GROUP));
+        let done = Compaction { reached: 9, ..pending(9, 50) };
+        assert_eq!(pacer.end_step(GROUP, pending(9, 10_090), done).unwrap().removed, 10_050);
+        assert_eq!(next(&pacer, 5), None);
+    }
+
+    #[test]
+    fn groups_take_turns() {
+        let mut pacer = CompactionPacer::default();
+        let turns = [(); 4].map(|()| {
+            let group = pacer.choose([1, 4, 6].map(GroupId).into_iter(), false, 0).unwrap();
+            pacer.begin_step(group, pending(5, 1), 1, false, 0);
+            group.0
+        });
+        assert_eq!(turns, [1, 4, 6, 1]);
+    }
+}

@@ -1,0 +1,77 @@
+//! Turns compression on, and compresses the existing history in the background.
+//!
+//! The progress is local to a replica and never affects a result. It is checkpointed with the data
+//! and travels with it in a Raft snapshot.
+
+use super::Keyspace;
+use super::key::revision_key;
+use super::record::Record;
+use crate::kv::types::{Revision, StorageError};
+
+/// A record counts as one more unit of a step's budget for each this many bytes.
+const BUDGET_UNIT_BYTES: usize = 1 << 10;
+/// Number of already converted revisions whose leaves a step repacks together with its own.
+const PACKED_REVISIONS: i64 = 8;
+
+/// Which of a keyspace's values are compressed.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Compression {
+    /// None, so release 0.1 can read the keyspace.
+    Off,
+    /// New values, and the old ones before this revision.
+    Converting(Revision),
+    /// All that are worth it.
+    On,
+}
+
+impl Keyspace {
+    /// Compresses values from now on. This cannot be undone.
+    pub fn enable_compression(&mut self) {
+        if self.state.compression == Compression::Off {
+            self.state.compression = match self.by_rev.is_empty() {
+                true => Compression::On,
+                false => Compression::Converting(Revision::new(0, 0)),
+            };
+        }
+    }
+
+    /// Returns whether the keyspace may contain compressed values.
+    pub fn is_compressed(&self) -> bool {
+        self.state.compression != Compression::Off
+    }
+
+    /// Returns whether `convert_step` has work to do.
+    pub fn is_converting(&self) -> bool {
+        matches!(self.state.compression, Compression::Converting(_))
+    }
+
+    /// Compresses the values of up to `budget` old records.
+    pub fn convert_step(&mut self, budget: usize) -> Result<(), StorageError> {
+        let Compression::Converting(from) = self.state.compression else { return Ok(()) };
+        let mut cursor = self.by_rev.view().cursor_once();
+        cursor.seek(&revision_key(from))?;
+        let (mut left, mut converted, mut next) = (budget.max(1), Vec::new(), Compression::On);
+        while let Some((_, stored, live)) = cursor.next()? {
+            let record = Record::decode(stored)?;
+            if left == 0 {
+                next = Compression::Converting(record.revision);
+                break;
+            }
+            left = left.saturating_sub(1 + record.raw().len() / BUDGET_UNIT_BYTES);
+            converted.extend(record.compressed().map(|raw| (record.revision, raw, live)));
+        }
+        drop(cursor);
+        let last = converted.last().map(|(revision, ..)| *revision);
+        for (revision, raw, live) in converted {
+            self.by_rev.put(&revision_key(revision), raw, live)?;
+            self.changes += 1;
+        }
+        if let Some(last) = last {
+            // Start a little earlier, to include the last leaves of the previous step.
+            let first = Revision::new(from.main.saturating_sub(PACKED_REVISIONS).max(0), 0);
+            self.by_rev.pack(&revision_key(first), &revision_key(last));
+        }
+        self.state.compression = next;
+        Ok(())
+    }
+}

@@ -1,0 +1,97 @@
+//! Tests of commands that are applied in steps.
+
+use super::*;
+use crate::kv::mvcc::watch::{CreateRequest, Hub, StreamId};
+
+fn filled() -> Fixture {
+    let mut fixture = Fixture::new();
+    (1..=3).for_each(|lease| _ = fixture.grant(lease).unwrap());
+    for key in 0..40 {
+        fixture.ok(put_leased(&format!("k{key:02}"), &"v".repeat(key * 3), key as i64 % 3));
+    }
+    fixture.delete("k07");
+    fixture
+}
+
+fn in_steps(
+    fixture: &mut Fixture,
+    command: &Command,
+    budget: usize,
+) -> (Applied, Option<KeyRange>, usize) {
+    fixture.index += 1;
+    let at = ApplyContext { index: LogIndex(fixture.index), term: Term(1) };
+    for steps in 1.. {
+        let done = fixture.keyspace.apply_step(None, command, &at, budget).unwrap();
+        if let Some((mut applied, unreported)) = done {
+            if let Ok(reply) = &mut applied.reply {
+                complete(reply, std::mem::take(&mut applied.late)).unwrap();
+            }
+            return (applied, unreported, steps);
+        }
+        fixture.keyspace.all_trees().into_iter().for_each(|tree| tree.spill().unwrap());
+    }
+    unreachable!()
+}
+
+fn delete(key: &str, end: &str) -> Command {
+    Command::DeleteRange(DeleteRangeRequest { range: range(key, end), prev_kv: true })
+}
+
+fn revoke(ids: &[i64]) -> Command {
+    Command::LeaseRevoke { ids: ids.iter().copied().map(LeaseId).collect(), leader: None }
+}
+
+#[test]
+fn steps_give_the_same_outcome_as_a_single_call() {
+    let nested = then(vec![op_delete("k10", "k20"), op_range("k", "l", 0), op_delete("k33", "")]);
+    let txn = then(vec![
+        op_put("a", "1"),
+        op_delete("k00", "k05"),
+        RequestOp::Txn(nested),
+        RequestOp::Txn(then(vec![])),
+        op_delete("k15", "\0"),
+        op_put("b", "2"),
+    ]);
+    for command in [delete("k", "l"), delete("k05", "\0"), revoke(&[2, 3, 1]), Command::Txn(txn)] {
+        let mut whole = filled();
+        assert!(whole.keyspace.may_delete_more_than(&command, 20).unwrap());
+        assert!(!whole.keyspace.may_delete_more_than(&command, 60).unwrap());
+        let expected = whole.apply(&command);
+        for budget in [1, 2, 5, 13] {
+            let mut fixture = filled();
+            fixture.keyspace.set_buffer_bytes(u64::MAX);
+            let (applied, unreported, steps) = in_steps(&mut fixture, &command, budget);
+            assert!(steps * budget >= expected.events.len() - 3 && steps > 1);
+            assert_eq!((&applied, unreported), (&expected, None));
+            fixture.reopen();
+            assert_eq!(fixture.keyspace.state_hash(), whole.keyspace.state_hash());
+            assert_eq!(fixture.range(all()), whole.range(all()));
+        }
+    }
+}
+
+#[test]
+fn a_refused_revocation_deletes_nothing() {
+    let mut fixture = filled();
+    let (applied, ..) = in_steps(&mut fixture, &revoke(&[1, 9]), 2);
+    assert_eq!(applied.reply, Err(ApiError::LeaseNotFound));
+    assert_eq!(fixture.keyspace.view().live_keys(), 39);
+}
+
+#[test]
+fn too_many_events_are_left_to_the_watchers_of_those_keys() {
+    let mut fixture = filled();
+    let (mut hub, stream) = (Hub::new(fixture.keyspace.revision(), 1000), StreamId(1));
+    hub.open_stream(stream);
+    let watched = [("k", "k10"), ("k20", ""), ("a", "\0"), ("k29", "l"), ("k", "k11"), ("k30", "")];
+    for (key, end) in watched {
+        hub.create(stream, CreateRequest { range: range(key, end), ..CreateRequest::default() });
+    }
+    fixture.keyspace.set_buffer_bytes(500);
+    let (applied, unreported, _) = in_steps(&mut fixture, &delete("k1", "k3"), 4);
+    assert_eq!((applied.events.len(), &unreported), (0, &Some(range("k10", "k29\0"))));
+    hub.skip_changes(applied.revision, unreported.as_ref());
+    assert_eq!(hub.counts().unsynced, 4);
+    while hub.catch_up(&fixture.keyspace.view(), 100).unwrap() {}
+    assert_eq!(hub.counts().pending_events, 1 + 20 + 1 + 1);
+}
