@@ -30,7 +30,7 @@ pub struct Replace {
     /// Peer URLs of the new member, comma-separated; they may be those of the lost member
     #[arg(long, required = true)]
     peer_urls: String,
-    /// Add the new member as a learner. Required if the lost member is one
+    /// Add the new member as a learner. Use it exactly if the lost member is one
     #[arg(long)]
     learner: bool,
     /// Continue a run that was interrupted after it had removed the lost member
@@ -125,6 +125,12 @@ impl Replace {
                 }
                 if member.is_learner && !self.learner {
                     return Err(Failure::usage(format!("{name} is a learner; add --learner")));
+                }
+                if self.learner && !member.is_learner {
+                    return Err(Failure::usage(format!(
+                        "{name} is a voter, so its replacement must be one too; omit --learner, or \
+                         use `member remove` and `member add --learner`"
+                    )));
                 }
             } else if member.name.is_empty() && urls == *wanted {
                 added = Some(member);

@@ -11,6 +11,7 @@ use quorate_engine::boot::Bootstrap;
 use quorate_engine::core::config::CoreConfig;
 use quorate_engine::io::Disk;
 use quorate_storage::btree::{Store, StoreOptions, VerifyReport};
+use quorate_storage::wal::{DamagedEntry, Wal};
 use std::error::Error;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -54,16 +55,22 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     let path = location.data_dir.join("member/snap/db");
     let store = Store::open_to_read(disk.clone(), &path, StoreOptions::default())?;
     let mut exit = report_to_exit(&path, &store.verify()?);
+    let member = store.identity();
+    let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
+    let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
+    config.wal_dir = location.wal_dir;
     if exit.code != 0 {
+        // The startup checks need an intact store, so read the WAL on its own.
+        let wal = match Wal::scan_with_damage(disk.clone(), &config.wal_path(), config.wal) {
+            Ok((scan, _)) => list_damaged_entries(&scan.damaged_entries()),
+            Err(error) => format!("{error}\n"),
+        };
+        exit.err.insert_str(0, &wal);
         return Ok(exit);
     }
     for group in store.group_metas().into_keys() {
         Keyspace::open(group, &store)?.verify()?;
     }
-    let member = store.identity();
-    let core = CoreConfig::new(member.cluster, member.node, member.incarnation, 1);
-    let mut config = BootConfig::new(location.data_dir, core, Bootstrap::Never);
-    config.wal_dir = location.wal_dir;
     let wal = boot::check(disk, &config)?;
     let mut text = format!("{}: {} segments\n", config.wal_path().display(), wal.segments);
     if store.had_one_checkpoint() {
@@ -93,13 +100,7 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
         )?;
         exit.out = exit.out.replace("no damage found", "no other damage found");
     }
-    for it in &damaged {
-        let (path, offset, index, group) = (it.path.display(), it.offset, it.index, it.group);
-        writeln!(
-            text,
-            "{path} is damaged at offset {offset}: log entry {index} of the keyspace with internal ID {group}"
-        )?;
-    }
+    text += &list_damaged_entries(&wal.damaged_entries);
     for path in &wal.damaged_segments {
         writeln!(text, "{}: one of the two copies of some metadata is damaged", path.display())?;
     }
@@ -109,6 +110,18 @@ fn verify_member(disk: &Arc<dyn Disk>, location: Location) -> Result<Exit, Box<d
     }
     exit.out.insert_str(0, &text);
     Ok(exit)
+}
+
+/// Returns one line for each damaged entry that cannot be a torn write.
+fn list_damaged_entries(entries: &[DamagedEntry]) -> String {
+    let line = |DamagedEntry { path, offset, index, group, .. }: &DamagedEntry| {
+        format!(
+            "{} is damaged at offset {offset}: log entry {index} of the keyspace with internal ID \
+             {group}\n",
+            path.display()
+        )
+    };
+    entries.iter().filter(|it| it.was_synced).map(line).collect()
 }
 
 fn report_to_exit(path: &Path, report: &VerifyReport) -> Exit {

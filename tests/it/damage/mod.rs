@@ -17,9 +17,10 @@ fn key(n: usize) -> String {
     format!("key/{n:04}")
 }
 
-/// A value that can be found in a file, and is too large to be repeated in the key index.
+/// A value that can be found in a file: too short to be compressed, and too long to be repeated in
+/// the key index.
 fn value(n: usize) -> String {
-    format!("<value {n:04}>{}", "v".repeat(600))
+    format!("<value {n:04}>{}", "v".repeat(300))
 }
 
 /// Starts a cluster, and writes `KEYS` keys once its WALs have the newest format.
@@ -147,6 +148,18 @@ fn a_lone_member_serves_everything_but_its_damaged_page() {
 }
 
 #[test]
+fn verify_reports_damage_in_the_store_and_in_the_wal_together() {
+    let mut cluster = filled("damage-verify", 1);
+    let member = &mut cluster.members[0];
+    member.terminate();
+    damage_store(member, 50);
+    damage_wal(member, KEYS - 2);
+    let verified = tool("quorateutl", &["verify", &member.data_dir.display().to_string()]);
+    verified.fails("member/snap/db: checkpoint");
+    verified.fails(".wal is damaged at offset");
+}
+
+#[test]
 fn a_damaged_meta_page_is_reported() {
     let mut cluster = filled("damage-meta", 1);
     let member = &mut cluster.members[0];
@@ -174,6 +187,7 @@ fn a_lost_member_is_replaced_by_a_command_that_can_be_repeated() {
     wait_for(first, &["upgrade", "status"], "not connected");
     ctl(first, &["member", "replace", "m2", &urls]).fails("belongs to member");
     ctl(first, &["member", "replace", "m3", "--peer-urls=nonsense"]).fails("invalid peer URL");
+    ctl(first, &[&replace[..], &["--learner"]].concat()).fails("m3 is a voter");
     let settings = ok(first, &replace);
     assert!(settings.contains("ETCD_INITIAL_CLUSTER_STATE=\"existing\""), "{settings}");
     assert_eq!(ok(first, &replace), settings);
