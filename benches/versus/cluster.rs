@@ -30,9 +30,11 @@ pub struct Cluster {
 }
 
 impl Cluster {
+    /// The flags of every member. The quota is 64 GiB.
+    pub const FLAGS: &[&str] = &["--log-level=error", "--quota-backend-bytes=68719476736"];
+
     pub fn start(kind: Kind, binary: &Path, count: usize, secure: bool) -> Cluster {
-        let flags = ["--log-level=error", "--quota-backend-bytes=8589934592"];
-        let mut inner = harness::Cluster::prepare(kind.name(), count, &flags);
+        let mut inner = harness::Cluster::prepare(kind.name(), count, Cluster::FLAGS);
         for member in &mut inner.members {
             member.binary = binary.to_path_buf();
             if secure {
@@ -95,10 +97,7 @@ impl Cluster {
     }
 
     fn status_bytes(&self, name: &str) -> u64 {
-        let status = format!("/proc/{}/status", self.inner.members[0].pid());
-        let status = std::fs::read_to_string(status).unwrap_or_default();
-        let field = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix(" kB"));
-        field.and_then(|field| field.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
+        status_bytes(self.inner.members[0].pid(), name)
     }
 
     /// Resets the first member's peak resident memory (`VmHWM`).
@@ -131,6 +130,13 @@ impl Drop for Cluster {
     fn drop(&mut self) {
         self.stop();
     }
+}
+
+/// Returns a memory figure from a process's status, such as `VmRSS:`, or 0 if it has exited.
+pub fn status_bytes(pid: u32, name: &str) -> u64 {
+    let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
+    let field = status.lines().find_map(|line| line.strip_prefix(name)?.strip_suffix(" kB"));
+    field.and_then(|field| field.trim().parse::<u64>().ok()).unwrap_or(0) * 1024
 }
 
 /// Returns the total CPU time of the member's live threads.

@@ -2,6 +2,7 @@
 //! and compaction.
 
 use crate::cluster::Cluster;
+use crate::figures::{self, Figures};
 use crate::grpc::Connection;
 use crate::loads::{VALUE_BYTES, compact, first_get, puts, revision, wait_ready};
 use crate::{Options, kinds, written_mb};
@@ -21,25 +22,14 @@ const KEY_BYTES: usize = 16;
 const LISTED_MAX: i64 = 1_000_000;
 const IDLE: Duration = Duration::from_secs(20);
 
-/// The results for one server, as (label, value) pairs in the order of measurement. Each label
-/// includes the unit.
-type Figures = Vec<(&'static str, f64)>;
-
 pub async fn run(options: &Options) {
-    let mut all: Vec<Figures> = Vec::new();
-    print!("\n== {:<42}", format!("{} keys of {VALUE_BYTES} B, one member", options.keys));
+    let mut all = Vec::new();
     for (kind, binary) in kinds(options) {
         let mut cluster = Cluster::start(kind, &binary, 1, false);
         wait_ready(&cluster).await;
-        all.push(measure(&mut cluster, options.keys).await);
-        print!(" {:>10}", kind.name());
+        all.push((kind.name(), measure(&mut cluster, options.keys).await));
     }
-    println!(" {:>6}", "x");
-    for (at, (name, first)) in all[0].iter().enumerate() {
-        print!("{name:<45}");
-        all.iter().for_each(|figures| print!(" {:>10.2}", figures[at].1));
-        println!(" {:>6.2}", all[all.len() - 1][at].1 / first);
-    }
+    figures::print(&format!("{} keys of {VALUE_BYTES} B, one member", options.keys), &all);
 }
 
 /// Puts the keys with the numbers in `keys`, 100 per txn.
@@ -64,17 +54,17 @@ pub async fn fill(connection: &Connection, keys: Range<u64>) {
 }
 
 async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
-    let mut figures = Figures::new();
+    let mut figures = Figures::default();
     let raw_mb = (keys as usize * (KEY_BYTES + VALUE_BYTES)) as f64 / 1e6;
     let mb = |bytes: u64| bytes as f64 / 1e6;
 
     let begun = Instant::now();
     let singly = keys.min(FILLED_SINGLY);
     puts(cluster, singly, |n| n).await;
-    figures.push(("fill, puts/s of the first 1M", singly as f64 / begun.elapsed().as_secs_f64()));
+    figures.add("fill, puts/s of the first 1M", singly as f64 / begun.elapsed().as_secs_f64());
     fill(&Connection::open(&cluster.addresses()[0]).await.expect("a connection"), singly..keys)
         .await;
-    figures.push(("RSS after the fill, MB", mb(cluster.memory().0)));
+    figures.add("RSS after the fill, MB", mb(cluster.memory().0));
 
     cluster.stop();
     let begun = cluster.restart();
@@ -83,15 +73,15 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
         assert!(begun.elapsed() < Duration::from_secs(300), "no read after a restart");
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    figures.push(("restart until the first get, s", begun.elapsed().as_secs_f64()));
-    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
+    figures.add("restart until the first get, s", begun.elapsed().as_secs_f64());
+    figures.add("store size / raw data size", cluster.store_mb() / raw_mb);
 
     tokio::time::sleep(Duration::from_secs(2)).await;
     let (begun, cpu_time) = (Instant::now(), cluster.cpu_time());
     tokio::time::sleep(IDLE).await;
     let share =
         cluster.cpu_time().saturating_sub(cpu_time).as_secs_f64() / begun.elapsed().as_secs_f64();
-    figures.push(("idle CPU, % of a core", share * 100.0));
+    figures.add("idle CPU, % of a core", share * 100.0);
 
     let connection = Connection::open(&address).await.expect("a connection");
     let idle = cluster.memory().0;
@@ -105,9 +95,8 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     };
     let begun = Instant::now();
     let length = connection.measure("/etcdserverpb.KV/Range", &all).await.expect("a list");
-    figures
-        .push(("up to 1M keys listed, MB/s", length as f64 / 1e6 / begun.elapsed().as_secs_f64()));
-    figures.push(("peak RSS above idle during the list, MB", mb(cluster.memory().1) - mb(idle)));
+    figures.add("up to 1M keys listed, MB/s", length as f64 / 1e6 / begun.elapsed().as_secs_f64());
+    figures.add("peak RSS above idle during the list, MB", mb(cluster.memory().1) - mb(idle));
 
     let mut at = (written_mb(cluster.dir()), cluster.cpu_seconds());
     let mut since = |cluster: &Cluster| {
@@ -121,29 +110,27 @@ async fn measure(cluster: &mut Cluster, keys: u64) -> Figures {
     // pages.
     let scattered = move |n: u64| n.wrapping_mul(0x9e37_79b9_7f4a_7c15) % keys;
     puts(cluster, OVERWRITES, scattered).await;
-    figures.push((
-        "300k random overwrites, puts/s",
-        OVERWRITES as f64 / begun.elapsed().as_secs_f64(),
-    ));
+    figures
+        .add("300k random overwrites, puts/s", OVERWRITES as f64 / begun.elapsed().as_secs_f64());
     let (disk, cpu) = since(cluster);
-    figures.push(("overwrites, CPU us/put", cpu * 1e6 / OVERWRITES as f64));
-    figures.push(("written to the device, MB", disk));
+    figures.add("overwrites, CPU us/put", cpu * 1e6 / OVERWRITES as f64);
+    figures.add("written to the device, MB", disk);
 
     compact(&connection, revision(&connection).await, true).await;
     // Wait for the server to finish its background writes.
     tokio::time::sleep(Duration::from_secs(5)).await;
     let (disk, cpu) = since(cluster);
-    figures.push(("compaction, CPU s", cpu));
-    figures.push(("written to the device, MB", disk));
-    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
+    figures.add("compaction, CPU s", cpu);
+    figures.add("written to the device, MB", disk);
+    figures.add("store size / raw data size", cluster.store_mb() / raw_mb);
 
     // Overwrite an eighth of all keys. With this many puts, the server cannot postpone its
     // background work until the measurement is over.
     let (begun, more) = (Instant::now(), keys / 8);
     puts(cluster, more, move |n| scattered(OVERWRITES + n)).await;
     let rate = more as f64 / begun.elapsed().as_secs_f64();
-    figures.push(("overwriting 1/8 of the keys, puts/s", rate));
-    figures.push(("written to the device, B/put", since(cluster).0 * 1e6 / more as f64));
-    figures.push(("store size / raw data size", cluster.store_mb() / raw_mb));
+    figures.add("overwriting 1/8 of the keys, puts/s", rate);
+    figures.add("written to the device, B/put", since(cluster).0 * 1e6 / more as f64);
+    figures.add("store size / raw data size", cluster.store_mb() / raw_mb);
     figures
 }

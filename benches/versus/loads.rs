@@ -52,7 +52,10 @@ pub async fn run_until(
     warm_up: Duration,
     end: impl Future<Output = ()>,
 ) -> Metrics {
-    let addresses = cluster.addresses();
+    let mut addresses = cluster.addresses();
+    // A single client is much faster on the leader than on a follower, so always give it the leader.
+    let leader = leader_among(&addresses).await;
+    addresses.rotate_left(leader);
     let mut connections = Vec::new();
     for at in 0..clients.div_ceil(100).max(addresses.len().min(clients)) {
         let address = &addresses[at % addresses.len()];
@@ -112,6 +115,19 @@ pub async fn run_until(
         p99_ms: at(0.99),
         cpu_us: used * 1e6 / latencies.len().max(1) as f64,
     }
+}
+
+/// Returns the position of the leader in `addresses`, or 0 if none reports that it leads.
+async fn leader_among(addresses: &[String]) -> usize {
+    for (at, address) in addresses.iter().enumerate().skip(1) {
+        let connection = Connection::open(address).await.expect("the server accepts connections");
+        let status: Outcome<pb::StatusResponse> =
+            connection.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {}).await;
+        if status.is_ok_and(|it| it.header.is_some_and(|header| header.member_id == it.leader)) {
+            return at;
+        }
+    }
+    0
 }
 
 pub async fn request(connection: &Connection, load: Load, key: Bytes, value: Bytes) -> Outcome<()> {

@@ -18,15 +18,19 @@
 mod age;
 mod cluster;
 mod counters;
+mod delete;
+mod figures;
 mod floor;
 mod grpc;
 #[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../../tests/it/harness.rs"]
 mod harness;
 mod keyspaces;
+mod kubernetes;
 mod large;
 mod loads;
 mod mix;
+mod objects;
 #[allow(dead_code, reason = "shared with the tests in tests/it")]
 #[path = "../../tests/it/tls/pki/mod.rs"]
 mod pki;
@@ -77,6 +81,13 @@ struct Options {
     /// --etcd, also measure 100 etcd servers.
     #[arg(long)]
     keyspaces: Option<u64>,
+    /// Only measure a store with this many GB of Kubernetes objects, half of which is history. Needs
+    /// about twice that much disk space.
+    #[arg(long)]
+    kubernetes: Option<f64>,
+    /// Only measure the deletion of --keys keys in one request.
+    #[arg(long)]
+    delete: bool,
     /// Only measure puts while a store file with --keys keys shrinks.
     #[arg(long)]
     shrink: bool,
@@ -126,6 +137,14 @@ async fn run(options: &Options) -> bool {
     }
     if let Some(count) = options.keyspaces {
         keyspaces::run(options, count).await;
+        return false;
+    }
+    if let Some(gigabytes) = options.kubernetes {
+        kubernetes::run(options, gigabytes).await;
+        return false;
+    }
+    if options.delete {
+        delete::run(options).await;
         return false;
     }
     if options.shrink {
