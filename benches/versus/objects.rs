@@ -161,7 +161,8 @@ pub fn pod(number: u64, version: u64) -> (String, Bytes) {
     let (mut template, mut own) = (Draws::of(1, number / PODS_PER_TEMPLATE), Draws::of(2, number));
     let namespace = format!("{}-{}", template.word(), template.0.below(30));
     let (app, hash) = (format!("{}-{}", template.word(), template.word()), template.hex(10));
-    let name = format!("{app}-{hash}-{}", own.hex(5));
+    // Random suffixes would collide within a template. Multiplying by an odd number cannot.
+    let name = format!("{app}-{hash}-{:05x}", number.wrapping_mul(0x9e377) & 0xfffff);
     let mut fields = String::from(
         r#"{"f:metadata":{"f:annotations":{".":{},"f:checksum/config":{}},"f:generateName":{},"f:labels":{".":{},"f:app.kubernetes.io/name":{},"f:pod-template-hash":{}},"f:ownerReferences":{".":{}}},"f:spec":{"f:containers":{"#,
     );
