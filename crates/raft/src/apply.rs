@@ -15,6 +15,7 @@ use crate::types::{Entry, LogIndex};
 use crate::{Bounds, Effect, Effects, ReadFor};
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Apply {
     applied: LogIndex,
     handed_out: LogIndex,

@@ -13,6 +13,7 @@ use crate::{Effect, Effects, Note};
 use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Candidate {
     votes: BTreeMap<NodeId, bool>,
 }

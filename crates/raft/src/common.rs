@@ -9,6 +9,7 @@ use crate::types::{ConfState, Entry, HardState, LogIndex, Message, MessageBody, 
 use crate::{Boot, Config, Effect, Effects, Note};
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Common {
     pub config: Config,
     /// Term and vote change only through `set_term` and `vote_for`, commit through `commit_to`.
@@ -182,6 +183,13 @@ impl Common {
         self.election_elapsed = 0;
         let ticks = u64::from(self.config.election_ticks);
         self.election_timeout = self.prng.between(ticks, 2 * ticks - 1) as u32;
+    }
+
+    /// Discards the randomness of the election timeout, which matters only to `Input::Tick`.
+    #[cfg(test)]
+    pub fn erase_randomness(&mut self) {
+        self.prng = Prng::new(0);
+        self.election_timeout = self.config.election_ticks;
     }
 
     /// Returns true if check-quorum is enabled and a leader was heard from within the minimum

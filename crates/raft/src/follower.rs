@@ -13,6 +13,7 @@ use crate::{Dropped, Effect, Effects, Note};
 use bytes::Bytes;
 
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Follower {
     /// Local read-index requests that were forwarded to the leader and await its reply.
     pub forwarded: Forwarded,

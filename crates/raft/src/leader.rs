@@ -22,6 +22,7 @@ pub enum Leadership {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 struct Transfer {
     to: NodeId,
     elapsed: u32,
@@ -29,6 +30,7 @@ struct Transfer {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Leader {
     /// The replication progress of every other member, learners included.
     pub(super) peers: BTreeMap<NodeId, Progress>,

@@ -224,6 +224,7 @@ use bytes::Bytes;
 
 /// The settings of one replica, fixed when it is created.
 #[derive(Clone, Copy, Debug)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Config {
     /// The ID of this replica's node. Must not be `NodeId::NONE`.
     pub id: NodeId,
@@ -275,6 +276,7 @@ impl Config {
 
 /// Limits on a replica's messages, queues and memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Bounds {
     /// Maximum number of entries in one append message.
     pub append_entries_max: usize,
@@ -449,6 +451,7 @@ pub enum Input {
 /// The host must write the effects that go to the WAL in the order in which they are emitted. All
 /// such effects of one `step` must go into a single atomic batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub enum Effect {
     /// Write the term, vote and commit index to the WAL.
     SaveHardState(HardState),

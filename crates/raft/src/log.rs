@@ -74,6 +74,7 @@ pub enum Found {
 /// durable. If a write's range starts at or before the end of the previous write's, its entries
 /// replaced the end of the log.
 #[derive(Clone, Copy, Debug)]
+#[cfg_attr(test, derive(Hash))]
 struct Write {
     from: LogIndex,
     last: LogIndex,
@@ -81,6 +82,7 @@ struct Write {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Log {
     start: (LogIndex, Term),
     last: LogIndex,

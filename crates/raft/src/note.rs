@@ -6,6 +6,7 @@ use std::fmt;
 /// An event during a step, reported for log output, the test scripts and the simulator's coverage.
 /// The only one that the host must act on is `OlderCopy`.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub enum Note {
     /// This replica started a campaign.
     Campaign {

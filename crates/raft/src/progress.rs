@@ -18,6 +18,7 @@ use crate::{Bounds, PeerState};
 use std::collections::VecDeque;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub enum Mode {
     /// The leader searches for the last matching entry, one append at a time. `paused` is set from
     /// when an append is sent until a reply arrives.
@@ -31,6 +32,7 @@ pub enum Mode {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Progress {
     /// Index up to which the follower's log is durable and matches ours. It never decreases within
     /// a term, and `matched < next`.
@@ -198,6 +200,7 @@ impl Progress {
 /// acknowledgement. It tracks the appends sent to a follower, a leader's uncommitted entries, or
 /// the entries passed to the state machine.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Window {
     /// The last index and the size in bytes of each batch, oldest first.
     batches: VecDeque<(LogIndex, usize)>,

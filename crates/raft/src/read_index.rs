@@ -22,12 +22,14 @@ use std::collections::VecDeque;
 
 /// A read-index request: the node that made it, and that node's context for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Read {
     pub from: NodeId,
     pub context: u64,
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 struct Round {
     context: u64,
     index: LogIndex,
@@ -36,6 +38,7 @@ struct Round {
 
 /// The pending reads of a leader in one term.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct ReadQueue {
     /// Reads that arrived after the newest round of heartbeats began, and wait for the next round.
     waiting: Vec<Read>,
@@ -112,6 +115,7 @@ impl ReadQueue {
 
 /// The reads that a follower has forwarded to the leader and that await a reply.
 #[derive(Debug, Default)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Forwarded {
     /// The context of each read and the ticks that it has waited, oldest first.
     reads: VecDeque<(u64, u32)>,

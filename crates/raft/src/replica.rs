@@ -31,6 +31,7 @@ use election::Campaign;
 /// One node's replica of a Raft group. It performs no I/O: the host passes an `Input` to `step` and
 /// carries out the resulting `Effects`.
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 pub struct Replica {
     common: Common,
     state: State,
@@ -39,6 +40,7 @@ pub struct Replica {
 }
 
 #[derive(Debug)]
+#[cfg_attr(test, derive(Clone, Hash))]
 enum State {
     Follower(Follower),
     PreCandidate(Candidate),
@@ -138,6 +140,12 @@ impl Replica {
             Input::Wake { silent_ticks } => self.wake(silent_ticks, fx),
         }
         self.finish(fx);
+    }
+
+    /// Makes replicas equal that differ only in their random election timeouts.
+    #[cfg(test)]
+    pub(crate) fn erase_randomness(&mut self) {
+        self.common.erase_randomness();
     }
 
     fn finish(&mut self, fx: &mut Effects) {

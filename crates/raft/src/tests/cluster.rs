@@ -2,13 +2,13 @@
 //! itself: the test decides which message arrives, which write becomes durable and which entry is
 //! applied.
 
-use super::safety::Safety;
+use super::safety::{Event, Safety};
 use crate::types::message::SnapshotMeta;
 use crate::types::{
     ConfChange, ConfChangeKind, ConfState, Entry, EntryKind, GroupId, HardState, LogIndex, Message,
     MessageBody, NodeId, Term,
 };
-use crate::{Boot, Config, Effect, Effects, Input, ReadFor, Replica, Role, conf_change, quorum};
+use crate::{Boot, Config, Effect, Effects, Input, ReadFor, Replica, Role, conf_change};
 use bytes::Bytes;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -50,7 +50,7 @@ pub fn decode_change(text: &str) -> ConfChange {
 }
 
 /// A state machine that records every entry it has applied.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Store {
     pub index: LogIndex,
     pub term: Term,
@@ -59,7 +59,7 @@ pub struct Store {
 }
 
 /// The state of a node that survives a crash.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 pub struct Disk {
     pub hard: HardState,
     pub start: (LogIndex, Term),
@@ -147,12 +147,13 @@ impl Disk {
 }
 
 /// The WAL records of one step, and the messages that wait until they are durable.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default, Hash)]
 struct Write {
     records: Vec<Effect>,
     held: Vec<Message>,
 }
 
+#[derive(Clone, Hash)]
 pub struct Node {
     pub config: Config,
     pub replica: Option<Replica>,
@@ -176,6 +177,20 @@ impl Node {
     pub fn has_writes(&self) -> bool {
         !self.writes.is_empty()
     }
+
+    /// Erases what cannot matter if no clock ticks and the network duplicates messages: the random
+    /// election timeout, and repeats of a message that waits for the disk.
+    pub fn normalize(&mut self) {
+        self.replica.as_mut().expect("the node is up").erase_randomness();
+        let mut waiting = Vec::new();
+        for write in &mut self.writes {
+            write.held.retain(|message| {
+                let is_first = !waiting.contains(message);
+                waiting.push(message.clone());
+                is_first
+            });
+        }
+    }
 }
 
 /// An event recorded for the test to inspect.
@@ -185,6 +200,37 @@ pub enum Seen {
     Applied(Entry),
 }
 
+/// An entry that a leader has committed, and the configuration under which it did.
+#[derive(Clone, Debug)]
+pub struct Commit {
+    leader: NodeId,
+    index: LogIndex,
+    term: Term,
+    conf: ConfState,
+}
+
+impl Commit {
+    /// Asserts that the entry is really on the disks of a quorum, regardless of what the followers
+    /// replied.
+    pub fn check<'a>(&self, disk_of: impl Fn(NodeId) -> Option<&'a Disk>) {
+        let Commit { leader, index, term, ref conf } = *self;
+        // Count here instead of calling `quorum`, which is part of what is being tested.
+        let holds = |peer: &&NodeId| disk_of(**peer).is_some_and(|disk| disk.holds(index, term));
+        let has_majority = |half: &[NodeId]| 2 * half.iter().filter(holds).count() > half.len();
+        assert!(
+            has_majority(&conf.voters) && (!conf.is_joint() || has_majority(&conf.voters_outgoing)),
+            "leader {leader} commits {index} of term {term} without a quorum of disks"
+        );
+    }
+}
+
+/// What a cluster would have checked, if it had all the nodes.
+#[derive(Default)]
+pub struct Unchecked {
+    pub events: Vec<Event>,
+    pub commits: Vec<Commit>,
+}
+
 #[derive(Default)]
 pub struct Cluster {
     pub nodes: BTreeMap<NodeId, Node>,
@@ -192,6 +238,8 @@ pub struct Cluster {
     /// The snapshots that leaders hold ready for followers to fetch, keyed by (leader, follower).
     pub pinned: BTreeMap<(NodeId, NodeId), (SnapshotMeta, Store)>,
     pub safety: Safety,
+    /// If set, safety is not checked, and the input of the checks is collected here instead.
+    pub unchecked: Option<Unchecked>,
     /// The events since the test last drained this list, in order.
     pub seen: Vec<(NodeId, Seen)>,
     pub notes: BTreeMap<&'static str, u64>,
@@ -204,7 +252,7 @@ impl Cluster {
     pub fn add(&mut self, config: Config, disk: Disk) {
         let id = config.id;
         let before = disk.start.1;
-        self.safety.appended(before, &disk.log);
+        self.report(id, Event::Appended { before, entries: disk.log.clone() });
         let node = Node {
             config,
             replica: None,
@@ -219,6 +267,13 @@ impl Cluster {
         };
         self.nodes.insert(id, node);
         self.restart(id);
+    }
+
+    fn report(&mut self, id: NodeId, event: Event) {
+        match &mut self.unchecked {
+            Some(unchecked) => unchecked.events.push(event),
+            None => self.safety.check(id, event),
+        }
     }
 
     pub fn node(&self, id: NodeId) -> &Node {
@@ -259,8 +314,9 @@ impl Cluster {
         let replica = node.replica.as_mut().expect("the node is up");
         let (commit, role) = (replica.commit(), replica.role());
         let (term, last_term) = (replica.term(), replica.log_term(replica.last()));
-        if let Input::ReadIndex { context } = &input {
-            self.safety.read_requested(*context);
+        let mut events = Vec::new();
+        if let Input::ReadIndex { context } = input {
+            events.push(Event::ReadRequested { context });
         }
         replica.step(input, &mut fx);
         assert!(replica.term() >= term && replica.commit() >= commit);
@@ -268,17 +324,24 @@ impl Cluster {
             if let Some(term) = replica.log_term(LogIndex(index))
                 && index > replica.log_start().0.0
             {
-                self.safety.committed(id, LogIndex(index), term);
+                events.push(Event::Committed {
+                    index: LogIndex(index),
+                    term,
+                    in_term: replica.term(),
+                });
             }
         }
         if replica.role() == Role::Leader && role != Role::Leader {
             let start = replica.log_start().0;
-            // Check that the new leader has every committed entry. It has already appended the
-            // empty entry of its term, but that comes after all committed entries and does not
-            // affect the check.
-            self.safety.elected(id, replica.term(), start, |index| replica.log_term(index));
+            let indexes = (start.0 + 1..=replica.last().0).map(LogIndex);
+            let log = indexes.filter_map(|index| replica.log_term(index)).collect();
+            events.push(Event::Elected { term: replica.term(), start, log });
         }
-        let moved = replica.role() == Role::Leader && replica.commit() > commit;
+        let committed = (replica.role() == Role::Leader && replica.commit() > commit).then(|| {
+            let index = replica.commit();
+            let term = replica.log_term(index).expect("committed just now");
+            Commit { leader: id, index, term, conf: replica.status().conf }
+        });
         let mut write = Write::default();
         let mut before = last_term;
         for effect in fx.drain() {
@@ -291,7 +354,8 @@ impl Cluster {
                     // suffix, so its term can be read from the current log.
                     let prev = entries[0].index.prev();
                     before = replica.log_term(prev).or(before);
-                    self.safety.appended(before.expect("a term before"), &entries);
+                    let before = before.expect("a term before");
+                    events.push(Event::Appended { before, entries: entries.clone() });
                     write.records.push(Effect::Append(entries));
                 }
                 Effect::SaveHardState(_) | Effect::LogStart { .. } | Effect::Trim { .. } => {
@@ -301,7 +365,7 @@ impl Cluster {
                 Effect::Send(message) => {
                     assert_ne!(message.to, id);
                     if let MessageBody::VoteReply { granted: true } = message.body {
-                        self.safety.voted(id, message.term, message.to);
+                        events.push(Event::Voted { term: message.term, candidate: message.to });
                     }
                     self.net.push_back(message);
                 }
@@ -311,8 +375,10 @@ impl Cluster {
                     node.log_reads.push_back((purpose, from, to));
                 }
                 Effect::Apply(entries) => node.applies.extend(entries),
-                Effect::ReadReady { context, index } => self.safety.read_ready(context, index),
-                Effect::ReadDropped { context } => self.safety.read_dropped(context),
+                Effect::ReadReady { context, index } => {
+                    events.push(Event::ReadReady { context, index })
+                }
+                Effect::ReadDropped { context } => events.push(Event::ReadDropped { context }),
                 Effect::MakeSnapshot { to } => node.snapshots_wanted.push_back(to),
                 Effect::InstallSnapshot { from, meta } => {
                     assert!(node.install.is_none());
@@ -332,24 +398,14 @@ impl Cluster {
         } else if !write.records.is_empty() || !write.held.is_empty() {
             node.writes.push_back(write);
         }
-        if moved {
-            self.check_quorum_durability(id);
+        for event in events {
+            self.report(id, event);
         }
-    }
-
-    /// Asserts that the leader's committed entry is really on the disks of a quorum, regardless of
-    /// what the followers replied.
-    fn check_quorum_durability(&self, id: NodeId) {
-        let replica = self.node(id).replica();
-        let index = replica.commit();
-        let term = replica.log_term(index).expect("committed just now");
-        let status = replica.status();
-        assert!(
-            quorum::holds(&status.conf, |peer| {
-                self.nodes.get(&peer).is_some_and(|node| node.disk.holds(index, term))
-            }),
-            "leader {id} commits {index} of term {term} without a quorum of disks"
-        );
+        match (committed, &mut self.unchecked) {
+            (Some(commit), Some(unchecked)) => unchecked.commits.push(commit),
+            (Some(commit), None) => commit.check(|id| self.nodes.get(&id).map(|node| &node.disk)),
+            (None, _) => {}
+        }
     }
 
     /// Makes the oldest `count` writes durable in one batch. Reports every append if `report_each`
@@ -377,7 +433,7 @@ impl Cluster {
         }
         for message in held {
             if let MessageBody::VoteReply { granted: true } = message.body {
-                self.safety.voted(id, message.term, message.to);
+                self.report(id, Event::Voted { term: message.term, candidate: message.to });
             }
             if message.to == id {
                 self.step(id, Input::Message(message));
@@ -409,7 +465,7 @@ impl Cluster {
             } else {
                 Input::Applied { index }
             };
-            self.safety.applied(id, &entry);
+            self.report(id, Event::Applied(entry.clone()));
             if self.watch {
                 self.seen.push((id, Seen::Applied(entry)));
             }
@@ -463,8 +519,20 @@ impl Cluster {
         let Some((from, meta)) = self.node_mut(id).install.take() else { return };
         let pinned = self.pinned.get(&(from, id)).filter(|pinned| pinned.0 == meta);
         let state = pinned.map(|pinned| pinned.1.clone());
+        self.finish_install(id, meta, state.filter(|_| works));
+    }
+
+    /// Installs the snapshot that the node is waiting for, as if it had been fetched when it was
+    /// offered. The state machine then lacks the list of applied entries.
+    pub fn install_fetched(&mut self, id: NodeId) {
+        let Some((_, meta)) = self.node_mut(id).install.take() else { return };
+        let SnapshotMeta { index, term, conf } = meta.clone();
+        self.finish_install(id, meta, Some(Store { index, term, conf, applied: Vec::new() }));
+    }
+
+    fn finish_install(&mut self, id: NodeId, meta: SnapshotMeta, state: Option<Store>) {
         let node = self.node_mut(id);
-        match state.filter(|_| works) {
+        match state {
             Some(state) => {
                 node.applies.clear();
                 node.state = state.clone();

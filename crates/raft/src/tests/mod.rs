@@ -1,8 +1,9 @@
-//! Tests of whole replicas: scripted scenarios (`scripts`), random histories (`random`) and
-//! arbitrary messages (`fuzz`). The first two drive `cluster`, whose disks and network act only on
-//! the test's command.
+//! Tests of whole replicas: scripted scenarios (`scripts`), random histories (`random`), all
+//! histories within a bound (`explore`) and arbitrary messages (`fuzz`). The first three drive
+//! `cluster`, whose disks and network act only on the test's command.
 
 mod cluster;
+mod explore;
 mod fuzz;
 mod random;
 mod safety;

@@ -13,18 +13,20 @@
 //! > hurry 1 2 | unreachable 1 2 | wake 1 | trim 1 5 | checkpoint 1
 //! > deliver                                   deliver messages until none is left
 //! > deliver 3 1>2                             deliver at most three, on one link only
+//! > receive 2 1 Vote t2 log 1/1               2 gets a copy of this message from 1
 //! > cut 1-2 | isolate 1 | heal                break or restore links
 //! > lose 1>2                                  drop the messages in flight on a link
 //! > disk 1 hold | persist 1 1 | disk 1 go     pause writes; complete one; resume
-//! > applies 1 hold | applies 1 go             pause or resume the state machine
+//! > applies 1 hold | apply 1 | applies 1 go   pause the state machine; apply one; resume
 //! > crash 1 | restart 1
 //! > snapshots hold | snapshots go | snapshots fail
+//! > pin 1 | install 2 | install 2 fail        complete one step of a held snapshot
 //! > status | log 1                            print one line per node; print one node's log
 //! > show all | show less | show none          with disk writes and heartbeats; without; nothing
 //! ```
 #![allow(clippy::disallowed_methods, reason = "the scripts are files in the source tree")]
 
-use super::cluster::{Cluster, Disk, GROUP, Seen, decode_change, encode_change};
+use super::cluster::{Cluster, Disk, GROUP, Node, Seen, Unchecked, decode_change, encode_change};
 use crate::types::message::RejectHint;
 use crate::types::{
     ConfState, Entry, EntryKind, HardState, LogIndex, Message, MessageBody, NodeId, Term,
@@ -41,8 +43,8 @@ enum Show {
     All,
 }
 
-struct Script {
-    cluster: Cluster,
+pub struct Script {
+    pub cluster: Cluster,
     template: Option<Config>,
     cut: BTreeSet<(NodeId, NodeId)>,
     held_disks: BTreeSet<NodeId>,
@@ -79,6 +81,40 @@ impl Script {
         }
     }
 
+    /// Runs the commands of a script, and ignores its expected output.
+    pub fn run(text: &str) -> Script {
+        let mut script = Script::new();
+        for line in text.lines() {
+            if let Some(command) = line.strip_prefix("> ") {
+                script.print_line(line);
+                script.command(command);
+            } else if line.is_empty() || line.starts_with('#') {
+                script.print_line(line);
+            }
+        }
+        script
+    }
+
+    /// Returns a silent script that continues with `node` alone. The same parts are paused, and
+    /// safety is left for the caller to check.
+    pub fn continue_with(&self, node: Node) -> Script {
+        let nodes = [(node.config.id, node)].into();
+        Script {
+            cluster: Cluster { nodes, unchecked: Some(Unchecked::default()), ..Cluster::default() },
+            held_disks: self.held_disks.clone(),
+            held_applies: self.held_applies.clone(),
+            snapshots: self.snapshots,
+            show: Show::None,
+            ..Script::new()
+        }
+    }
+
+    /// Delivers a message whether or not it is in flight.
+    pub fn receive(&mut self, message: Message) {
+        self.cluster.deliver(message);
+        self.settle();
+    }
+
     fn print_line(&mut self, line: impl AsRef<str>) {
         writeln!(self.out, "{}", line.as_ref()).expect("a string takes everything");
     }
@@ -92,7 +128,7 @@ impl Script {
         Config { id: of, seed: of.0, ..template }
     }
 
-    fn command(&mut self, line: &str) {
+    pub fn command(&mut self, line: &str) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let (name, args) = words.split_first().expect("a command");
         let arg = |at: usize| args.get(at).copied();
@@ -142,6 +178,21 @@ impl Script {
                 let on = args.iter().find_map(|word| link(word));
                 let most = args.iter().find_map(|word| word.parse().ok());
                 self.deliver(most.unwrap_or(usize::MAX), on);
+            }
+            "receive" => {
+                let (link, text) = ((id(args[1]), node()), args[2..].join(" "));
+                let is_named = |m: &&Message| (m.from, m.to) == link && describe(m) == text;
+                let message = self.cluster.net.iter().find(is_named).cloned();
+                self.receive(message.unwrap_or_else(|| panic!("{text} is not in flight")));
+            }
+            "apply" | "pin" | "install" => {
+                match (*name, arg(1)) {
+                    ("apply", _) => self.cluster.apply(node(), 1),
+                    ("pin", _) => self.cluster.pin(node(), true),
+                    (_, Some("fail")) => self.cluster.install(node(), false),
+                    _ => self.cluster.install_fetched(node()),
+                }
+                self.settle();
             }
             "cut" => {
                 let (a, b) = arg(0).and_then(|w| w.split_once('-')).expect("a-b");
@@ -437,7 +488,7 @@ fn conf_text(conf: &ConfState) -> String {
     text + if conf.auto_leave { " auto" } else { "" }
 }
 
-fn describe(message: &Message) -> String {
+pub fn describe(message: &Message) -> String {
     let body = match &message.body {
         MessageBody::PreVote { last_index, last_term } => format!("log {last_index}/{last_term}"),
         MessageBody::Vote { last_index, last_term, forced } => {
@@ -474,19 +525,6 @@ fn describe(message: &Message) -> String {
     format!("{}{term} {body}", message.body.name()).trim_end().to_string()
 }
 
-fn run_script(text: &str) -> String {
-    let mut script = Script::new();
-    for line in text.lines() {
-        if let Some(command) = line.strip_prefix("> ") {
-            script.print_line(line);
-            script.command(command);
-        } else if line.is_empty() || line.starts_with('#') {
-            script.print_line(line);
-        }
-    }
-    script.out
-}
-
 #[test]
 fn scripts_produce_their_expected_output() {
     let folder = concat!(env!("CARGO_MANIFEST_DIR"), "/src/scripts");
@@ -502,7 +540,7 @@ fn scripts_produce_their_expected_output() {
         let expected = std::fs::read_to_string(&path).expect("a readable script");
         let name = path.display();
         eprintln!("playing {name}");
-        let actual = run_script(&expected);
+        let actual = Script::run(&expected).out;
         if update {
             std::fs::write(&path, actual).expect("a writable script");
         } else if actual != expected {

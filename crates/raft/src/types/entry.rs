@@ -18,6 +18,7 @@ pub enum EntryKind {
 
 /// One entry of a group's Raft log.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Entry {
     /// The term in which the leader appended the entry.
     pub term: Term,
@@ -119,6 +120,7 @@ pub enum ConfChangeKind {
 /// A configuration change. More than one change at once goes through a joint configuration (Raft
 /// paper, section 6).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct ConfChange {
     /// The changes, one per member. An empty list means "leave the joint configuration".
     pub changes: Vec<(ConfChangeKind, NodeId)>,

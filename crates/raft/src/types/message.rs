@@ -6,6 +6,7 @@ use bytes::Bytes;
 
 /// One Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Message {
     /// The Raft group. Every message names it, because all groups share one stream between two
     /// members.
@@ -23,6 +24,7 @@ pub struct Message {
 
 /// The type-specific part of a Raft message.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub enum MessageBody {
     /// Asks whether the receiver would vote for the sender in the message's term. It changes no
     /// state on the receiver (Raft thesis, section 9.6).
@@ -136,6 +138,7 @@ pub enum MessageBody {
 /// A follower's hint of where its log may still match the leader's. It lets the leader skip a whole
 /// term per round trip (Raft paper, end of section 5.3).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct RejectHint {
     /// The highest index at which the logs may match.
     pub index: LogIndex,
@@ -145,6 +148,7 @@ pub struct RejectHint {
 
 /// The log position and configuration of a Raft snapshot.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct SnapshotMeta {
     /// Index of the last entry that the snapshot includes.
     pub index: LogIndex,

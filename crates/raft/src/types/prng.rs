@@ -4,6 +4,7 @@
 
 /// A deterministic pseudo-random number generator. It is not cryptographically secure.
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[cfg_attr(test, derive(Hash))]
 pub struct Prng {
     state: [u64; 4],
 }
