@@ -57,6 +57,10 @@ async fn measure(cluster: &mut Cluster, count: u64, options: &Options) -> Figure
     figures.add_megabytes("peak memory during the fill", cluster.memory().1);
     cluster.stop();
     figures.add("store file / raw bytes", cluster.store_mb() * 1e6 / raw as f64);
+    if cluster.kind == Kind::Quorate {
+        // Measure the scrubber's work rather than its rate limit.
+        cluster.members_mut()[0].add_flag("--scrub-bytes-per-second=10000000000");
+    }
     let begun = cluster.restart();
     while first_get(&cluster.addresses()[0]).await.is_err() {
         assert!(begun.elapsed() < PATIENCE, "no read after a restart");
