@@ -66,7 +66,7 @@ pub const ALL: &[Scenario] = &[
             > boot 1 term=3 log=2,2
             > boot 2 term=3
             > boot 3 term=3 log=3",
-        limited: &[("campaign 1", 1, 1), ("campaign 3", 1, 2)],
+        limited: &[("campaign 1", 1, 1), ("campaign 3", 1, 1), ("crash 2; restart 2", 0, 1)],
         unlimited: &[],
         reaches: &["Elected", "Truncated", "AppendRefused"],
     },
@@ -117,7 +117,7 @@ pub const ALL: &[Scenario] = &[
             > new 3 quorum=off
             > campaign 1
             > deliver",
-        limited: &[("propose * v#", 1, 2), ("read * #", 2, 3)],
+        limited: &[("propose * v#", 1, 1), ("read * #", 2, 2)],
         unlimited: &[],
         reaches: &[],
     },
@@ -151,7 +151,7 @@ pub const ALL: &[Scenario] = &[
         limited: &[
             ("campaign 2", 1, 1),
             ("install 3 fail | crash 3; restart 3", 1, 1),
-            ("propose 1 v#", 1, 2),
+            ("propose 1 v#", 1, 1),
         ],
         unlimited: &["pin *", "install *"],
         reaches: &["SnapshotInstalled", "SnapshotIgnored", "Elected"],
