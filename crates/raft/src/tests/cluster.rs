@@ -224,7 +224,7 @@ impl Commit {
     }
 }
 
-/// What a cluster would have checked, if it had all the nodes.
+/// The input of the safety checks, collected for a caller that runs those checks itself.
 #[derive(Default)]
 pub struct Unchecked {
     pub events: Vec<Event>,

@@ -1,10 +1,10 @@
 //! Explores every history of a small cluster within a bound, on the real `Replica`.
 //!
 //! A scenario (`scenarios`) is a script that prepares a cluster, and a list of the commands that
-//! may follow, each with a limit on how often. Between any two commands, any message that was ever
-//! sent may arrive. That covers loss, delay, reordering and duplication without a bound. Every step
-//! is checked by `safety`, by `cluster` and by the replica's own assertions. A violation is printed
-//! as a script.
+//! may follow, each with a limit on how often. A message in flight may arrive at any time, any
+//! number of times, or never. Only forwarded proposals and reads are not duplicated. Every step is
+//! checked by `safety`, by `cluster` and by the replica's own assertions. A violation is printed as
+//! a script.
 //!
 //! No clock ticks, because safety must not depend on timing. A command such as `campaign` or `wake`
 //! stands for the timeout that would have caused it.
@@ -49,7 +49,7 @@ fn every_history_within_the_small_bounds_is_safe() {
 }
 
 #[test]
-#[ignore = "takes minutes and gigabytes; see SIMULATION.md"]
+#[ignore = "takes minutes; see SIMULATION.md"]
 fn every_history_within_the_large_bounds_is_safe() {
     explore_all(Size::Large);
 }

@@ -27,12 +27,6 @@ pub fn catch<T>(run: impl FnOnce() -> T) -> Result<T, String> {
     })
 }
 
-/// Multiplies two words, and folds the high half of the product into the low half.
-fn mix(a: u64, b: u64) -> u64 {
-    let product = u128::from(a) * u128::from(b);
-    product as u64 ^ (product >> 64) as u64
-}
-
 /// A fast hasher for keys that are one `u64`.
 #[derive(Default)]
 pub struct WordHasher(u64);
@@ -42,7 +36,8 @@ impl Hasher for WordHasher {
         unreachable!("the key is a u64");
     }
     fn write_u64(&mut self, word: u64) {
-        self.0 = mix(word, 0x9e37_79b9_7f4a_7c15);
+        let product = u128::from(word) * 0x9e37_79b9_7f4a_7c15;
+        self.0 = product as u64 ^ (product >> 64) as u64;
     }
     fn finish(&self) -> u64 {
         self.0
