@@ -8,6 +8,7 @@ use bytes::Bytes;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use prost::{Message, Oneof};
+use quorate_engine::io::yield_now;
 use std::collections::BTreeMap;
 use std::io::Write as _;
 
@@ -15,6 +16,7 @@ pub const FORMAT: u32 = 2;
 /// Keyspace ID of the default keyspace. A named keyspace's ID is the cluster ID that its clients
 /// see.
 pub const DEFAULT: u64 = 0;
+const COMPRESSION_STEP_BYTES: usize = 128 << 10;
 
 /// The records that one backup process made during a span of time.
 #[derive(Clone, PartialEq, Message)]
@@ -251,9 +253,16 @@ impl Entry {
     }
 }
 
-pub fn compress(message: &impl Message) -> Bytes {
+/// Encodes and compresses an object. It yields between steps, because the followers share its task,
+/// and a keyspace loses coverage if its follower cannot poll the server.
+pub async fn compress(message: &impl Message) -> Bytes {
     let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    encoder.write_all(&message.encode_to_vec()).expect("writing to a Vec cannot fail");
+    for (i, step) in message.encode_to_vec().chunks(COMPRESSION_STEP_BYTES).enumerate() {
+        if i > 0 {
+            yield_now().await;
+        }
+        encoder.write_all(step).expect("writing to a Vec cannot fail");
+    }
     encoder.finish().expect("writing to a Vec cannot fail").into()
 }
 
@@ -339,5 +348,28 @@ impl Name {
     /// Returns the full object name, `<history>/<file>`.
     pub fn object_name(&self, history: &str) -> String {
         format!("{history}/{}", self.file())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::io::Read as _;
+    use std::task::{Context, Poll, Waker};
+
+    #[test]
+    fn compressing_a_large_object_yields_to_the_followers() {
+        let large = KeyValue { value: vec![7; 1 << 20].into(), ..KeyValue::default() };
+        let (mut future, mut yields) = (std::pin::pin!(compress(&large)), 0);
+        let compressed = loop {
+            match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(compressed) => break compressed,
+                Poll::Pending => yields += 1,
+            }
+        };
+        assert_eq!(yields, 8);
+        let mut decoded = Vec::new();
+        flate2::read::GzDecoder::new(&compressed[..]).read_to_end(&mut decoded).unwrap();
+        assert_eq!(decoded, large.encode_to_vec());
     }
 }

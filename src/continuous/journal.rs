@@ -322,10 +322,12 @@ impl Journal {
     pub fn stall_one(&mut self, id: u64, now: Now) {
         let time_ms = self.stamp(now);
         let (Some(liveness), Some(keyspace)) =
-            (self.liveness.get(&id), self.state.keyspaces.get(&id))
+            (self.liveness.get_mut(&id), self.state.keyspaces.get(&id))
         else {
             return;
         };
+        // If the process exited now, the backup would end with this keyspace not covered.
+        liveness.is_finished = false;
         let (time_ms, stall) = match (&keyspace.stall, &liveness.problem) {
             (Some(stall), Some(problem)) if stall.reason != *problem => {
                 (time_ms, Stall { since_ms: stall.since_ms, reason: problem.clone() })
@@ -412,5 +414,23 @@ impl Journal {
         let heartbeat = Heartbeat { sequence: self.sequence - 1, until_ms };
         let object = Name::Heartbeat { run: self.run }.object_name(&self.history);
         Some((object, heartbeat, self.covered_ms(until_ms)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_follower_is_no_longer_finished_once_its_keyspace_stalls() {
+        let start = Now { mono: Mono::default(), wall_ms: 1_000 };
+        let mut journal = Journal::new((String::new(), 1), Default::default(), (1, 1), start);
+        journal.confirm(DEFAULT, start.mono, start);
+        journal.liveness.get_mut(&DEFAULT).unwrap().is_finished = true;
+
+        journal.expire(Now { mono: start.mono + TOLERANCE, ..start });
+        assert!(journal.liveness[&DEFAULT].is_finished);
+        journal.expire(Now { mono: start.mono + TOLERANCE * 2, ..start });
+        assert!(!journal.liveness[&DEFAULT].is_finished);
     }
 }

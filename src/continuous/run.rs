@@ -27,7 +27,7 @@ use tokio::sync::{Notify, Semaphore};
 
 /// How long the followers may take to catch up after the stop signal.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the final write to the object store may take.
+/// How long the final write to the object store may take, plus a second for each MiB.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum time for which segments are held back while the named keyspaces are checked for
 /// divergence from the backup.
@@ -75,10 +75,12 @@ pub async fn run(
         never = shared.keep_pruning(), if !shared.options.once => match never {},
     };
     let outcome = shared.close();
-    let written = until(&*shared.clock, shared.clock.now() + FLUSH_TIMEOUT, shared.flush()).await;
+    let bytes: usize = shared.with(|inner, _| inner.outbox.iter().map(|it| it.bytes).sum());
+    let timeout = FLUSH_TIMEOUT + Duration::from_secs(bytes as u64 >> 20);
+    let written = until(&*shared.clock, shared.clock.now() + timeout, shared.flush()).await;
     let written = written.unwrap_or_else(|| {
         Err(Error::Store(format!(
-            "the backup may lack the latest changes: writing them timed out after {FLUSH_TIMEOUT:?}"
+            "the backup may lack the latest changes: writing them timed out after {timeout:?}"
         )))
     });
     if shared.options.once && written.is_ok() && followed.is_ok() {
@@ -94,8 +96,10 @@ impl Shared {
     /// up.
     async fn finish(&self, stop: impl Future<Output = ()>) {
         let caught_up = |attempts: u32| async move {
-            let is_done = |inner: &mut Inner, _| {
-                let Some(journal) = &inner.journal else { return false };
+            let is_done = |inner: &mut Inner, now| {
+                let Some(journal) = &mut inner.journal else { return false };
+                // After a pause of this process, the followers must confirm their keyspaces again.
+                journal.expire(now);
                 // Give up on a named keyspace after `attempts` failures, but never on the default
                 // keyspace. A failure there counts as a lost connection, and `keep_connected`
                 // decides when to give up on that.

@@ -51,7 +51,7 @@ impl Shared {
                     // segment covers the same period, so a failure only makes that period
                     // restorable later.
                     written = began;
-                    let result = self.location.put(&object, compress(&heartbeat)).await;
+                    let result = self.location.put(&object, compress(&heartbeat).await).await;
                     result.map(|()| {
                         self.with(|inner, _| {
                             inner.covered_ms = covered_ms.unwrap_or(inner.covered_ms)
@@ -77,7 +77,7 @@ impl Shared {
 
     async fn write_outbox(&self) -> Result<(), Error> {
         while let Some(sealed) = self.with(|inner, _| inner.outbox.front().cloned()) {
-            self.location.put(&sealed.object, compress(&sealed.segment)).await?;
+            self.location.put(&sealed.object, compress(&sealed.segment).await).await?;
             self.with(|inner, _| {
                 inner.outbox.pop_front();
                 inner.written_revisions.clone_from(&sealed.revisions);
