@@ -9,7 +9,7 @@
 
 use super::lookup::{ValueMode, item};
 use super::node::{Child, Item, Node, Root, make_mut};
-use super::page::{ChildRecord, HEADER_BYTES, Slotted};
+use super::page::{ChildRecord, HEADER_BYTES, PAGE_BYTES, Slotted};
 use super::pager::Pager;
 use crate::types::StorageError;
 use std::sync::Arc;
@@ -97,11 +97,16 @@ impl Put<'_> {
     }
 
     fn put_in_leaf(&mut self, slot: &mut Arc<Node>, edge: bool) -> Vec<Sibling> {
-        let max = self.pager.shape.max_bytes(0);
+        let mut max = self.pager.shape.max_bytes(0);
         let body = &slot.body;
         let found = body.search(self.key);
         let cost = Slotted::cost_of(self.key.len(), self.value.len());
-        if edge && found == Err(body.len()) && body.used_bytes() + cost > max {
+        let is_append = edge && found == Err(body.len());
+        if is_append && body.used_bytes() + cost > max && wastes_space(body) {
+            max = self.pager.shape.appended_leaf_bytes;
+        }
+        if is_append && body.used_bytes() + cost > max {
+            let max = self.pager.shape.max_bytes(0);
             let separator = separator(body.key(body.len() - 1), self.key);
             let mut body = Slotted::with_capacity((HEADER_BYTES + 4 * cost).min(max));
             body.push(self.key, self.value, self.live);
@@ -235,6 +240,13 @@ fn parent_of(
         children.push(Some(sibling.node));
     }
     Arc::new(Node::dirty(level, body, children, &pager.counters))
+}
+
+/// Returns whether more than a sixteenth of the leaf's pages would be padding. Values of a few
+/// kilobytes would otherwise leave a quarter of the file unused.
+fn wastes_space(leaf: &Slotted) -> bool {
+    let bytes = leaf.pages() as usize * PAGE_BYTES;
+    bytes - leaf.used_bytes() > bytes / 16
 }
 
 /// Returns by how many pages a change has grown a node. `before` is the node's page count before

@@ -65,9 +65,10 @@
 //! index      0 0xd1 | 4 chunks u32 | 8 page | 16 checkpoint | 32 references to the chunks
 //! ```
 //!
-//! A node takes one or two pages. A larger entry gets an extent of its own, so there are no
-//! overflow chains and every value is one contiguous slice. Nodes have the same layout in memory
-//! and on disk: a cached node is the page as it was read, and returned values are slices of it.
+//! A node takes one or two pages, or up to six if appended entries fill those better. A larger
+//! entry gets an extent of its own, so there are no overflow chains and every value is one
+//! contiguous slice. Nodes have the same layout in memory and on disk: a cached node is the page as
+//! it was read, and returned values are slices of it.
 //!
 //! # Crash safety
 //!

@@ -14,15 +14,18 @@ const NODE_OVERHEAD_BYTES: usize = 160;
 pub(super) struct Shape {
     pub leaf_bytes: usize,
     pub inner_bytes: usize,
+    /// The size to which appends may grow a leaf, if that leaves less of its last page unused.
+    pub appended_leaf_bytes: usize,
 }
 
 impl Shape {
     /// The node sizes used in production. A leaf takes two pages (8 KiB), which hold about 25
     /// entries of 300 bytes or a hundred small ones. An inner node takes only one page (about 70
     /// children), because it is rewritten whenever a leaf below it changes.
-    pub const DEFAULT: Shape = Shape { leaf_bytes: 8192, inner_bytes: 4096 };
+    pub const DEFAULT: Shape =
+        Shape { leaf_bytes: 8192, inner_bytes: 4096, appended_leaf_bytes: 24576 };
     #[cfg(any(test, fuzzing))]
-    pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320 };
+    pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320, appended_leaf_bytes: 256 };
 
     pub fn max_bytes(&self, level: u8) -> usize {
         if level == 0 { self.leaf_bytes } else { self.inner_bytes }

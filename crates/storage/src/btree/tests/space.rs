@@ -14,6 +14,30 @@ fn tree_height(tree: &Tree) -> u8 {
 }
 
 #[test]
+fn appended_values_of_a_few_kilobytes_fill_their_pages() {
+    let disk = MemDisk::new(1);
+    let store = create(&disk, Shape::DEFAULT);
+    let (mut tree, mut model, mut prng) = (store.tree(GROUP, KIND), Model::new(), Prng::new(1));
+    let mut put = |tree: &mut Tree, n: u64| {
+        let value = vec![n as u8; prng.between(2_500, 6_000) as usize];
+        let bytes = value.len() as u64;
+        tree.put(&number(n), value.clone().into(), true).unwrap();
+        model.insert(number(n), (value, true));
+        bytes
+    };
+    let bytes: u64 = (0..1_000).map(|n| put(&mut tree, 2 * n)).sum();
+    let taken = tree.view().root().pages as u64 * PAGE_BYTES as u64;
+    assert!(taken < bytes + bytes / 10, "{bytes} bytes take {taken}");
+
+    // Replacing and inserting entries must work in these larger leaves too.
+    checkpoint(&store, &mut [&mut tree]);
+    (0..2_000).step_by(7).for_each(|n| _ = put(&mut tree, n));
+    checkpoint(&store, &mut [&mut tree]);
+    assert_eq!(contents(&tree.view()), model);
+    assert_clean(&store);
+}
+
+#[test]
 fn views_keep_their_pages_while_the_file_turns_over() {
     (9..11).for_each(turn_over);
 }
