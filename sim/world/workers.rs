@@ -207,6 +207,7 @@ impl World {
         }
         let now_ms = self.slots[m].now_ms(self.now_us);
         let is_damaged = self.slots[m].damaged.is_some();
+        self.live(m).member.state.update_pacing(now_ms);
         let step = self.live(m).member.state.next(now_ms);
         let compacted = match step {
             Some(ApplyWorkerStep::Compact(group)) => Some(group),

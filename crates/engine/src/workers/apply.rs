@@ -309,11 +309,7 @@ impl<M: StateMachine> ApplyWorker<M> {
     pub fn step(&mut self, now_ms: u64) -> Result<Vec<Effect<M>>, StorageError> {
         let mut effects = Vec::new();
         self.newest = None;
-        self.pacer.tick(now_ms);
-        let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
-        if is_late || self.is_save_urgent() {
-            self.age.end_pacing(now_ms);
-        }
+        self.update_pacing(now_ms);
         match self.next(now_ms) {
             None => return Ok(effects),
             Some(ApplyWorkerStep::Job(job)) if job.changes().is_some() => {
@@ -378,6 +374,16 @@ impl<M: StateMachine> ApplyWorker<M> {
         }
         self.busy_ms = now_ms;
         Ok(effects)
+    }
+
+    /// Updates the pacing of compactions and checkpoints, as `step` does first. That can change the
+    /// result of `next`, so call this before `next` to learn exactly which step will run.
+    pub fn update_pacing(&mut self, now_ms: u64) {
+        self.pacer.tick(now_ms);
+        let is_late = self.age.end_pacing_at_ms(self.bounds.idle_ms).is_some_and(|at| now_ms >= at);
+        if is_late || self.is_save_urgent() {
+            self.age.end_pacing(now_ms);
+        }
     }
 
     /// Keeps the store file from shrinking and regrowing in every compaction cycle.
