@@ -20,6 +20,10 @@ impl World {
         self.run_to(last_stop, |world| {
             !world.slots.iter().any(|slot| slot.rolling && slot.live.is_some())
         })?;
+        // A message that a fault has delayed may still block its link, and so cause elections.
+        if self.net.busy_until_us() > self.now_us + self.plan.election_us() {
+            self.run_until(self.net.busy_until_us())?;
+        }
         // Allow time for an election, in case the leader has just been removed.
         self.run_until(self.now_us + 3 * self.plan.election_us())?;
         // Wait until every group has a leader. This can take several rounds of split votes, if

@@ -267,6 +267,11 @@ impl<F: LinkFault> Net<F> {
             self.heal();
         }
     }
+    /// Returns when the last message in flight arrives, not counting duplicates. Healing a link does
+    /// not speed up such a message, and later messages wait behind it.
+    pub fn busy_until_us(&self) -> u64 {
+        self.links.iter().map(|link| link.busy_until_us).max().unwrap_or(0)
+    }
     /// Returns whether a directed link is not cut.
     pub fn open(&self, from: usize, to: usize) -> bool {
         self.links[self.at(from, to)].cut.is_none()
