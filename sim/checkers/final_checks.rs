@@ -97,6 +97,7 @@ impl World {
         self.watchers_catch_up(self.bound_us())?;
         self.check_lease_expiry()?;
         self.check_history_compacted()?;
+        self.damage_idle_member()?;
         self.check_black_box()
     }
 

@@ -9,14 +9,16 @@ use quorate::kv::Action;
 use quorate::kv::types::{ApiError, NodeId, StorageError};
 use quorate_engine::boot::damage::discard_damaged_entries;
 use quorate_engine::io::Disk;
-use quorate_engine::repair::{RepairAction, RepairEvent};
-use quorate_storage::wal::{Wal, WalOptions};
+use quorate_engine::repair::{Holding, RepairAction, RepairEvent, RepairMessage};
+use quorate_storage::wal::{DamagedEntry, Wal, WalOptions};
 use std::path::Path;
 use std::sync::Arc;
 
 /// Number of passes of the scrubber after which no damage may remain. One is not always enough: a
 /// pass skips the meta pages while a checkpoint runs, and stops at a damaged inner node.
 const PASSES_MAX: u64 = 4;
+/// The scrubber takes one step per tick, and needs several steps even for a small segment.
+const SCRUB_TICKS_PER_SEGMENT: u64 = 6;
 
 impl World {
     /// Handles the error of a client's read or a watcher's catch-up, as `Shared::read_failed` does.
@@ -116,24 +118,55 @@ impl World {
                     format!("member {m} still has damage: {what}")
                 );
             }
-            // Each request needs a higher number than the process has seen before.
-            let request = self.now_us;
-            left.iter().for_each(|(m, _)| {
-                self.deliver(*m, Action::Repair(RepairAction::StartScrub(request)))
-            });
-            let is_done = |world: &World| {
-                left.iter().all(|(m, _)| {
-                    let live = world.slots[*m].live.as_ref();
-                    live.is_none_or(|live| {
-                        live.member.core.repair_status().scrub.request_done >= request
-                    }) && world.is_repaired(*m)
-                })
-            };
-            self.run_to(self.now_us + self.bound_with_backlog_us() + self.fetch_us(), is_done)?;
-            // Rebuilt structures are written by the next checkpoint, and segments are retired in
-            // the background.
-            self.run_until(self.now_us + 3 * self.plan.election_us())?;
+            self.scrub(&left.iter().map(|(m, _)| *m).collect::<Vec<_>>())?;
         }
+        Ok(())
+    }
+
+    /// Estimates the time of a pass over the member's WAL, which may have hundreds of segments.
+    pub fn scrub_us(&self, m: usize) -> u64 {
+        let (segments, _) = self.slots[m].disk.used_below(WAL_DIR);
+        segments as u64 * SCRUB_TICKS_PER_SEGMENT * self.plan.tick_us
+    }
+
+    /// Runs one pass of the scrubber on `members`, and gives them time to repair what it finds.
+    pub fn scrub(&mut self, members: &[usize]) -> Checked {
+        // Each request needs a higher number than the process has seen before.
+        let request = self.now_us;
+        for &m in members {
+            self.deliver(m, Action::Repair(RepairAction::StartScrub(request)));
+        }
+        let is_done = |world: &World| {
+            members.iter().all(|&m| {
+                let live = world.slots[m].live.as_ref();
+                live.is_none_or(|it| it.member.core.repair_status().scrub.request_done >= request)
+                    && world.is_repaired(m)
+            })
+        };
+        let pass_us = members.iter().map(|m| self.scrub_us(*m)).max().unwrap_or(0);
+        let repair_us = self.bound_with_backlog_us() + self.fetch_us();
+        self.run_to(self.now_us + pass_us + repair_us, is_done)?;
+        // Rebuilt structures are written by the next checkpoint, and segments are retired in the
+        // background.
+        self.run_until(self.now_us + 3 * self.plan.election_us())
+    }
+
+    /// Checks that member `m` does not tell a peer that an entry was synced if its WAL may have
+    /// torn the entry. The peer would then wait forever for a good copy that never existed.
+    pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
+        let RepairMessage::EntryReply { request, holding: Holding::Damaged, .. } = message else {
+            return Ok(());
+        };
+        let Some(live) = &self.slots[m].live else { return Ok(()) };
+        let is_torn = |it: &DamagedEntry| {
+            (it.group, it.index, it.term) == (request.group, request.from, request.term)
+                && !it.was_synced
+        };
+        ensure!(
+            !live.member.log.wal.damaged_entries().iter().any(is_torn),
+            "false-damage",
+            "member {m} answers {request:?} as damaged, but its copy may be a torn write"
+        );
         Ok(())
     }
 

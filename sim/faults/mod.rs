@@ -68,6 +68,7 @@ quorate_dst::faults! {
     StalePage "stale-page": "a page of synced data reverts to an older version; the member must react as for bit-rot",
     Misdirected "misdirected-write": "a page is written to the location of another page; the member must react as for bit-rot",
     ScatteredDamage "scattered-damage": "log entries or store pages are damaged on several members at once; they must recover if a good copy remains, and otherwise wait",
+    IdleDamage "idle-damage": "one member of an idle cluster is damaged several times, also in data that it has just repaired; a scrub or a restart must find the damage, and no write helps to repair it",
     DiskError "disk-error": "one write or sync fails; the member must stop, and must acknowledge nothing that depends on it",
     Wipe "wipe": "a member's disk is replaced by an empty one; its peers must refuse it, and it must stop",
     // Identity.
@@ -141,7 +142,7 @@ impl Fault {
     /// dominate a run and leave it little chance to test anything else.
     pub fn is_rare(self) -> bool {
         use Fault::*;
-        matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited)
+        matches!(self, TurnReplay | LogStall | ApplyStall | StandAlone | Inherited | IdleDamage)
     }
 
     /// Returns whether the fault delivers a copy of a message even after its connection has closed.
@@ -174,6 +175,7 @@ impl Fault {
                 | Fault::CoreOnly
                 | Fault::StandAlone
                 | Fault::Inherited
+                | Fault::IdleDamage
                 | Fault::Upgrade
         ) && !self.is_servers_only()
     }

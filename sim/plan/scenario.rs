@@ -205,6 +205,7 @@ impl Scenario {
                     true => chosen.push(Fault::ScatteredDamage),
                     false => chosen.extend(take(&mut rng, ON_ONE_MEMBER, (2, 3))),
                 }
+                chosen.push(Fault::IdleDamage);
                 // Sometimes replace the members that refuse to start.
                 chosen.extend(take(&mut rng, &[Fault::Remedy], (1, 6)));
                 chosen

@@ -49,6 +49,9 @@ impl World {
                 }
             }
         }
+        if let NodeMessage::Repair(message) = &message {
+            self.check_repair_message(from, message)?;
+        }
         let p = self.slots[from].process;
         let whole = self.report.trace.is_on().then(|| message.clone());
         let (kept, full) =

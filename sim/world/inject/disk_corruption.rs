@@ -91,7 +91,7 @@ impl World {
             return;
         }
         let unit = if in_log { SECTOR } else { PAGE };
-        let is_one_mirrored_sector = in_log && new.get(FORMAT_AT) == Some(&2) && rng.chance(3, 4);
+        let is_one_mirrored_sector = in_log && has_mirrors(&new) && rng.chance(3, 4);
         let places: Vec<usize> = if in_log && !is_one_mirrored_sector {
             let Some(end) = safe_end(&old, &new) else { return };
             (0..end / unit).collect()
@@ -248,6 +248,11 @@ impl World {
         self.slots[m].condition = Condition::Gone(Gone::Damaged);
         Ok(())
     }
+}
+
+/// Returns whether the WAL segment with these contents stores its metadata twice.
+pub(super) fn has_mirrors(segment: &[u8]) -> bool {
+    segment.get(FORMAT_AT) == Some(&2)
 }
 
 fn pop_any(from: &mut Vec<usize>, rng: &mut Prng) -> Option<usize> {

@@ -11,6 +11,7 @@ mod disk_corruption;
 mod diverged_replicas;
 mod force_new_cluster;
 mod foreign_cluster;
+mod idle_damage;
 mod membership;
 mod membership_failures;
 mod partitions;

@@ -160,9 +160,7 @@ impl World {
         let disk = self.slots[m].disk.clone();
         let place = self.live(m).member.log.wal.location_of(group, index);
         let (path, data) = place.filter(|(_, data)| !data.is_empty())?;
-        // Skip a file with unsynced writes, one of which may have moved or replaced the entry.
-        let file =
-            disk.contents(&path).filter(|it| disk.fork().contents(&path).as_ref() == Some(it))?;
+        let file = self.synced_contents(m, &path)?;
         let original = file[data.start as usize..data.end as usize].to_vec();
         match rng.chance(1, 2) {
             true => disk.flip_bit(&path, rng.between(data.start * 8, data.end * 8 - 1)),
@@ -177,7 +175,7 @@ impl World {
     }
 
     /// Damages some of the group's pages: those that have second copies, or those that do not.
-    fn damage_pages(
+    pub(super) fn damage_pages(
         &mut self,
         m: usize,
         group: GroupId,

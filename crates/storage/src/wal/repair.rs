@@ -67,6 +67,12 @@ impl Wal {
         Some((self.segment(self.live.sequence(at)).path.clone(), at.offset()..at.end()))
     }
 
+    /// Returns the file and the offset of the newest batch's mirror, so that a test can damage it.
+    #[cfg(any(test, feature = "inside"))]
+    pub fn newest_mirror(&self) -> Option<(PathBuf, u64)> {
+        self.has_mirrors().then(|| (self.current().path.clone(), self.current().back))
+    }
+
     /// Returns `damaged_entries` if more damage was found since the last call, and otherwise none.
     pub fn take_new_damage(&mut self) -> Vec<DamagedEntry> {
         match std::mem::take(&mut self.has_new_damage) {

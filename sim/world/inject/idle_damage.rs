@@ -1,0 +1,130 @@
+//! Repeated damage on one member of an idle cluster, at the end of a run.
+//!
+//! Under load, ordinary writes replace most damaged data before anything reads it, which hides a
+//! repair that does not work. Here no client writes, so the member must find and repair each piece
+//! of damage itself. The log's last entries stay the same from round to round, so later rounds
+//! damage the copies that earlier repairs have written.
+
+use super::disk_corruption::has_mirrors;
+use crate::checkers::raft::{Checked, ensure};
+use crate::faults::Fault;
+use crate::world::World;
+use quorate::kv::types::{GroupId, LogIndex};
+use quorate_raft::types::prng::Prng;
+use std::path::{Path, PathBuf};
+
+const ROUNDS: usize = 5;
+const SECTOR: u64 = 512;
+
+/// One byte of a WAL segment, and its damaged value.
+struct DamagedByte {
+    path: PathBuf,
+    offset: usize,
+    value: u8,
+}
+
+impl World {
+    pub fn damage_idle_member(&mut self) -> Checked {
+        if !self.plan.on(Fault::IdleDamage) {
+            return Ok(());
+        }
+        let mut rng = self.plan.stream("idle-damage-rounds");
+        let is_intact = |m: &usize| self.slots[*m].damaged.is_none() && self.can_repair_all(*m);
+        let members: Vec<usize> = (0..self.slots.len()).filter(is_intact).collect();
+        if members.is_empty() {
+            return Ok(());
+        }
+        let m = members[rng.below(members.len() as u64) as usize];
+        let groups = self.groups_on(m);
+        let group = groups[rng.below(groups.len() as u64) as usize];
+        (self.slots[m].damaged, self.slots[m].must_restart) = (Some(Fault::IdleDamage), true);
+        for _ in 0..ROUNDS {
+            if self.can_repair_all(m) && self.groups_on(m).contains(&group) {
+                self.damage_and_repair(m, group, &mut rng)?;
+            }
+        }
+        self.settle()?;
+        self.compare_with_model()
+    }
+
+    /// Returns whether the member runs, and has a running peer for each of its groups.
+    fn can_repair_all(&self, m: usize) -> bool {
+        let has_replica = |m: usize, group: GroupId| {
+            let live = self.slots[m].live.as_ref().filter(|_| !self.is_removed(m));
+            live.is_some_and(|it| it.member.log.wal.has_mirrors() && it.has_state(group))
+                && self.checkers.safety.confs.newest(group).members().contains(&self.slots[m].node)
+        };
+        let is_shared = |group: GroupId| {
+            (0..self.slots.len()).any(|other| other != m && has_replica(other, group))
+        };
+        has_replica(m, GroupId::ROOT) && self.groups_on(m).into_iter().all(is_shared)
+    }
+
+    fn damage_and_repair(&mut self, m: usize, group: GroupId, rng: &mut Prng) -> Checked {
+        self.report.faults.fired(Fault::IdleDamage);
+        let mut mirror = None;
+        match rng.below(6) {
+            0 => mirror = self.damage_mirror(m),
+            1 | 2 => drop(self.damage_pages(m, group, false, rng)),
+            _ => self.damage_last_entry(m, group, rng),
+        }
+        if rng.chance(1, 2) {
+            self.power_off(m);
+            self.schedule_restart(m, self.now_us + 1);
+            self.run_until(self.now_us + self.plan.election_us())?;
+        }
+        self.scrub(&[m])?;
+        // `check_repaired` relies on the WAL's own recovery code to see damage. Look at the bytes
+        // as well, because only a second failure would show that a mirror is unusable.
+        if let Some(DamagedByte { path, offset, value }) = mirror {
+            let disk = self.slots[m].disk.clone();
+            let is_gone = || disk.contents(&path).is_none_or(|it| it.get(offset) != Some(&value));
+            if !is_gone() {
+                self.run_until(self.now_us + self.bound_us() + self.scrub_us(m))?;
+            }
+            ensure!(
+                is_gone(),
+                "damage-unrepaired",
+                "member {m} keeps the damaged mirror in {} at {offset}",
+                path.display()
+            );
+        }
+        self.check_repaired()
+    }
+
+    /// Returns the file's contents, unless it has unsynced writes. Those could hide the damage, or
+    /// may have moved the data that is to be damaged.
+    pub(super) fn synced_contents(&self, m: usize, path: &Path) -> Option<Vec<u8>> {
+        let disk = &self.slots[m].disk;
+        disk.contents(path).filter(|it| disk.fork().contents(path).as_ref() == Some(it))
+    }
+
+    fn damage_mirror(&mut self, m: usize) -> Option<DamagedByte> {
+        let (path, offset) = self.live(m).member.log.wal.newest_mirror()?;
+        let value = !self.synced_contents(m, &path)?[offset as usize];
+        self.slots[m].disk.overwrite(&path, offset, &[value]);
+        self.note(|| format!("{m}: the mirror in {} at {offset} is damaged", path.display()));
+        Some(DamagedByte { path, offset: offset as usize, value })
+    }
+
+    /// Damages the group's last entry that has data: one bit of it, or the sector in which it
+    /// starts. That sector usually holds metadata of the entry's batch too.
+    fn damage_last_entry(&mut self, m: usize, group: GroupId, rng: &mut Prng) {
+        let live = self.live(m);
+        let last = live.raft_state(group).map_or(0, |it| it.last.0);
+        let mut places =
+            (1..=last).rev().map_while(|i| live.member.log.wal.location_of(group, LogIndex(i)));
+        let Some((path, data)) = places.find(|(_, data)| !data.is_empty()) else { return };
+        // A segment from before an upgrade cannot survive the loss of a sector.
+        if !self.synced_contents(m, &path).is_some_and(|it| has_mirrors(&it)) {
+            return;
+        }
+        let (disk, sector) = (&self.slots[m].disk, data.start - data.start % SECTOR);
+        match rng.below(3) {
+            0 => disk.flip_bit(&path, data.start * 8),
+            1 => disk.overwrite(&path, sector, &[0; SECTOR as usize]),
+            _ => disk.make_unreadable(&path, sector, 1),
+        }
+        self.note(|| format!("{m}: the entry in {} at {} is damaged", path.display(), data.start));
+    }
+}
