@@ -294,9 +294,12 @@ impl Keyspace {
         self.state.hashes.sampled_after(index)
     }
     /// Sets whether events carry previous values, which costs one or two lookups per event. Enabled
-    /// by default. Does not affect replies.
+    /// by default. Does not affect replies. Has no effect in the middle of a large command, because
+    /// `wants_prev_kv` must describe all of that command's events.
     pub fn want_prev_kv(&mut self, wanted: bool) {
-        self.want_prev_kv = wanted;
+        if self.suspended.is_none() {
+            self.want_prev_kv = wanted;
+        }
     }
     pub fn wants_prev_kv(&self) -> bool {
         self.want_prev_kv

@@ -71,6 +71,21 @@ fn steps_give_the_same_outcome_as_a_single_call() {
 }
 
 #[test]
+fn a_watcher_that_arrives_between_steps_is_not_promised_previous_values() {
+    let mut fixture = filled();
+    let at = ApplyContext { index: LogIndex(fixture.index + 1), term: Term(1) };
+    fixture.keyspace.want_prev_kv(false);
+    let applied = loop {
+        match fixture.keyspace.apply_step(None, &delete("k", "l"), &at, 5).unwrap() {
+            Some((applied, _)) => break applied,
+            None => fixture.keyspace.want_prev_kv(true),
+        }
+    };
+    assert!(applied.events.iter().all(|event| event.prev_kv.is_none()));
+    assert!(!fixture.keyspace.wants_prev_kv());
+}
+
+#[test]
 fn a_refused_revocation_deletes_nothing() {
     let mut fixture = filled();
     let (applied, ..) = in_steps(&mut fixture, &revoke(&[1, 9]), 2);
