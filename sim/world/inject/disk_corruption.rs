@@ -188,8 +188,8 @@ impl World {
     /// Returns whether the damage injected into the member's files explains `error`.
     pub fn is_damage(&self, m: usize, error: &StorageError) -> bool {
         match (self.slots[m].damaged, error) {
-            (Some(Fault::LatentSector), StorageError::Io { source, .. }) => {
-                source.raw_os_error() == Some(EIO)
+            (Some(Fault::LatentSector), StorageError::Io { op, source, .. }) => {
+                *op == "read" && source.raw_os_error() == Some(EIO)
             }
             (Some(_), StorageError::Corrupt { .. }) => true,
             _ => false,

@@ -129,6 +129,8 @@ pub struct LivenessCheck {
     /// The groups that must also accept a write during this liveness check, because a client has
     /// sent them a plain put. This is a subset of `asked`.
     pub asked_write: BTreeSet<GroupId>,
+    /// Number of snapshots installed before the phase began, or `None` once it has been extended.
+    pub snapshots_before: Option<u64>,
 }
 
 impl World {

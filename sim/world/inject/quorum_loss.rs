@@ -154,8 +154,21 @@ impl World {
         self.service.groups = self.chaos.roster.served();
         self.service.asked.clear();
         self.service.asked_write.clear();
+        self.service.snapshots_before = Some(self.report.snapshots);
+        self.end_phase_after(for_us);
+    }
+
+    fn end_phase_after(&mut self, for_us: u64) {
         self.service.ends_us = self.now_us + for_us;
         self.after(for_us, Event::EndOfPhase);
+    }
+
+    /// Returns whether writes may still be waiting because the quorum first needed a snapshot. With
+    /// small chunks, fetching one can take most of a phase. Returns true at most once per phase.
+    fn was_held_up_by_snapshot(&mut self) -> bool {
+        let service = &mut self.service;
+        !service.asked_write.is_subset(&service.wrote)
+            && service.snapshots_before.take().is_some_and(|it| self.report.snapshots > it)
     }
 
     /// Clears every process and disk fault that would keep a healthy member from serving.
@@ -189,7 +202,12 @@ impl World {
     }
 
     pub fn end_phase(&mut self) -> Checked {
-        let Some(phase) = self.service.phase.take() else { return Ok(()) };
+        let Some(phase) = self.service.phase else { return Ok(()) };
+        if phase != Phase::Loss && !self.may_refuse_writes() && self.was_held_up_by_snapshot() {
+            self.end_phase_after(self.phase_us(phase, 0));
+            return Ok(());
+        }
+        self.service.phase = None;
         let acks = self.service.acks.clone();
         self.note(|| format!("phase {phase:?} ends; answered calls: {acks:?}"));
         if phase == Phase::Loss {
