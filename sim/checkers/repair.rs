@@ -129,11 +129,22 @@ impl World {
         segments as u64 * SCRUB_TICKS_PER_SEGMENT * self.plan.tick_us
     }
 
+    /// Requests a checkpoint if the store file still has the trees of a deleted group. Nothing
+    /// repairs those, because the next checkpoint frees them, but that may be a long time away.
+    fn checkpoint_deletions(&mut self, m: usize) {
+        let groups = self.groups_on(m);
+        let Some(live) = &mut self.slots[m].live else { return };
+        if live.applier().store().group_metas().keys().any(|group| !groups.contains(group)) {
+            live.member.state.applier.request_checkpoint();
+        }
+    }
+
     /// Runs one pass of the scrubber on `members`, and gives them time to repair what it finds.
     pub fn scrub(&mut self, members: &[usize]) -> Checked {
         // Each request needs a higher number than the process has seen before.
         let request = self.now_us;
         for &m in members {
+            self.checkpoint_deletions(m);
             self.deliver(m, Action::Repair(RepairAction::StartScrub(request)));
         }
         let is_done = |world: &World| {
