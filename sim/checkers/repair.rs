@@ -162,7 +162,7 @@ impl World {
         self.run_until(self.now_us + 3 * self.plan.election_us())
     }
 
-    /// Checks that member `m` does not tell a peer that an entry was synced if its WAL may have
+    /// Checks that member `m` does not report an entry to a peer as synced if its WAL may have
     /// torn the entry. The peer would then wait forever for a good copy that never existed.
     pub fn check_repair_message(&self, m: usize, message: &RepairMessage) -> Checked {
         let RepairMessage::EntryReply { request, holding: Holding::Damaged, .. } = message else {
