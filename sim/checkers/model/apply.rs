@@ -172,6 +172,10 @@ impl Write<'_> {
         if !put.lease.is_none() && !self.model.leases.contains_key(&put.lease) {
             return Err(ApiError::LeaseNotFound);
         }
+        self.check_key_exists(put)
+    }
+
+    fn check_key_exists(&self, put: &PutRequest) -> Result<(), ApiError> {
         let exists = self.model.version_at(&put.key, self.now()).is_some();
         if (put.ignore_value || put.ignore_lease) && !exists {
             return Err(ApiError::KeyNotFound);
@@ -281,7 +285,8 @@ impl Write<'_> {
                         return Err(ApiError::Compacted);
                     }
                 }
-                RequestOp::Put(put) => self.check_put(put)?,
+                // Inside a txn, etcd reports a missing key before a missing lease.
+                RequestOp::Put(put) => self.check_key_exists(put).and(self.check_put(put))?,
                 RequestOp::DeleteRange(_) => {}
                 RequestOp::Txn(inner) => self.check_path(inner, path)?,
             }
