@@ -133,7 +133,15 @@ pub fn run(root: &Path, given: &[String]) -> Result<(), String> {
         return Err(format!("no longer detected: {}", regressions.join(" ")));
     }
     println!("{}", summary(&mutants, &found));
-    Ok(())
+    let is_chosen = |name: &&String| args.names.is_empty() || args.names.contains(name);
+    let survives =
+        |name: &&String| !matches!(found.get(*name), Some(MutantResult::Detected { .. }));
+    let names = mutants.iter().map(|mutant| &mutant.name);
+    let survivors: Vec<String> = names.filter(is_chosen).filter(survives).cloned().collect();
+    if args.detected || survivors.is_empty() {
+        return Ok(());
+    }
+    Err(format!("these mutants survive: {}", survivors.join(" ")))
 }
 
 fn describe(found: &MutantResult) -> String {
