@@ -564,9 +564,11 @@ fn a_keyspace_is_restored_and_cloned_while_the_cluster_runs() {
     // A failed clone leaves no new keyspace behind, and does not remove an existing one.
     ctl(member, &["keyspace", "clone", "a", "b"]).fails("a keyspace with this name already exists");
     assert_eq!(row(member, "b")[1], "serving");
-    for (flag, why) in
-        [("--rev=3", "compacted"), ("--rev=99", "future"), ("--quota=200kB", "space exceeded")]
-    {
+    for (flag, why) in [
+        ("--rev=3", "compacted"),
+        ("--rev=99", "future"),
+        ("--quota=200kB", "space exceeded; the data does not fit"),
+    ] {
         ctl(member, &["keyspace", "clone", "a", "d", flag]).fails(why);
         ctl(member, &["keyspace", "list", "d"]).fails("keyspace not found");
     }

@@ -274,6 +274,10 @@ impl NewKeyspace {
         match loaded {
             Ok(keyspace) => print_keyspace(ctl, &keyspace),
             Err(mut failure) => {
+                if failure.text.ends_with("database space exceeded") {
+                    failure.text += "; the data does not fit in the keyspace's quota (--quota), \
+                        in --quota-backend-bytes or on a member's disk";
+                }
                 if delete_partial(ctl, &created).await.is_err() {
                     failure.text += &format!(
                         "; a partly restored keyspace may remain: run `keyspace list {}` to see \
