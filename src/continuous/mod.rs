@@ -65,6 +65,12 @@ pub use store::MemoryStore;
 pub use store::{Chunks, Location, Object, ObjectStore, Sink};
 pub use timeline::Outage;
 
+/// For the fuzz target `continuous_backup`.
+#[cfg(feature = "inside")]
+pub mod internals {
+    pub use super::format::*;
+}
+
 use crate::kv::types::StorageError;
 use crate::member::restore::RestoreError;
 use std::sync::{Mutex, MutexGuard, PoisonError};

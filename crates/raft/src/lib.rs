@@ -203,6 +203,8 @@ mod replication;
 
 mod apply;
 pub mod conf_change;
+#[cfg(any(test, feature = "inside"))]
+pub mod harness;
 mod log;
 mod note;
 mod progress;

@@ -4,3 +4,6 @@ pub(crate) mod authority_rewriter;
 mod counted_stream;
 pub(crate) mod port_kinds;
 pub mod server;
+
+#[cfg(feature = "inside")]
+pub use authority_rewriter::{AuthorityRewriter, OriginalAuthorities};

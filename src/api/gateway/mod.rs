@@ -24,6 +24,13 @@ mod request;
 mod response;
 mod routes;
 
+/// For the fuzz target `json_gateway`.
+#[cfg(feature = "inside")]
+pub mod internals {
+    pub use super::json::{from_message, to_message};
+    pub use super::request::Requests;
+}
+
 use super::routing::dispatch::Front;
 use super::routing::rpc_table::{Kind, RPCS};
 use bytes::Bytes;

@@ -11,6 +11,10 @@ pub(crate) mod tls;
 pub(crate) mod version;
 pub(crate) mod yaml;
 
+// For the fuzz target `server_config`.
+#[cfg(feature = "inside")]
+pub use {file::parse as parse_file, flag_table::flags as all_flags};
+
 use super::log_rotation::Rotation;
 use super::logging::{self, Format, LogOptions, Output};
 use super::memory_limit::Memory;

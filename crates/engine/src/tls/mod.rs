@@ -37,6 +37,8 @@ pub use context::{Port, TlsContext};
 pub use net::PeerNet;
 pub use peer_address::ReverseDns;
 pub use stream::AcceptedConnection;
+#[cfg(feature = "inside")]
+pub use x509::harness::fuzz_chain;
 
 use std::path::{Path, PathBuf};
 

@@ -8,6 +8,8 @@
 pub mod chain;
 mod constraints;
 mod extensions;
+#[cfg(feature = "inside")]
+pub mod harness;
 mod names;
 mod policies;
 

@@ -1,0 +1,63 @@
+//! Replays each target's seeds, random changes of them, and the inputs that once failed.
+
+use crate::{TARGETS, Target};
+use quorate_raft::types::prng::Prng;
+use std::path::{Path, PathBuf};
+
+const MUTATIONS: usize = 40;
+
+fn fuzz_dir() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../fuzz")
+}
+
+fn files_in(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path())
+}
+
+#[test]
+fn seeds_are_accepted_and_survive_random_changes() {
+    for target in TARGETS {
+        println!("{}", target.name);
+        let (seeds, mut prng) = ((target.seeds)(), Prng::stream(1, target.name));
+        let refused: Vec<usize> = (0..seeds.len()).filter(|at| !target.run(&seeds[*at])).collect();
+        // Most seeds of the Raft replica never make it the leader, which is what it reports.
+        let refused_max = if target.name == "raft_replica" { seeds.len() - 1 } else { 0 };
+        assert!(refused.len() <= refused_max, "{} refuses the seeds {refused:?}", target.name);
+        // The seeds of `certificate` have random keys, so a failure could not be replayed.
+        // `peer_snapshot` has an open finding; see fuzz/README.md.
+        if matches!(target.name, "certificate" | "peer_snapshot") {
+            continue;
+        }
+        for _ in 0..MUTATIONS {
+            let mut data = seeds[prng.below(seeds.len() as u64) as usize].clone();
+            let at = prng.below(data.len() as u64) as usize;
+            match prng.below(4) {
+                0 => data.truncate(at),
+                1 => data[at] = prng.below(256) as u8,
+                _ => data[at] ^= 1 << prng.below(8),
+            }
+            target.run(&data);
+        }
+    }
+}
+
+#[test]
+fn findings_stay_fixed() {
+    for dir in files_in(&fuzz_dir().join("findings")) {
+        let target = Target::named(dir.file_name().unwrap().to_str().unwrap());
+        for file in files_in(&dir) {
+            println!("{}", file.display());
+            target.run(&std::fs::read(file).unwrap());
+        }
+    }
+}
+
+#[test]
+fn every_target_has_a_binary_and_is_documented() {
+    let read = |name: &str| std::fs::read_to_string(fuzz_dir().join(name)).unwrap();
+    for Target { name, .. } in TARGETS {
+        assert!(read("Cargo.toml").contains(&format!("name = \"{name}\"")), "{name}");
+        assert!(read(&format!("fuzz_targets/{name}.rs")).contains("fuzz_main!"), "{name}");
+        assert!(read("README.md").contains(&format!("| `{name}` |")), "{name}");
+    }
+}

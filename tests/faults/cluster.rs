@@ -1,0 +1,244 @@
+//! Three members, each with its own network namespace and ext4 file system, and their faults.
+//!
+//! The test's own namespace routes between the members. A partition drops forwarded packets only,
+//! so clients still reach a member that has lost its peers.
+
+use crate::checkers::raft::Violation;
+use crate::grpc::{Connection, Outcome, write_certificate};
+use crate::{Bug, violation};
+use quorate::api::proto::etcdserverpb as pb;
+use rustix::process::{Pid, Signal, kill_process};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command};
+use std::time::{Duration, Instant};
+
+pub const MEMBERS: usize = 3;
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(1);
+pub const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Clone, Copy, Debug)]
+pub enum Fault {
+    /// The member exchanges no packets with its peers.
+    Isolate,
+    /// The member exchanges no packets with one peer. Both still reach the third.
+    CutLink,
+    /// A fifth of all packets between the members are lost.
+    LosePackets,
+    Pause,
+    Kill,
+    /// The member is killed, and its disk loses what was not synced.
+    PowerFailure,
+    PowerFailureOfAll,
+}
+
+impl Fault {
+    pub const ALL: [Fault; 7] = [
+        Fault::Isolate,
+        Fault::CutLink,
+        Fault::LosePackets,
+        Fault::Pause,
+        Fault::Kill,
+        Fault::PowerFailure,
+        Fault::PowerFailureOfAll,
+    ];
+}
+
+fn shell(script: &str) {
+    let status = Command::new("sh").args(["-ec", script]).status().expect("there is a shell");
+    assert!(status.success(), "this script failed:\n{script}");
+}
+
+fn host(member: usize) -> String {
+    format!("10.77.{member}.2")
+}
+
+pub fn create_network() {
+    shell(
+        "mount -t tmpfs tmpfs /run
+         echo 1 > /proc/sys/net/ipv4/ip_forward
+         nft add table ip faults
+         nft add chain ip faults peers '{ type filter hook forward priority 0; }'",
+    );
+    for m in 0..MEMBERS {
+        shell(&format!(
+            "ip netns add m{m}
+             ip link add to{m} type veth peer name eth0 netns m{m}
+             ip address add 10.77.{m}.1/24 dev to{m}
+             ip link set to{m} up
+             ip -n m{m} address add {}/24 dev eth0
+             ip -n m{m} link set eth0 up
+             ip -n m{m} link set lo up
+             ip -n m{m} route add default via 10.77.{m}.1",
+            host(m)
+        ));
+    }
+}
+
+pub async fn within_timeout<T>(call: impl Future<Output = Outcome<T>>) -> Outcome<T> {
+    tokio::time::timeout(CALL_TIMEOUT, call).await.map_err(|_| "timed out".to_string())?
+}
+
+pub async fn connect(member: usize) -> Outcome<Connection> {
+    within_timeout(Connection::open(&format!("https://{}:2379", host(member)))).await
+}
+
+pub struct Cluster {
+    dir: PathBuf,
+    flags: Vec<String>,
+    processes: [Option<Child>; MEMBERS],
+}
+
+impl Cluster {
+    pub fn start(dir: &Path, bug: Option<Bug>) -> Cluster {
+        std::fs::create_dir_all(dir).expect("a new directory");
+        let (certificate, key) = write_certificate(dir);
+        let peers: Vec<_> =
+            (0..MEMBERS).map(|m| format!("m{m}=https://{}:2380", host(m))).collect();
+        let mut flags = vec![
+            format!("--initial-cluster={}", peers.join(",")),
+            format!("--cert-file={}", certificate.display()),
+            format!("--key-file={}", key.display()),
+        ];
+        // With so short a log, a member that was away needs a Raft snapshot.
+        let short_log = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
+        let others = ["--peer-auto-tls", "--heartbeat-interval=50", "--election-timeout=500"];
+        flags.extend(short_log.into_iter().chain(others).map(String::from));
+        flags.extend((bug == Some(Bug::SkippedFsync)).then(|| "--unsafe-no-fsync".to_string()));
+        let mut cluster = Cluster { dir: dir.into(), flags, processes: Default::default() };
+        for member in 0..MEMBERS {
+            let disk = cluster.disk(member);
+            shell(&format!(
+                "mkdir '{disk}'; truncate -s 1G '{disk}.img'; mkfs.ext4 -q '{disk}.img'
+                 mount -o loop '{disk}.img' '{disk}'"
+            ));
+        }
+        cluster.heal();
+        cluster
+    }
+
+    fn disk(&self, member: usize) -> String {
+        self.dir.join(format!("m{member}")).display().to_string()
+    }
+
+    /// Makes the members' first files durable even if they skip their syncs.
+    pub fn sync_disks(&self) {
+        (0..MEMBERS).for_each(|member| shell(&format!("sync -f '{}'", self.disk(member))));
+    }
+
+    fn spawn(&self, member: usize) -> Child {
+        let (host, disk) = (host(member), self.disk(member));
+        let log = std::fs::File::options().create(true).append(true).open(format!("{disk}.log"));
+        let mut command = Command::new("nsenter");
+        command.arg(format!("--net=/run/netns/m{member}")).arg(env!("CARGO_BIN_EXE_quorate"));
+        command.args([format!("--name=m{member}"), format!("--data-dir={disk}/data")]);
+        for (flag, port) in [
+            ("listen-client-urls", 2379),
+            ("advertise-client-urls", 2379),
+            ("listen-peer-urls", 2380),
+            ("initial-advertise-peer-urls", 2380),
+        ] {
+            command.arg(format!("--{flag}=https://{host}:{port}"));
+        }
+        command.args(&self.flags).stderr(log.expect("a log file")).spawn().expect("nsenter runs")
+    }
+
+    pub fn inject(&mut self, fault: Fault, member: usize) {
+        let drop_if =
+            |condition: String| shell(&format!("nft add rule ip faults peers {condition} drop"));
+        let (own, next) = (host(member), host((member + 1) % MEMBERS));
+        match fault {
+            Fault::Isolate => {
+                drop_if(format!("ip saddr {own}"));
+                drop_if(format!("ip daddr {own}"));
+            }
+            Fault::CutLink => {
+                drop_if(format!("ip saddr {own} ip daddr {next}"));
+                drop_if(format!("ip saddr {next} ip daddr {own}"));
+            }
+            Fault::LosePackets => drop_if("numgen random mod 5 == 0".to_string()),
+            Fault::Pause => self.signal(member, Signal::STOP),
+            Fault::Kill => self.kill(member),
+            Fault::PowerFailure => self.cut_power(member..member + 1),
+            Fault::PowerFailureOfAll => self.cut_power(0..MEMBERS),
+        }
+    }
+
+    fn cut_power(&mut self, members: std::ops::Range<usize>) {
+        // Stop the processes first, so that none of them sees its disk fail.
+        members.clone().for_each(|member| self.signal(member, Signal::STOP));
+        for member in members {
+            // This shuts the file system down without writing its journal or any cached data.
+            let disk = self.disk(member);
+            shell(&format!("xfs_io -x -c shutdown '{disk}'"));
+            self.kill(member);
+            shell(&format!("umount '{disk}'; mount -o loop '{disk}.img' '{disk}'"));
+        }
+    }
+
+    fn signal(&self, member: usize, signal: Signal) {
+        if let Some(child) = &self.processes[member] {
+            kill_process(Pid::from_child(child), signal).expect("our own child");
+        }
+    }
+
+    fn kill(&mut self, member: usize) {
+        if let Some(mut child) = self.processes[member].take() {
+            child.kill().and_then(|()| child.wait()).expect("our own child");
+        }
+    }
+
+    /// Ends every fault, and starts the members that were killed.
+    pub fn heal(&mut self) {
+        shell("nft flush chain ip faults peers");
+        for member in 0..MEMBERS {
+            match self.processes[member] {
+                Some(_) => self.signal(member, Signal::CONT),
+                None => self.processes[member] = Some(self.spawn(member)),
+            }
+        }
+    }
+
+    /// Waits until every member serves linearizable reads, and returns the leader.
+    pub async fn wait_until_healthy(&mut self) -> Result<usize, Violation> {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
+        loop {
+            for (member, child) in self.processes.iter_mut().flatten().enumerate() {
+                if let Some(status) = child.try_wait().expect("our own child") {
+                    return Err(violation("recovery", format!("m{member} stopped: {status}")));
+                }
+            }
+            match leader().await {
+                Ok(leader) => return Ok(leader),
+                Err(error) if Instant::now() > deadline => {
+                    return Err(violation(
+                        "recovery",
+                        format!("the cluster is unhealthy: {error}"),
+                    ));
+                }
+                Err(_) => tokio::time::sleep(Duration::from_millis(50)).await,
+            }
+        }
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        (0..MEMBERS).for_each(|member| self.kill(member));
+    }
+}
+
+async fn leader() -> Outcome<usize> {
+    let mut leader = None;
+    for member in 0..MEMBERS {
+        let connection = connect(member).await?;
+        let get = pb::RangeRequest { key: "health".into(), ..Default::default() };
+        within_timeout(connection.call::<_, pb::RangeResponse>("/etcdserverpb.KV/Range", &get))
+            .await?;
+        let status = connection.call("/etcdserverpb.Maintenance/Status", &pb::StatusRequest {});
+        let status: pb::StatusResponse = within_timeout(status).await?;
+        if status.header.is_some_and(|header| header.member_id == status.leader) {
+            leader = Some(member);
+        }
+    }
+    leader.ok_or_else(|| "no member is the leader".to_string())
+}

@@ -1,0 +1,161 @@
+//! Runs three real members under partitions, pauses, kills and power failures, and checks what
+//! their clients saw with the simulator's checkers. It covers what the simulator replaces: the file
+//! system, sockets, threads and TLS.
+//!
+//! ```text
+//! cargo test --features sim --test faults
+//! ```
+//!
+//! Two further runs have a deliberate bug, which the checks must detect. `QUORATE_FAULT_ROUNDS`
+//! sets how often each fault is injected (default 2), and `QUORATE_SEED` their order.
+//!
+//! Needs root, loop devices, and the Debian packages iproute2, nftables, e2fsprogs and xfsprogs.
+//! The program restarts itself in new network, mount and PID namespaces, so nothing outlives it.
+#![allow(
+    clippy::disallowed_methods,
+    clippy::disallowed_types,
+    reason = "this test uses the real clock, files and sockets"
+)]
+
+mod clients;
+mod cluster;
+#[allow(dead_code, reason = "shared with the benchmark")]
+#[path = "../../benches/versus/grpc.rs"]
+mod grpc;
+mod watchers;
+
+#[allow(dead_code, unused_imports, reason = "shared with the simulator")]
+#[path = "../../sim/checkers"]
+mod checkers {
+    pub mod call;
+    #[path = "watch/expected_events.rs"]
+    pub mod expected_events;
+    pub mod invariants;
+    pub mod linearizability;
+    pub mod model;
+    pub mod raft;
+}
+
+use checkers::raft::{Checked, Violation};
+use clients::History;
+use cluster::{Cluster, Fault, MEMBERS};
+use quorate_raft::types::prng::Prng;
+use std::process::{Command, ExitCode};
+use std::rc::Rc;
+use std::time::Duration;
+use tokio::task::{JoinSet, LocalSet};
+use tokio::time::sleep;
+
+/// Names the directory for the members' disks and logs. It is set only inside the namespaces.
+const DIRECTORY_VARIABLE: &str = "QUORATE_FAULT_DIRECTORY";
+/// Several election timeouts, so that the other members move on during a fault.
+const FAULT_DURATION: Duration = Duration::from_millis(2_000);
+const HEALTHY_DURATION: Duration = Duration::from_millis(700);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Bug {
+    /// The members run with `--unsafe-no-fsync`.
+    SkippedFsync,
+    /// The clients' reads skip the read index, but are recorded as linearizable.
+    StaleRead,
+}
+
+fn main() -> ExitCode {
+    let Some(dir) = std::env::var_os(DIRECTORY_VARIABLE) else { return run_in_namespaces() };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.expect("a runtime");
+    cluster::create_network();
+    let mut is_ok = true;
+    for (name, bug) in
+        [("correct", None), ("no-fsync", Some(Bug::SkippedFsync)), ("stale", Some(Bug::StaleRead))]
+    {
+        let cluster = Cluster::start(&std::path::Path::new(&dir).join(name), bug);
+        let result = LocalSet::new().block_on(&runtime, run(cluster, bug));
+        is_ok &= result.is_ok() == bug.is_none();
+        match (result, bug) {
+            (Ok(()), None) => println!("ok: no violation"),
+            (Ok(()), Some(bug)) => println!("FAILED: the deliberate bug {bug:?} was not detected"),
+            (Err(found), None) => println!("FAILED: [{}] {}", found.rule, found.detail),
+            (Err(found), Some(bug)) => {
+                println!("ok: detected {bug:?}: [{}] {:.200}", found.rule, found.detail);
+            }
+        }
+    }
+    if is_ok { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run_in_namespaces() -> ExitCode {
+    let dir = std::env::temp_dir().join(format!("quorate-faults-{}", std::process::id()));
+    let status = Command::new("unshare")
+        .args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"])
+        .arg(std::env::current_exe().expect("a running program"))
+        .env(DIRECTORY_VARIABLE, &dir)
+        .status();
+    if status.expect("unshare is installed").success() {
+        std::fs::remove_dir_all(dir).expect("the directory is ours");
+        return ExitCode::SUCCESS;
+    }
+    match dir.exists() {
+        true => eprintln!("The members' logs and disk images are in {}.", dir.display()),
+        false => eprintln!("This test needs root, and the programs ip, nft, mkfs.ext4 and xfs_io."),
+    }
+    ExitCode::FAILURE
+}
+
+fn setting(name: &str, default: u64) -> u64 {
+    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{name} must be a number"));
+    std::env::var(name).map_or(default, parse)
+}
+
+async fn run(mut cluster: Cluster, bug: Option<Bug>) -> Checked {
+    cluster.wait_until_healthy().await?;
+    cluster.sync_disks();
+    let (history, mut clients, mut watchers) =
+        (Rc::new(History::new()), JoinSet::new(), JoinSet::new());
+    for client in 0..2 * MEMBERS {
+        clients.spawn_local(clients::run(history.clone(), client, bug == Some(Bug::StaleRead)));
+    }
+    for member in 0..MEMBERS {
+        watchers.spawn_local(watchers::run(history.clone(), member));
+    }
+    let mut prng = Prng::new(setting("QUORATE_SEED", 1));
+    let rounds = if bug.is_some() { 1 } else { setting("QUORATE_FAULT_ROUNDS", 2) };
+    for _ in 0..rounds {
+        let mut faults = Fault::ALL.to_vec();
+        while !faults.is_empty() {
+            sleep(HEALTHY_DURATION).await;
+            let fault = faults.swap_remove(prng.below(faults.len() as u64) as usize);
+            let leader = cluster.wait_until_healthy().await?;
+            // Half of the faults hit the leader.
+            let member = (leader + [0, 0, 1, 2][prng.below(4) as usize]) % MEMBERS;
+            cluster.inject(fault, member);
+            sleep(FAULT_DURATION).await;
+            cluster.heal();
+        }
+    }
+    history.stop_clients();
+    clients.join_all().await;
+    cluster.wait_until_healthy().await?;
+    let newest = clients::read_everything(&history).await;
+    let verdict = history.check_linearizable()?;
+    history.end_at(newest);
+    let model = watchers::rebuild_model(newest).await;
+    let mut events = 0;
+    for received in watchers.join_all().await {
+        events += received.len();
+        watchers::check(&model, received)?;
+    }
+    println!(
+        "{} faults, {newest} revisions, {} calls on {} keys ({} undecided), {events} watch events",
+        rounds * Fault::ALL.len() as u64,
+        verdict.calls,
+        verdict.keys,
+        verdict.undecided
+    );
+    assert!(verdict.calls > 100 && verdict.undecided * 10 < verdict.keys, "too little was checked");
+    Ok(())
+}
+
+fn violation(rule: &'static str, detail: String) -> Violation {
+    Violation { rule, detail }
+}
