@@ -99,7 +99,7 @@ impl Cluster {
             format!("--cert-file={}", certificate.display()),
             format!("--key-file={}", key.display()),
         ];
-        // With so short a log, a member that was away needs a Raft snapshot.
+        // With so short a log, a member that falls behind needs a Raft snapshot.
         let short_log = ["--snapshot-count=100", "--snapshot-catchup-entries=50"];
         let others = ["--peer-auto-tls", "--heartbeat-interval=50", "--election-timeout=500"];
         flags.extend(short_log.into_iter().chain(others).map(String::from));
