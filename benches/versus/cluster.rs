@@ -85,6 +85,11 @@ impl Cluster {
         self.members().iter().map(cpu_time).sum()
     }
 
+    /// Returns what the first member has used so far.
+    pub fn usage(&self) -> Usage {
+        Usage::of(self.inner.members[0].pid())
+    }
+
     /// Returns the first member's current and peak resident memory in bytes.
     pub fn memory(&self) -> (u64, u64) {
         (self.status_bytes("VmRSS:"), self.status_bytes("VmHWM:"))
@@ -148,6 +153,28 @@ pub fn cpu_time(member: &Member) -> Duration {
         nanoseconds += stat.split(' ').next().and_then(|n| n.parse().ok()).unwrap_or(0);
     }
     Duration::from_nanos(nanoseconds)
+}
+
+/// The CPU time that a process has used, and the bytes that it has read from the disk.
+#[derive(Clone, Copy, Default)]
+pub struct Usage {
+    pub cpu_seconds: f64,
+    pub read_bytes: u64,
+}
+
+impl Usage {
+    pub fn of(pid: u32) -> Usage {
+        let io = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
+        let read = io.lines().find_map(|line| line.strip_prefix("read_bytes: ")?.parse().ok());
+        Usage { cpu_seconds: cpu_seconds(pid), read_bytes: read.unwrap_or(0) }
+    }
+
+    pub fn since(self, earlier: Usage) -> Usage {
+        Usage {
+            cpu_seconds: self.cpu_seconds - earlier.cpu_seconds,
+            read_bytes: self.read_bytes - earlier.read_bytes,
+        }
+    }
 }
 
 fn cpu_seconds(pid: u32) -> f64 {

@@ -1,5 +1,6 @@
 //! A table of figures with one column for each server.
 
+use crate::cluster::Usage;
 use std::time::Instant;
 
 /// The results for one server, as (label, value) pairs in the order of measurement. Each label
@@ -20,6 +21,12 @@ impl Figures {
 
     pub fn add_seconds(&mut self, label: &str, begun: Instant) {
         self.add(&format!("{label}, s"), begun.elapsed().as_secs_f64());
+    }
+
+    /// Adds the figures that tell whether a slow step computed or waited for the disk.
+    pub fn add_usage(&mut self, label: &str, usage: Usage) {
+        self.add(&format!("{label}, CPU s"), usage.cpu_seconds);
+        self.add_megabytes(&format!("{label}, read from the disk"), usage.read_bytes);
     }
 
     pub fn add_megabytes(&mut self, label: &str, bytes: u64) {

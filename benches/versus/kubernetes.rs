@@ -1,6 +1,6 @@
 //! Benchmarks a large store of Kubernetes objects (`objects`), half of which is history.
 
-use crate::cluster::{Cluster, Kind};
+use crate::cluster::{Cluster, Kind, Usage};
 use crate::figures::{self, Figures};
 use crate::grpc::{Connection, Outcome};
 use crate::harness::{self, Member};
@@ -98,9 +98,10 @@ async fn measure(cluster: &mut Cluster, count: u64, options: &Options) -> Figure
     figures.add("Lease updates/s", median(rates));
     figures.add("update rate during a compaction / without", median(rate_ratios));
     figures.add("p99 during a compaction / without", median(p99_ratios));
-    let begun = Instant::now();
+    let (begun, before) = (Instant::now(), cluster.usage());
     compact(&connection, history_end.max(target + 2), true).await;
     figures.add_seconds("compacting half of the history, without load", begun);
+    figures.add_usage("that compaction", cluster.usage().since(before));
     figures.add_megabytes("peak memory during updates and compactions", cluster.memory().1);
     figures.append(tools);
     figures
@@ -215,28 +216,32 @@ fn run_tools(cluster: &Cluster, figures: &mut Figures) {
     let save = ["snapshot".as_ref(), "save".as_ref(), file.as_os_str()];
     for (name, command) in [("scrub", &[OsStr::new("scrub")][..]), ("snapshot", &save)] {
         cluster.reset_peak_memory();
-        let begun = Instant::now();
-        peak_memory_of(&member.binary, &[&ctl, command].concat());
+        let (begun, before) = (Instant::now(), cluster.usage());
+        run_tool(&member.binary, &[&ctl, command].concat());
         figures.add_seconds(name, begun);
+        figures.add_usage(&format!("{name}, the server"), cluster.usage().since(before));
         figures.add_megabytes(&format!("{name}, peak memory of the server"), cluster.memory().1);
     }
     let restore = ["utl", "snapshot", "restore", "--data-dir"].map(OsStr::new);
     let (begun, paths) = (Instant::now(), [restored.as_os_str(), file.as_os_str()]);
-    let peak = peak_memory_of(&member.binary, &[&restore[..], &paths].concat());
+    let (peak, usage) = run_tool(&member.binary, &[&restore[..], &paths].concat());
     figures.add_seconds("restore", begun);
+    figures.add_usage("restore", usage);
     figures.add_megabytes("restore, peak memory", peak);
     std::fs::remove_file(file).and_then(|()| std::fs::remove_dir_all(restored)).expect("ours");
 }
 
-/// Runs a command to its successful end, and returns its peak resident memory in bytes.
-fn peak_memory_of(binary: &Path, args: &[&OsStr]) -> u64 {
+/// Runs a command to its successful end, and returns its peak resident memory in bytes and its usage.
+fn run_tool(binary: &Path, args: &[&OsStr]) -> (u64, Usage) {
     let child = Command::new(binary).args(args).stdout(Stdio::null()).spawn();
     let (mut child, mut peak) = (child.expect("the binary runs"), 0);
     loop {
         peak = peak.max(crate::cluster::status_bytes(child.id(), "VmHWM:"));
+        // An exited process keeps its usage until it is waited for.
+        let usage = Usage::of(child.id());
         if let Some(status) = child.try_wait().expect("the child is ours") {
             assert!(status.success(), "{args:?} failed");
-            return peak;
+            return (peak, usage);
         }
         std::thread::sleep(Duration::from_millis(20));
     }
