@@ -43,7 +43,7 @@ pub fn apply(
     caller: Option<&Caller>,
     command: &Command,
 ) -> Result<Applied, StorageError> {
-    let at = ApplyContext { index: LogIndex(keyspace.applied().0.0 + 1), term: TERM };
+    let at = ApplyContext { index: LogIndex(keyspace.applied().0.0.saturating_add(1)), term: TERM };
     let mut applied = keyspace.apply_for(caller, command, &at)?;
     if let Ok(reply) = &mut applied.reply
         && let Err(ReadError::Storage(error)) = complete(reply, std::mem::take(&mut applied.late))

@@ -24,8 +24,7 @@ fn seeds_are_accepted_and_survive_random_changes() {
         let refused_max = if target.name == "raft_replica" { seeds.len() - 1 } else { 0 };
         assert!(refused.len() <= refused_max, "{} refuses the seeds {refused:?}", target.name);
         // The seeds of `certificate` have random keys, so a failure could not be replayed.
-        // `peer_snapshot` has an open finding; see fuzz/README.md.
-        if matches!(target.name, "certificate" | "peer_snapshot") {
+        if target.name == "certificate" {
             continue;
         }
         for _ in 0..MUTATIONS {

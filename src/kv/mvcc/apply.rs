@@ -92,12 +92,12 @@ impl Keyspace {
         at: &ApplyContext,
         budget: usize,
     ) -> Result<Option<Applied>, StorageError> {
-        assert!(
-            at.index > self.state.applied,
-            "entry {} applied twice: {} is applied already",
-            at.index,
-            self.state.applied
-        );
+        // Not an assertion, because the applied index may have come from a peer's Raft snapshot.
+        if at.index <= self.state.applied {
+            let expected = format!("a state from before log entry {}", at.index);
+            let found = format!("entry {} already applied", self.state.applied);
+            return Err(StorageError::corrupt("keyspace", 0, expected, found));
+        }
         let mut write = Write { keyspace: self, state, budget };
         let reply = match write.run(caller, command, at) {
             Ok(Some(reply)) => Ok(reply),
@@ -112,7 +112,7 @@ impl Keyspace {
             Err(ReadError::Storage(error)) => return Err(error),
         };
         let applied = write.finish(reply, at);
-        self.check();
+        self.check()?;
         Ok(Some(applied))
     }
 

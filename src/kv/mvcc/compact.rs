@@ -140,7 +140,7 @@ impl Keyspace {
             self.state.compacted = target;
         }
         self.state.compact_scan = round.next.unwrap_or(Revision::new(target.max(0), 0));
-        self.check();
+        self.check()?;
         Ok(round.next.is_some())
     }
 
@@ -155,7 +155,8 @@ impl Keyspace {
         let mut cursor = view.cursor_once();
         cursor.seek(&revision_key(round.next.expect("a scanning round has a position")))?;
         for seen in 0..=budget {
-            let record = cursor.next()?.map(|(_, value, _)| Record::decode(value)).transpose()?;
+            let next = cursor.next()?;
+            let record = next.map(|(key, value, _)| Record::decode_at(&key, value)).transpose()?;
             let record = record.filter(|record| record.revision.main <= target);
             round.next = record.as_ref().map(|record| record.revision);
             if record.is_none() || round.obsolete.len() >= ROUND_VERSIONS {

@@ -51,8 +51,8 @@ impl Keyspace {
         let mut cursor = self.by_rev.view().cursor_once();
         cursor.seek(&revision_key(from))?;
         let (mut left, mut converted, mut next) = (budget.max(1), Vec::new(), Compression::On);
-        while let Some((_, stored, live)) = cursor.next()? {
-            let record = Record::decode(stored)?;
+        while let Some((key, stored, live)) = cursor.next()? {
+            let record = Record::decode_at(&key, stored)?;
             if left == 0 {
                 next = Compression::Converting(record.revision);
                 break;

@@ -65,7 +65,10 @@ impl Write<'_> {
 
     /// Writes a tombstone over the latest version of a live key.
     pub(super) fn delete(&mut self, latest: &Record) -> Result<(), StorageError> {
-        assert!(!latest.tombstone(), "only a live key is deleted");
+        if latest.tombstone() {
+            let found = "a tombstone that the key index marks as live";
+            return Err(StorageError::corrupt("keyspace", 0, "a live key", found));
+        }
         let new = NewRecord {
             revision: Revision::new(self.state.main, self.state.sub),
             create: 0,

@@ -52,8 +52,8 @@ impl KeyspaceView {
         cursor.seek(&revision_key(Revision::new(from, 0)))?;
         let (mut seen, mut bytes, mut main) = (0, 0, from);
         let mut events = Vec::new();
-        while let Some((_, value, _)) = cursor.next()? {
-            let record = Record::decode(value)?;
+        while let Some((key, value, _)) = cursor.next()? {
+            let record = Record::decode_at(&key, value)?;
             if record.revision.main != main {
                 flush(&mut feed, main, &mut events);
                 main = record.revision.main;

@@ -124,7 +124,7 @@ impl State {
     }
 
     fn is_valid(&self) -> bool {
-        self.revision >= 1
+        (1..i64::MAX).contains(&self.revision)
             && self.compact_revision <= self.revision
             && self.compacted <= self.compact_revision
             && self.compact_scan.main >= 0
@@ -191,8 +191,8 @@ impl Keyspace {
         let view = self.by_rev.view();
         let mut cursor = view.cursor();
         cursor.seek_last()?;
-        if let Some((_, value, _)) = cursor.prev()? {
-            let newest = Record::decode(value)?.revision;
+        if let Some((key, value, _)) = cursor.prev()? {
+            let newest = Record::decode_at(&key, value)?.revision;
             if newest.main > self.state.revision {
                 return Err(bad(
                     "keyspace counters that match the data",
@@ -225,13 +225,22 @@ impl Keyspace {
         Ok(())
     }
 
-    /// Asserts the invariants that hold after every command and every compaction step.
-    pub(super) fn check(&self) {
-        assert!(self.state.is_valid(), "counters contradict each other: {:?}", self.state);
+    /// Checks the invariants that hold after every command and every compaction step. A violation
+    /// is an error instead of a panic, because the trees may have come from a peer's Raft snapshot.
+    pub(super) fn check(&self) -> Result<(), StorageError> {
         let [by_key, _] = self.by_key.parts();
-        assert!(by_key.len() <= self.by_rev.len(), "a key without a version");
-        assert!(by_key.live() <= self.by_rev.live(), "a live key without a value");
-        assert!(self.lease_keys.len() <= by_key.live(), "a lease holds a key that is gone");
+        let found = if !self.state.is_valid() {
+            format!("counters that contradict each other: {:?}", self.state)
+        } else if by_key.len() > self.by_rev.len() {
+            "a key without a version".to_string()
+        } else if by_key.live() > self.by_rev.live() {
+            "a live key without a value".to_string()
+        } else if self.lease_keys.len() > by_key.live() {
+            "a lease that holds a deleted key".to_string()
+        } else {
+            return Ok(());
+        };
+        Err(StorageError::corrupt("keyspace", 0, "consistent trees", found))
     }
 
     /// Checks that `BY_KEY_BUFFER` is consistent with `BY_KEY`. `Store::verify` cannot, because it
@@ -318,8 +327,11 @@ impl Keyspace {
     /// Advances the revision by `count` and compacts up to the new revision.
     pub fn skip_revisions(&mut self, count: i64) -> Result<(), StorageError> {
         self.stored_progress = None;
-        let main =
-            self.state.revision.checked_add(count).expect("skipping revisions does not overflow");
+        let Some(main) = self.state.revision.checked_add(count).filter(|it| *it < i64::MAX) else {
+            let expected = format!("a revision that can be raised by {count}");
+            let found = format!("revision {}", self.state.revision);
+            return Err(StorageError::corrupt("keyspace", 0, expected, found));
+        };
         let no_key = Bytes::new();
         let older = self.latest_version(&no_key)?;
         let last = NewRecord {
@@ -406,7 +418,8 @@ impl Keyspace {
     }
 
     pub(super) fn record_at(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
-        self.by_rev.get(&revision_key(revision))?.map(|item| Record::decode(item.value)).transpose()
+        let key = revision_key(revision);
+        self.by_rev.get(&key)?.map(|item| Record::decode_at(&key, item.value)).transpose()
     }
 }
 

@@ -44,7 +44,7 @@ impl Write<'_> {
         let new = NewRecord {
             revision: Revision::new(self.state.main, self.state.sub),
             create: live.map_or(self.state.main, |latest| latest.create),
-            version: live.map_or(1, |latest| latest.version + 1),
+            version: live.map_or(1, |latest| latest.version.saturating_add(1)),
             lease,
             key: &request.key,
             value: Some(value),

@@ -95,7 +95,8 @@ pub(super) struct TreeReader {
 
 impl Versions for TreeReader {
     fn version(&self, revision: Revision) -> Result<Option<Record>, StorageError> {
-        self.by_rev.get(&revision_key(revision))?.map(|item| Record::decode(item.value)).transpose()
+        let key = revision_key(revision);
+        self.by_rev.get(&key)?.map(|item| Record::decode_at(&key, item.value)).transpose()
     }
 }
 

@@ -43,6 +43,7 @@
 //! list at a recent revision, is served from an old root of the by-key tree (`Pins`).
 
 use super::compression;
+use super::key::revision_key;
 use crate::kv::types::reply::KeyValue;
 use crate::kv::types::{LeaseId, Revision, StorageError};
 use bytes::Bytes;
@@ -215,6 +216,17 @@ impl Record {
         })
     }
 
+    /// Like `decode`, but also checks that the record belongs under `tree_key` in the by-revision
+    /// tree. A scan that continues from a record's revision could otherwise loop forever.
+    pub fn decode_at(tree_key: &[u8], raw: Bytes) -> Result<Record, StorageError> {
+        let record = Record::decode(raw)?;
+        if tree_key != revision_key(record.revision) {
+            let found = format!("revision {} in another place", record.revision);
+            return Err(StorageError::corrupt("keyspace", 0, "records in revision order", found));
+        }
+        Ok(record)
+    }
+
     /// Decodes the index entry that the by-key tree stores under `key`.
     pub fn decode_index_entry(key: Bytes, raw: Bytes) -> Result<Record, StorageError> {
         Record::parse(Some(key), raw).ok_or_else(invalid_index_entry)
@@ -240,10 +252,11 @@ impl Record {
         }
         let ancestors = (reader.at, count as usize);
         for _ in 0..count {
-            if reader.non_negative()? > main {
+            let (distance, ancestor_sub) = (reader.non_negative()?, reader.non_negative()?);
+            // An ancestor must be older, or following the pointers would never end.
+            if distance > main || (distance == 0 && ancestor_sub >= sub) {
                 return None;
             }
-            reader.non_negative()?;
         }
         let metadata_end = reader.at;
         let key = if flags & KEY_APART != 0 {

@@ -109,7 +109,7 @@ impl Write<'_> {
     /// Ends the current revision, so that the next change gets a new main revision.
     pub fn end_revision(&mut self) {
         if self.state.sub > 0 {
-            self.state.main += 1;
+            self.state.main = self.state.main.saturating_add(1);
             self.state.sub = 0;
         }
     }
@@ -152,6 +152,11 @@ impl Write<'_> {
         old: Option<&Record>,
         new: &NewRecord<'_>,
     ) -> Result<Record, StorageError> {
+        if let Some(old) = old.filter(|old| old.revision >= new.revision) {
+            let expected = format!("a key version from before revision {}", new.revision);
+            let found = format!("revision {}", old.revision);
+            return Err(StorageError::corrupt("keyspace", 0, expected, found));
+        }
         let keyspace = &mut *self.keyspace;
         let record = Record::encode(new, old, keyspace.state.compact_revision);
         let live = record.is_live();

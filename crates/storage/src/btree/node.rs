@@ -24,7 +24,7 @@ impl Shape {
     /// children), because it is rewritten whenever a leaf below it changes.
     pub const DEFAULT: Shape =
         Shape { leaf_bytes: 8192, inner_bytes: 4096, appended_leaf_bytes: 24576 };
-    #[cfg(any(test, fuzzing))]
+    #[cfg(test)]
     pub const TINY: Shape = Shape { leaf_bytes: 192, inner_bytes: 320, appended_leaf_bytes: 256 };
 
     pub fn max_bytes(&self, level: u8) -> usize {

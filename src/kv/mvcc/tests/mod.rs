@@ -3,6 +3,7 @@
 mod compaction;
 mod compression;
 mod import;
+mod inconsistent;
 mod leases;
 mod model;
 mod props;

@@ -187,10 +187,10 @@ fn the_state_hash_remembers() {
 }
 
 #[test]
-#[should_panic(expected = "applied twice")]
 fn an_entry_is_applied_once() {
     let mut fixture = Fixture::new();
     fixture.put("a", "1");
-    fixture.index -= 1;
-    fixture.put("a", "1");
+    let again = ApplyContext { index: LogIndex(fixture.index), term: Term(1) };
+    let error = fixture.keyspace.apply(&Command::Put(PutRequest::default()), &again).unwrap_err();
+    assert!(error.to_string().contains("entry 1 already applied"), "{error}");
 }
